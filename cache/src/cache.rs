@@ -196,8 +196,7 @@ impl Cache {
             Err(error) => return Err(error),
         };
         let pool = Arc::new(pool);
-        let mappings = config.sendfile.then(|| pool.mappings());
-        let memory = Memory::open(config.memory, checks(), mappings);
+        let memory = Memory::open(config.memory, checks());
         let unpooled = usize::try_from(config.unpooled_size.max(CHUNK_SIZE.into()));
         let unpooled = unpooled.unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
         let permits = config.max_fills.clamp(1, Semaphore::MAX_PERMITS);

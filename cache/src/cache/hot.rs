@@ -1,5 +1,5 @@
 //! What memory gives out again and again is moved to the pages of the disk tier: the kernel sends those of a file on
-//! a disk in large folios, at half the cost of the small ones that memory is made of, and memory has room for others.
+//! a disk in large folios, at a fifth less than a copy of memory costs, and memory has room for others.
 //! Where the kernel has no room for such pages the chunk comes back, to stay.
 
 use std::{slice, sync::Arc};
@@ -9,8 +9,9 @@ use bytes::Bytes;
 use super::{Cache, stats::count};
 use crate::{chunk::ChunkName, pool::Slot, sync::spawn_blocking};
 
-/// Reads of a chunk after which it is hot. To write it again costs as much as is gained by ten.
-const HOT: u8 = 16;
+/// Reads of a chunk after which it is hot. To write it again costs as much as is gained by about so many, so that a
+/// storm of a few dozen clients is not held up for it.
+const HOT: u8 = 64;
 
 impl Cache {
     /// The chunk from memory; `on_disk`: the slot of the disk tier that holds it too, if one does.

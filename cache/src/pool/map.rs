@@ -111,7 +111,7 @@ pub(super) fn open_segment(
         let segment = map_segment(file, direct.and_then(Result::ok), slots, shared)?;
         if shared.sendfile {
             let file = Arc::clone(&segment.file);
-            shared.mappings.insert(segment.memory(), file, true);
+            shared.mappings.insert(segment.memory(), file);
         }
         Ok(places(&segment, first, slots))
     };
@@ -123,24 +123,19 @@ pub(super) fn open_segment(
 }
 
 /// The places of a new segment of `slots` slots in memory, which no swapping takes away where the process
-/// may lock so much. With `mappings` its bytes may be sent from its file, as those of a disk, where [`Place::renew`]
-/// works.
-pub(super) fn open_memory(slots: u32, mappings: Option<&Mappings>) -> io::Result<Vec<Place>> {
-    let mappings = mappings.filter(|_| has_populate_read());
+/// may lock so much.
+///
+/// Its bytes are copied into sockets. To send them from its file would save nothing with pages as small as these, and a
+/// slot would need new pages for each fill (see [`Place::let_go`]), which cost six times what the fill does.
+pub(super) fn open_memory(slots: u32) -> io::Result<Vec<Place>> {
     let file: File = memfd_create("glimpse-cache", MemfdFlags::CLOEXEC)?.into();
     file.set_len(u64::from(slots) * u64::from(CHUNK_SIZE))?;
     let shared = Shared {
         _lock: Arc::new(file.try_clone()?),
-        sendfile: mappings.is_some(),
-        mappings: mappings.cloned().unwrap_or_default(),
+        sendfile: false,
+        mappings: Mappings::default(),
     };
     let segment = map_segment(file, None, slots, &shared)?;
-    if shared.sendfile {
-        // See `Place::renew`. A kernel that has no huge pages refuses.
-        let _ = segment.map.advise(Advice::NoHugePage);
-        let file = Arc::clone(&segment.file);
-        shared.mappings.insert(segment.memory(), file, false);
-    }
     // SAFETY: the range is this live mapping. Its pages are locked as they are first used; no byte changes.
     let locked = unsafe {
         let address = segment.map.as_ptr().cast();
@@ -151,12 +146,6 @@ pub(super) fn open_memory(slots: u32, mappings: Option<&Mappings>) -> io::Result
         tracing::info!(%error, "the cache's memory is not locked (RLIMIT_MEMLOCK): where there is swap, it may go there");
     }
     Ok(places(&segment, 0, slots))
-}
-
-/// Whether the kernel can bring in a part of a mapping at once (Linux 5.14).
-fn has_populate_read() -> bool {
-    let probe = MmapOptions::new().len(page_size()).map_anon();
-    probe.is_ok_and(|probe| probe.advise(Advice::PopulateRead).is_ok())
 }
 
 /// Maps a file, which has room for so many slots.
@@ -307,24 +296,6 @@ impl Place {
         };
         // Only the lowest bit means anything.
         (result == 0).then(|| pages.iter().filter(|page| **page & 1 == 1).count())
-    }
-
-    /// Gives a slot of a segment in memory other pages, for `len` bytes, where the kernel may still send the ones
-    /// that it has: see [`Place::let_go`].
-    ///
-    /// No page may be one of two slots, since a hole in a part of it is made by writing zeros. Those that a write
-    /// brings in can be so huge, those that the mapping brings in cannot: it was advised against them.
-    pub(super) fn renew(&self, len: usize) -> io::Result<()> {
-        let segment = &self.segment;
-        if segment.shared.sendfile {
-            let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-            rustix::fs::fallocate(&*segment.file, hole, self.offset() as u64, SLOT as u64)?;
-            let len = len.min(SLOT);
-            segment
-                .map
-                .advise_range(Advice::PopulateRead, self.offset(), len)?;
-        }
-        Ok(())
     }
 
     /// Takes the slot out of memory but for the pages that are in use.

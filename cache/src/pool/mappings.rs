@@ -12,7 +12,6 @@ pub struct Mappings(Arc<RwLock<BTreeMap<usize, Mapping>>>);
 struct Mapping {
     len: usize,
     file: Arc<File>,
-    on_disk: bool,
 }
 
 impl Mappings {
@@ -22,15 +21,6 @@ impl Mappings {
     /// What is sent from the file is what the slice holds: its slot is not filled anew while the
     /// kernel still has bytes of it on their way.
     pub fn file_of(&self, slice: &[u8]) -> Option<(Arc<File>, u64)> {
-        self.find(slice, |_| true)
-    }
-
-    /// The same if the file lies on a disk, where reading may fail.
-    pub fn file_on_disk(&self, slice: &[u8]) -> Option<(Arc<File>, u64)> {
-        self.find(slice, |mapping| mapping.on_disk)
-    }
-
-    fn find(&self, slice: &[u8], counts: impl Fn(&Mapping) -> bool) -> Option<(Arc<File>, u64)> {
         // Who has the slice keeps its mapping, which is taken out of here before its memory goes. So
         // an address found here is no other memory that came later.
         let address = slice.as_ptr().addr();
@@ -38,7 +28,7 @@ impl Mappings {
         let (start, mapping) = mappings.range(..=address).next_back()?;
         let offset = address - start;
         let inside = slice.len() <= mapping.len.checked_sub(offset)?;
-        (inside && counts(mapping)).then(|| (Arc::clone(&mapping.file), offset as u64))
+        inside.then(|| (Arc::clone(&mapping.file), offset as u64))
     }
 
     #[cfg(test)]
@@ -47,10 +37,10 @@ impl Mappings {
     }
 
     /// Notes a mapping, which must be removed before its memory goes.
-    pub(super) fn insert(&self, memory: *const [u8], file: Arc<File>, on_disk: bool) {
+    pub(super) fn insert(&self, memory: *const [u8], file: Arc<File>) {
         let start = memory.cast::<u8>().addr();
         let len = memory.len();
-        self.0.write().insert(start, Mapping { len, file, on_disk });
+        self.0.write().insert(start, Mapping { len, file });
     }
 
     /// Forgets a mapping, if it was noted.
@@ -70,8 +60,8 @@ mod tests {
         let mappings = Mappings::default();
         assert!(mappings.file_of(&memory).is_none());
         // In this order: the later address first.
-        mappings.insert(&raw const memory[50..80], Arc::clone(&files[1]), true);
-        mappings.insert(&raw const memory[10..50], Arc::clone(&files[0]), false);
+        mappings.insert(&raw const memory[50..80], Arc::clone(&files[1]));
+        mappings.insert(&raw const memory[10..50], Arc::clone(&files[0]));
         let found = |from: usize, to: usize| {
             let (file, offset) = mappings.file_of(&memory[from..to])?;
             let which = files.iter().position(|known| Arc::ptr_eq(known, &file));
@@ -84,8 +74,6 @@ mod tests {
         for (from, to) in [(0, 10), (9, 12), (12, 51), (79, 81), (80, 81), (0, 100)] {
             assert_eq!(found(from, to), None, "{from}..{to}");
         }
-        assert!(mappings.file_on_disk(&memory[10..50]).is_none());
-        assert!(mappings.file_on_disk(&memory[50..80]).is_some());
         mappings.remove(&raw const memory[10..50]);
         assert_eq!(found(12, 20), None);
         assert_eq!(found(50, 80), Some((1, 0)));

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use super::{
     index::Held,
     map::open_memory,
-    mappings::Mappings,
     shelf::Shelf,
     slot::{Checks, Slot},
     sum,
@@ -22,13 +21,12 @@ pub(crate) struct Memory {
 }
 
 impl Memory {
-    /// Of so many bytes at most: as many whole chunks as fit, maybe none. Memory is taken as it is needed. With
-    /// `mappings` what is here may be sent as from a file.
-    pub(crate) fn open(size: u64, checks: Checks, mappings: Option<&Mappings>) -> Self {
+    /// Of so many bytes at most: as many whole chunks as fit, maybe none. Memory is taken as it is needed.
+    pub(crate) fn open(size: u64, checks: Checks) -> Self {
         let slots = u32::try_from(size / u64::from(CHUNK_SIZE)).unwrap_or(u32::MAX);
         let places = match slots {
             0 => Ok(Vec::new()),
-            _ => open_memory(slots, mappings),
+            _ => open_memory(slots),
         };
         let places = places.unwrap_or_else(|error| {
             tracing::warn!(%error, "the cache has no memory tier (cache.memory)");
@@ -49,8 +47,7 @@ impl Memory {
     /// or there are none.
     pub(crate) fn store(&self, name: ChunkName, pieces: &[Bytes]) -> Option<(Arc<Slot>, Bytes)> {
         let mut place = self.shelf.take(|| self.shelf.evict().is_some())?;
-        let len = pieces.iter().map(Bytes::len).sum();
-        if let Err(error) = place.renew(len).and_then(|()| place.write(pieces)) {
+        if let Err(error) = place.write(pieces) {
             // No memory left, say: the disk tier takes it.
             tracing::warn!(%error, "a chunk could not be kept in memory");
             self.shelf.put_off(place);

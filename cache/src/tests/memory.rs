@@ -155,6 +155,23 @@ fn taken(files: impl IntoIterator<Item = fs::Metadata>) -> u64 {
     files.into_iter().map(|file| file.blocks() * 512).sum()
 }
 
+/// The open file that bytes of the memory tier are mapped from.
+fn file_behind(bytes: &[u8]) -> std::path::PathBuf {
+    let maps = fs::read_to_string("/proc/self/maps").unwrap();
+    let address = |hex| usize::from_str_radix(hex, 16).unwrap();
+    let inode = maps.lines().find_map(|line| {
+        let fields: Vec<_> = line.split_whitespace().collect();
+        let (from, to) = fields[0].split_once('-')?;
+        let is_it = (address(from)..address(to)).contains(&bytes.as_ptr().addr());
+        is_it.then(|| fields[4].parse::<u64>().unwrap())
+    });
+    let open = fs::read_dir("/proc/self/fd").unwrap();
+    open.map(|file| file.unwrap().path())
+        .filter(|file| fs::read_link(file).is_ok_and(|to| to.to_string_lossy().contains("memfd:")))
+        .find(|file| file.metadata().is_ok_and(|file| Some(file.ino()) == inode))
+        .unwrap()
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 20, ..ProptestConfig::with_cases(8) })]
 
@@ -179,10 +196,7 @@ async fn stay_within(memory: u64, slots: u64, lens: Vec<usize>) {
     let cache = cache.unwrap();
     // The first chunk lies in memory, and so says which of the open files that is.
     let first = fill(&cache, 1_000).await;
-    let memory_file = (memory > 0).then(|| {
-        assert!(cache.mappings().file_on_disk(&first).is_none());
-        cache.mappings().file_of(&first).unwrap().0
-    });
+    let memory_file = (memory > 0).then(|| file_behind(&first));
     drop(first);
     let within = || {
         let segments = fs::read_dir(dir.path().join("pool/segments")).unwrap();

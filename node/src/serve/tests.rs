@@ -447,11 +447,11 @@ async fn mapped_bytes_and_others(memory: u64) {
         .await
         .unwrap()
         .bytes;
-    assert!(
+    assert_eq!(
         cache.mappings().file_of(&chunk).is_some(),
-        "the file system of target/ is not fit for sendfile"
+        memory == 0,
+        "is the file system of target/ fit for sendfile?"
     );
-    assert_eq!(cache.mappings().file_on_disk(&chunk).is_some(), memory == 0);
     assert!(cache.mappings().file_of(&data).is_none());
     // Short and long ones, aligned and not, in turn and in a row.
     let cuts = [
