@@ -12,8 +12,9 @@ use crate::{
 
 const RANGE_CONNECTIONS: usize = 32;
 
-/// Seconds that each server is read before anything is measured. A node takes some to move what is hot to other pages.
-const WARM_UP: f64 = 12.0;
+/// Seconds that each server is read before anything is measured. A node moves what it has given out 64 times to other
+/// pages, once; that is not to fall into a measurement.
+const WARM_UP: f64 = 27.0;
 
 /// One server with the figures of its rounds.
 struct Measured {
@@ -100,7 +101,7 @@ fn local(options: &Options, stage: &Stage, rows: &mut Vec<Row>) -> Result<()> {
     // From the second time on it is read from the cache, which both share.
     for _ in 0..3 {
         for side in &sides {
-            side.whole(1, 3.0)?;
+            side.whole(1, WARM_UP / 3.0)?;
         }
     }
     let (near, far) = measure(options, &sides, "warm-local", |side| {
