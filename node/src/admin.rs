@@ -270,6 +270,10 @@ async fn ready(State(admin): State<Arc<Admin>>) -> Response {
     struct Ready {
         ready: bool,
         reasons: Vec<String>,
+        /// Stores that cannot be used. That is no reason: it is so for every node, and each still serves its cache and the
+        /// other stores.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        degraded: Vec<String>,
     }
     let reasons = admin.not_ready(admin.disks.look().await.reasons);
     let ready = reasons.is_empty();
@@ -278,7 +282,15 @@ async fn ready(State(admin): State<Arc<Admin>>) -> Response {
     } else {
         StatusCode::SERVICE_UNAVAILABLE
     };
-    json(status, &Ready { ready, reasons })
+    let degraded = admin.app.stores.failing().collect();
+    json(
+        status,
+        &Ready {
+            ready,
+            reasons,
+            degraded,
+        },
+    )
 }
 
 async fn status(State(admin): State<Arc<Admin>>) -> Response {

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use glimpse_cache::{Cache, Keep, Manifests};
 use glimpse_registry::{Registry, image::Location, task::STAGING};
-use glimpse_store::Store;
+use glimpse_store::{Store, layers::Meter};
 use parking_lot::Mutex;
 
 use crate::{
@@ -21,7 +21,7 @@ use crate::{
     policy::Policy,
     quotas::{Allowed, Quotas},
     stores::{
-        Shares,
+        Health, Shares,
         elsewhere::{Elsewhere, HOLDER},
     },
     tls::Certificate,
@@ -97,6 +97,7 @@ impl App {
             let what = "the identity service cannot be asked: requests with new tokens are 503";
             found.push(Problem::new("auth.keystone.auth_url", what));
         }
+        found.extend(self.stores.failing().map(|why| Problem::new("stores", why)));
         found
     }
 }
@@ -120,6 +121,10 @@ pub struct NamedStore {
     pub reads: Arc<Places>,
     /// Places for those of its chunks that another node reads for this one.
     pub reads_elsewhere: Arc<Places>,
+    /// How its server is.
+    pub health: Arc<Health>,
+    /// What this node has asked of it.
+    pub meter: Arc<Meter>,
     /// The driver, over all of the store.
     pub store: Arc<dyn Store>,
     /// The same, where other nodes may have a part of it.
@@ -166,6 +171,14 @@ pub struct Stores {
 }
 
 impl Stores {
+    /// A line for each one whose server cannot be used now.
+    pub fn failing(&self) -> impl Iterator<Item = String> {
+        self.by_name.iter().filter_map(|(name, named)| {
+            let error = named.health.check().err()?;
+            Some(format!("store {name:?}: {error}"))
+        })
+    }
+
     /// The store of that name.
     pub fn get(&self, name: &str) -> Option<&NamedStore> {
         self.by_name.get(name)

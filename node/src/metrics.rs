@@ -5,6 +5,8 @@
 //! process) is copied in by [`Metrics::observe`] when somebody asks. `ops/METRICS.md` is
 //! [`Metrics::document`], asserted by a test.
 
+mod stores;
+
 use std::{
     fmt::Write as _,
     sync::atomic::Ordering,
@@ -19,6 +21,7 @@ use prometheus_client::{
 };
 use rustix::time::{ClockId, clock_gettime};
 
+use self::stores::{CallLabels, StoreLabel};
 use crate::{app::App, auth::keystone::Tokens};
 
 /// Upper bounds of the request durations, seconds: from a metadata read to a large transfer.
@@ -59,13 +62,6 @@ pub struct ReasonLabel {
 pub struct OutcomeLabel {
     /// One of few words.
     pub outcome: &'static str,
-}
-
-/// Label of what is told of each store.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct StoreLabel {
-    /// Its configured name.
-    store: String,
 }
 
 /// Label of [`Metrics::node_build`].
@@ -369,6 +365,16 @@ metrics! {
         "Chunks that are read from a store at once at most: cache.max_fills, and fewer where it is slow or fails";
     store_reads: Family<StoreLabel, Gauge> = "store_reads",
         "Chunks that are being read from a store";
+    store_up: Family<StoreLabel, Gauge> = "store_up",
+        "1: the server of a store answered its last probe; 0: it did not, or refused it";
+    store_calls: Family<CallLabels, Counter> = "store_calls_total",
+        "Calls of a store, by operation (stat; get and put begin a range and an object, read and write are a piece of them; delete; list)";
+    store_failures: Family<CallLabels, Counter> = "store_failures_total",
+        "Those of them that failed, after all their tries";
+    store_seconds: Family<CallLabels, Counter<f64>> = "store_call_seconds_total",
+        "Time that they took";
+    store_bytes: Family<CallLabels, Counter> = "store_bytes_total",
+        "Bytes of image data that they read and wrote";
     cache_used_slots: Gauge = "cache_used_slots",
         "Slots of the pool in use";
     cache_slots: Gauge = "cache_slots",
@@ -587,19 +593,7 @@ impl Metrics {
         self.process_cpu
             .inner()
             .store(cpu.to_bits(), Ordering::Relaxed);
-        for (name, store) in &app.stores.by_name {
-            let label = StoreLabel {
-                store: name.clone(),
-            };
-            let (places, taken) = store.reads.usage();
-            for (family, value) in [
-                (&self.store_read_places, places),
-                (&self.store_reads, taken),
-            ] {
-                let value = i64::try_from(value).unwrap_or(i64::MAX);
-                family.get_or_create(&label).set(value);
-            }
-        }
+        self.observe_stores(&app.stores);
         let version = env!("CARGO_PKG_VERSION");
         let label = BuildLabel {
             version,

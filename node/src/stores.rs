@@ -5,7 +5,9 @@
 //! is a first start on the wrong place keeps the node from starting.
 
 pub(crate) mod elsewhere;
+pub(crate) mod health;
 mod http;
+pub(crate) mod server;
 mod shares;
 
 use std::{
@@ -19,6 +21,7 @@ use glimpse_store::{
     Store,
     file::{self, FileStore, NotOurs, Owner, SpreadStore},
     http::HttpStore,
+    layers::{Meter, around},
 };
 
 use crate::{
@@ -31,6 +34,7 @@ use crate::{
 };
 
 use elsewhere::Elsewhere;
+pub use health::Health;
 pub use shares::Shares;
 
 /// Why a store keeps the node from starting.
@@ -64,9 +68,18 @@ pub(crate) fn open(
                 open_files(config, store, known, data_dir).map_err(refused)?
             }
             "http" => Arc::new(open_http(config, store)),
-            // Not reached: the configuration was checked.
-            other => return Err(refused(format!("there is no driver {other:?}"))),
+            _ => server::open(store, &data_dir.identity().cluster_id)
+                .map_err(|error| refused(error.to_string()))?,
         };
+        if store.https_insecure {
+            tracing::warn!(
+                store = store.name,
+                "a store takes whatever certificate its servers show (https_insecure)"
+            );
+        }
+        let health = opened.capabilities().one_server.then(|| Health::new(store));
+        let meter = Arc::<Meter>::default();
+        let opened = around(opened, Arc::clone(&meter));
         let shares =
             read_shares(store).map_err(|problem| refused(format!("metadata_file {problem}")))?;
         let elsewhere = cluster.filter(|_| store.kind == "file").map(|cluster| {
@@ -77,6 +90,8 @@ pub(crate) fn open(
         let named = NamedStore {
             name: store.name.clone(),
             shares,
+            health: Arc::new(health.unwrap_or_default()),
+            meter,
             keep: keep(store),
             trusted: store.cache == StoreCache::Trust,
             reads: Places::new(places),
@@ -115,12 +130,6 @@ fn read_shares(store: &StoreConfig) -> Result<Shares, String> {
 
 /// Opens a store of other servers' objects. Nothing is fetched yet.
 fn open_http(config: &Config, store: &StoreConfig) -> HttpStore {
-    if store.https_insecure {
-        tracing::warn!(
-            store = store.name,
-            "a store takes whatever certificate its servers show (https_insecure)"
-        );
-    }
     let tls = Tls {
         insecure: store.https_insecure,
         ca_file: store.https_ca_certificates_file.clone(),

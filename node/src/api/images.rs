@@ -27,7 +27,7 @@ use crate::{
         memory::{self, Room},
         new_image,
         patch::{self, Change},
-        placement::{LocationChange, Placement},
+        placement::{LocationChange, Namer, Placement},
         precondition::{self, Read},
         protection, staleness,
     },
@@ -404,6 +404,9 @@ pub(super) async fn delete(
         authorize::check(&app.policy, "delete_image", context, &image)?;
         precondition::write(headers, image.version)?;
         let expected = conditional.then_some(image.version);
+        if !image.attributes.protected {
+            crate::data::objects::refuse_cloned(app, &image.locations).await?;
+        }
         let deleted = match app.config.workers.reaper.keep_deleted.is_zero() {
             true => app.registry.delete_image(image.id, expected).await,
             false => app.registry.delay_delete(image.id, expected).await,
@@ -497,7 +500,9 @@ async fn changed(
             // Each is asked for its size.
             let now = data.locations.len();
             attribute::check_locations(now, change.count(now), &app.config.limits)?;
-            placement.apply(app, change, &mut data).await?;
+            placement
+                .apply(app, Namer::new(context, image.id), change, &mut data)
+                .await?;
             continue;
         }
         protection::check_change(&app.policy, context, &attributes, change)?;

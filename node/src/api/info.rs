@@ -92,11 +92,31 @@ fn properties(app: &App, store: &NamedStore) -> Value {
         .stores
         .iter()
         .find(|config| config.name == store.name);
-    match configured {
-        Some(config) if store.store.kind() == "file" => json!({
+    let Some(config) = configured else {
+        return json!({});
+    };
+    let part_size = config.settings("").part_size;
+    match store.store.kind() {
+        "file" => json!({
             "data_dir": config.path,
             "chunk_size": FILE_CHUNK_BYTES,
             "thin_provisioning": config.thin_provisioning,
+        }),
+        "rbd" => json!({
+            "chunk_size": part_size,
+            "pool": config.rbd.pool,
+            "thin_provisioning": config.thin_provisioning,
+            "fsid": glimpse_store::rbd::fsid(store.store.as_ref()),
+        }),
+        "s3" => json!({
+            "s3_store_large_object_size": part_size,
+            "s3_store_large_object_chunk_size": part_size,
+            "s3_store_thread_pools": config.parallel_parts,
+        }),
+        "swift" => json!({
+            "container": config.swift.container,
+            "large_object_size": part_size,
+            "large_object_chunk_size": part_size,
         }),
         _ => json!({}),
     }

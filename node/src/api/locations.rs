@@ -18,12 +18,12 @@ use crate::{
         error::ApiError,
         image_view::{self, separated},
         images, import,
-        placement::{self, BadLocation},
+        placement::{self, BadLocation, Namer},
         precondition,
     },
     app::App,
     auth::Context,
-    data::hashes::Algorithm,
+    data::{hashes::Algorithm, learn, objects},
 };
 
 /// `GET /v2/images/{id}/locations`
@@ -62,19 +62,20 @@ pub(super) async fn add(
         )));
     }
     authorize::check(&app.policy, "add_image_location", context, &image)?;
-    let store = placement::store_of(app, &url, None);
-    let mut roles = context.roles.iter().chain(&context.service_roles);
-    if !roles.any(|role| role == "service") && store.is_none() {
+    let found = Namer::new(context, image.id).find(app, &url, None);
+    if !placement::is_service(context) && found.is_none() {
         return Err(ApiError::forbidden(
             "http store must be enabled to use location API by normal user.",
         ));
     }
-    let store = store.ok_or(BadLocation::Invalid)?.name.clone();
+    let (store, url) = found.ok_or(BadLocation::Invalid)?;
     attribute::check_locations(0, 1, &app.config.limits)?;
-    app.outbound.check(&url).await.map_err(|refused| ApiError {
-        cause: refused.to_string(),
-        ..ApiError::bad_request("URI for add location does not pass filtering")
-    })?;
+    learn::filter(app, store, &url)
+        .await
+        .map_err(|refused| ApiError {
+            cause: refused.to_string(),
+            ..ApiError::bad_request("URI for add location does not pass filtering")
+        })?;
     let input = json!({
         "image_id": image.id.to_string(),
         "loc_url": url,
@@ -82,8 +83,8 @@ pub(super) async fn add(
     });
     let location = Location {
         url,
-        metadata: [("store".to_owned(), store.clone())].into(),
-        store,
+        metadata: [("store".to_owned(), store.name.clone())].into(),
+        store: store.name.clone(),
     };
     let making = import::Making {
         kind: TaskKind::LocationImport,
@@ -190,7 +191,7 @@ pub(super) async fn remove_from_store(
             )));
         };
         let mut data = ImageData::of(&image);
-        data.locations.remove(position);
+        objects::refuse_cloned(app, &[data.locations.remove(position)]).await?;
         let attributes = image.attributes.clone();
         let set = app
             .registry

@@ -1,8 +1,8 @@
 //! Locations that clients change: the operations of a PATCH on `/locations` (image-api 1.10), and what
 //! any location must fulfil before it is taken.
 //!
-//! Clients name locations of `http` stores only: `file`, `filesystem`, `swift+config` and everything
-//! else that could name what is the node's own is refused in every spelling (OSSA-2014-041,
+//! Users name locations of `http` stores only; admins and services also objects on the node's own servers, as Nova does
+//! with a snapshot. `file`, `filesystem` and `swift+config` are refused in every spelling (OSSA-2014-041,
 //! OSSA-2015-002). A URL is asked for its size before it is taken, through the filter of outbound
 //! fetches, and every failure of that has one text (OSSN-0078).
 
@@ -11,13 +11,18 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use glimpse_registry::{command::ImageData, image::Location, status::Status};
-use glimpse_store::http::is_location;
+use glimpse_registry::{
+    command::ImageData,
+    image::{ImageId, Location},
+    status::Status,
+};
+use glimpse_store::Located;
 use serde_json::{Map, Value};
 
 use crate::{
     api::attribute,
     app::{App, NamedStore},
+    auth::Context,
     data::{hashes::Algorithm, learn},
     stores::elsewhere::HOLDER,
 };
@@ -193,6 +198,7 @@ impl Placement {
     pub(super) async fn apply(
         &mut self,
         app: &App,
+        namer: Namer,
         change: &LocationChange,
         data: &mut ImageData,
     ) -> Result<(), BadLocation> {
@@ -225,7 +231,7 @@ impl Placement {
             }
             LocationChange::Add(at, wanted) => {
                 validate(data, std::slice::from_ref(wanted), algorithm)?;
-                let location = self.admit(app, wanted, data).await?;
+                let location = self.admit(app, namer, wanted, data).await?;
                 let end = data.locations.len();
                 data.locations
                     .insert(at.map_or(end, |at| at.min(end)), location);
@@ -234,7 +240,7 @@ impl Placement {
                 validate(data, wanted, algorithm)?;
                 if data.locations.is_empty() {
                     for wanted in wanted {
-                        let location = self.admit(app, wanted, data).await?;
+                        let location = self.admit(app, namer, wanted, data).await?;
                         data.locations.push(location);
                     }
                 } else {
@@ -250,15 +256,24 @@ impl Placement {
     async fn admit(
         &mut self,
         app: &App,
+        namer: Namer,
         wanted: &Wanted,
         data: &mut ImageData,
     ) -> Result<Location, BadLocation> {
-        let url = &wanted.url;
+        let found = namer.find(app, &wanted.url, wanted.metadata.get("store"));
+        let url = found.as_ref().map_or(&wanted.url, |(_, url)| url);
         if data.locations.iter().any(|location| location.url == *url) {
             return Err(BadLocation::Duplicate);
         }
-        let store = store_of(app, url, wanted.metadata.get("store"));
-        let store = store.ok_or(BadLocation::Invalid)?;
+        let (store, _) = found.as_ref().ok_or(BadLocation::Invalid)?;
+        // One object has several spellings, and would be deleted with the first of them.
+        let is_there = data
+            .locations
+            .iter()
+            .any(|location| location.store == store.name);
+        if is_there && store.store.capabilities().writable {
+            return Err(BadLocation::Duplicate);
+        }
         let size = match self.sizes.get(url) {
             Some(size) => *size,
             None => learn::size_at(app, store, url)
@@ -281,20 +296,55 @@ impl Placement {
     }
 }
 
-/// The `http` store that takes the URL: the one that is named, or the first of the heaviest.
-pub(super) fn store_of<'a>(
-    app: &'a App,
-    url: &str,
-    named: Option<&String>,
-) -> Option<&'a NamedStore> {
-    if !is_location(url) {
-        return None;
+/// Who names a location, and for which image.
+#[derive(Clone, Copy)]
+pub(super) struct Namer {
+    image: ImageId,
+    /// Who names an object on the node's servers can read and delete it with the node's rights (OSSN-0065).
+    is_trusted: bool,
+}
+
+impl Namer {
+    pub(super) fn new(context: &Context, image: ImageId) -> Self {
+        let is_trusted = context.is_admin || is_service(context);
+        Self { image, is_trusted }
     }
-    let fit = app.stores.by_name.values().filter(|store| {
-        store.store.kind() == "http" && named.is_none_or(|name| *name == store.name)
-    });
-    // Stable: the first of equal ones.
-    fit.min_by_key(|store| Reverse(store.weight))
+
+    /// The store that takes the URL, the one that is named or the first of the heaviest, and the URL as it is kept.
+    pub(super) fn find<'a>(
+        self,
+        app: &'a App,
+        url: &str,
+        named: Option<&String>,
+    ) -> Option<(&'a NamedStore, String)> {
+        let stores = app.stores.by_name.values();
+        let fit = stores.filter(|store| named.is_none_or(|name| *name == store.name));
+        let fit = fit.filter_map(|store| {
+            let Located { url, name } = store.store.locate(url)?;
+            name.is_none_or(|name| self.may_name(app, &name))
+                .then_some((store, url))
+        });
+        // Stable: the first of equal ones.
+        fit.min_by_key(|(store, _)| Reverse(store.weight))
+    }
+
+    /// Nobody names the object of another image: it would go with either of them.
+    fn may_name(self, app: &App, name: &str) -> bool {
+        let is_known = |id| {
+            let view = app.registry.read_local();
+            !matches!((view.image(id), view.id_taken(id)), (Ok(None), Ok(false)))
+        };
+        self.is_trusted
+            && !name
+                .parse()
+                .is_ok_and(|id| id != self.image && is_known(id))
+    }
+}
+
+/// Whether a service calls, for itself or for a user.
+pub(super) fn is_service(context: &Context) -> bool {
+    let mut roles = context.roles.iter().chain(&context.service_roles);
+    roles.any(|role| role == "service")
 }
 
 /// The same URLs, in another order or with other metadata. The store of each one stays.

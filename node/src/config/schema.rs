@@ -39,6 +39,12 @@ pub(crate) fn changed_keys(old: &Config, new: &Config) -> Vec<String> {
     if old.auth.keystone.password != new.auth.keystone.password && !found.contains(&password) {
         found.push(password);
     }
+    let mut stores = old.stores.iter().zip(&new.stores);
+    if stores.any(|(old, new)| old.s3 != new.s3 || old.swift != new.swift)
+        && !found.iter().any(|key| key == "stores")
+    {
+        found.push("stores".to_owned());
+    }
     found
 }
 

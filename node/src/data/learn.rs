@@ -19,16 +19,24 @@ use super::{
 };
 use crate::{
     app::{App, NamedStore},
-    outbound::shown,
+    outbound::{Refused, shown},
 };
 
 /// How often a change starts over because the image was changed by others.
 const ATTEMPTS: usize = 16;
 
+/// Whether a location may be fetched. That of a configured server leads nowhere else.
+pub async fn filter(app: &App, store: &NamedStore, url: &str) -> Result<(), Refused> {
+    match store.store.capabilities().one_server {
+        true => Ok(()),
+        false => app.outbound.check(url).await,
+    }
+}
+
 /// Bytes of what is at a URL that users may name; never 0. `None`: it cannot be had, which has one
 /// answer, whatever the cause (OSSN-0078).
 pub async fn size_at(app: &App, store: &NamedStore, url: &str) -> Option<u64> {
-    let cause = match app.outbound.check(url).await {
+    let cause = match filter(app, store, url).await {
         Err(refusal) => refusal.0.to_owned(),
         Ok(()) => match store.store.stat(url).await {
             Ok(stat) if stat.size > 0 && stat.size <= app.config.limits.image_size_cap => {

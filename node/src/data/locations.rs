@@ -1,4 +1,5 @@
-//! Where an image lies: its locations in the order in which they are asked, the preferred stores first, then by weight.
+//! Where an image lies: its locations in the order in which they are asked, the preferred stores first, then by weight;
+//! those of stores that are away or were just late come last.
 
 use std::sync::Arc;
 
@@ -8,7 +9,10 @@ use glimpse_store::Store;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::places::{self, Places, Reader};
-use crate::app::{NamedStore, Stores};
+use crate::{
+    app::{NamedStore, Stores},
+    stores::Health,
+};
 
 /// One of them.
 #[derive(Clone)]
@@ -21,6 +25,8 @@ pub struct Place {
     pub url: String,
     /// Which tiers of the cache get what is there.
     pub keep: Keep,
+    /// Of the store.
+    pub health: Arc<Health>,
     /// What is there goes out as it is.
     trusted: bool,
 }
@@ -49,9 +55,10 @@ impl Locations {
             .filter_map(|location| Some((location, stores.get(&location.store)?)))
             .collect();
         // Stable: equal ones stay in the order of the record.
-        list.sort_by_key(|(location, store)| {
+        list.sort_by_cached_key(|(location, store)| {
             let preferred = prefer.iter().position(|name| *name == location.store);
             (
+                store.health.is_doubtful(),
                 preferred.unwrap_or(usize::MAX),
                 std::cmp::Reverse(store.weight),
             )
@@ -66,6 +73,7 @@ impl Locations {
                 store,
                 url: location.url.clone(),
                 keep,
+                health: Arc::clone(&named.health),
                 trusted: named.trusted && keep == named.keep,
             };
             // Where this node has something of that name that is not it.

@@ -114,6 +114,15 @@ pub async fn finish(
 /// object at all, was not put and stays.
 pub async fn remove_key(named: &NamedStore, key: &str) -> Result<bool, StoreError> {
     let store = named.own().as_ref();
+    // Nobody waits for a store that is known to be away: the reaper has others to see to.
+    named.health.check()?;
+    match glimpse_store::discard_attempts(store, key).await {
+        // They keep no upload out, and the right to list them may be missing for good.
+        Err(error @ StoreError::Denied(_)) => {
+            tracing::warn!(store = named.name, key, %error, "parts of unfinished uploads may stay");
+        }
+        discarded => discarded?,
+    }
     let mut removed = false;
     for url in store.urls(key)? {
         match store.stat(&url).await {
@@ -137,6 +146,21 @@ pub async fn remove_key_everywhere(named: &NamedStore, key: &str) -> Result<bool
         all.remove_key(key).await;
     }
     Ok(removed)
+}
+
+/// `InUse` where machines or volumes are cloned from what is at one of the locations (image-api 7.3). A store that cannot
+/// say keeps nobody from deleting: it will refuse the reaper for as long as there are clones.
+pub async fn refuse_cloned(app: &App, locations: &[Location]) -> Result<(), StoreError> {
+    for location in locations {
+        if let Some(named) = app.stores.get(&location.store)
+            && named.store.capabilities().clones
+            && named.health.check().is_ok()
+            && named.store.has_clones(&location.url).await.unwrap_or(false)
+        {
+            return Err(StoreError::InUse);
+        }
+    }
+    Ok(())
 }
 
 /// Removes one object; says whether there was one.

@@ -1,5 +1,6 @@
 //! Where a missing chunk of an image comes from: in a cluster from the node that reads it for all (`once`), and else
-//! from the image's locations in their order (`locations`). One that fails, or whose bytes were refused, is followed by the next.
+//! from the image's locations in their order (`locations`). One that fails, or whose bytes were refused, is followed by the next;
+//! one that is late has the next asked besides.
 
 use std::{
     future::pending,
@@ -15,7 +16,7 @@ use bytes::Bytes;
 use futures_util::{
     StreamExt,
     future::{Either, select},
-    stream::BoxStream,
+    stream::{BoxStream, FuturesUnordered},
 };
 use glimpse_cache::{CHUNK_SIZE, ChunkName, Damage, Keep, Permit, Source, Work};
 use glimpse_store::{Store, StoreError};
@@ -145,81 +146,111 @@ impl ChunkSource {
             Some(places) => Some(places.take(&self.locations.reader).await),
             None => None,
         };
-        let list = &self.locations.list;
-        let first = self.next.load(Ordering::Relaxed);
-        let mut order: Vec<_> = (0..list.len())
-            .filter_map(|step| first.wrapping_add(step).checked_rem(list.len()))
-            .collect();
-        // Stable. One whose data was damaged elsewhere may be good here, but others are better.
-        order.sort_by_key(|index| {
-            let known = list.get(*index).and_then(|place| self.outages(place));
-            known.is_some_and(|(outages, asked)| outages.is_suspect(&asked))
-        });
+        let (mut order, mut asked) = (self.order().into_iter(), Vec::<&Place>::new());
+        let mut reads = FuturesUnordered::new();
         let mut failure = "no configured store holds the image".to_owned();
-        for index in order {
-            let Some(place) = list.get(index) else { break };
-            let Place {
-                name, store, url, ..
-            } = place;
-            let outages = self.outages(place);
-            // It may have been damaged on the way here: who found that asks again.
-            let rests = outages.filter(|_| !self.damaged.lock().contains(&index));
-            if let Some(cause) = rests.and_then(|(outages, asked)| outages.rests(&asked)) {
-                failure = format!("store {name}: {cause}");
-                continue;
+        loop {
+            let mut patience = None;
+            if let Some((index, place)) = order.next() {
+                reads.push(async move { (index, place, self.read_at(index, place, len).await) });
+                asked.push(place);
+                patience = place.health.hedge_after.filter(|_| order.len() > 0);
             }
-            let (patience, began) = (self.app.config.cache.fill_timeout, Instant::now());
-            let read = timeout(patience, read(store.as_ref(), url, self.offset, len)).await;
-            let read = read.unwrap_or_else(|_| Err(too_slow(patience)));
-            // The places are those of the first, and times of whole chunks can be compared.
-            if let Some(places) = places.filter(|_| index == 0) {
-                match &read {
-                    Ok(_) if len == CHUNK_SIZE => places.note(Some(began.elapsed())),
-                    Err(StoreError::Unavailable(_)) if outages.is_none() => places.note(None),
-                    Ok(_) | Err(_) => {}
-                }
-            }
-            if let Some((outages, asked)) = outages {
-                outages.note(&asked, read.as_ref().err());
-            }
-            match read {
-                Ok(bytes) => {
-                    if let Some(places) = places
-                        && self.owners.is_empty()
-                        && self.locations.reader.class != Class::Prefetch
-                        && self.unasked.is_none()
-                    {
-                        places.note_usual(self.began.elapsed());
-                    }
+            match timeout(patience.unwrap_or(Duration::MAX), reads.next()).await {
+                Ok(Some((index, place, Ok(bytes)))) => {
+                    let before = asked.iter().take_while(|other| other.name != place.name);
+                    before.for_each(|other| other.health.note_late());
                     self.next.store(index.wrapping_add(1), Ordering::Relaxed);
                     return Ok(bytes);
                 }
-                Err(error) => {
-                    if self.to_say("reading failed") {
-                        tracing::warn!(
-                            image.id = %self.locations.image,
-                            offset = self.offset,
-                            store = name,
-                            location = shown(url),
-                            %error,
-                            "reading a chunk failed"
-                        );
-                    }
-                    failure = format!("store {name}: {error}");
+                Ok(Some((_, place, Err(cause)))) => {
+                    failure = format!("store {}: {cause}", place.name)
                 }
+                Ok(None) => return Err(failure),
+                Err(_late) => {}
             }
         }
-        Err(failure)
     }
 
-    /// Failures of other people's servers. One of theirs is not one of a whole store of ours.
+    /// The locations, with their indexes, as they are to be asked now.
+    fn order(&self) -> Vec<(usize, &Place)> {
+        let mut order: Vec<_> = self.locations.iter().enumerate().collect();
+        let first = self.next.load(Ordering::Relaxed).checked_rem(order.len());
+        order.rotate_left(first.unwrap_or(0));
+        let damaged = self.damaged.lock().clone();
+        // Stable. One whose data was damaged elsewhere may be good here, but others are better.
+        order.sort_by_cached_key(|(index, place)| {
+            let is_suspect = self
+                .outages(place)
+                .is_some_and(|(outages, asked)| outages.is_suspect(&asked));
+            (
+                damaged.contains(index),
+                is_suspect,
+                place.health.is_doubtful(),
+            )
+        });
+        order
+    }
+
+    /// The chunk from one location.
+    async fn read_at(&self, index: usize, place: &Place, len: u32) -> Result<Vec<Bytes>, String> {
+        let Place {
+            name, store, url, ..
+        } = place;
+        let outages = self.outages(place);
+        // It may have been damaged on the way here: who found that asks again.
+        let rests = outages.filter(|_| !self.damaged.lock().contains(&index));
+        if let Some(cause) = rests.and_then(|(outages, asked)| outages.rests(&asked)) {
+            return Err(cause);
+        }
+        let (patience, began) = (self.app.config.cache.fill_timeout, Instant::now());
+        let read = timeout(patience, read(store.as_ref(), url, self.offset, len)).await;
+        let read = read.unwrap_or_else(|_| Err(too_slow(patience)));
+        // Of a store of ours that says how much it bears; of others' servers it says that one of them is away.
+        let is_strained =
+            store.capabilities().writable && matches!(read, Err(StoreError::Unavailable(_)));
+        let places = self.locations.places.as_ref().map(|(here, _)| here);
+        // The places are those of the first, and times of whole chunks can be compared.
+        if let Some(places) = places.filter(|_| index == 0)
+            && (is_strained || read.is_ok() && len == CHUNK_SIZE)
+        {
+            places.note(read.is_ok().then(|| began.elapsed()));
+        }
+        if let Some((outages, asked)) = outages.filter(|_| !is_strained) {
+            outages.note(&asked, read.as_ref().err());
+        }
+        let bytes = read.map_err(|error| {
+            if self.to_say("reading failed") {
+                tracing::warn!(
+                    image.id = %self.locations.image,
+                    offset = self.offset,
+                    store = name,
+                    location = shown(url),
+                    %error,
+                    "reading a chunk failed"
+                );
+            }
+            error.to_string()
+        })?;
+        if let Some(places) = places
+            && self.owners.is_empty()
+            && self.locations.reader.class != Class::Prefetch
+            && self.unasked.is_none()
+        {
+            places.note_usual(self.began.elapsed());
+        }
+        Ok(bytes)
+    }
+
+    /// What servers did not give lately. Disks are asked each time.
     fn outages<'a>(&'a self, place: &'a Place) -> Option<(&'a Outages, Asked<'a>)> {
         let asked = Asked {
             url: &place.url,
             version: self.locations.version,
             chunk: self.chunk,
         };
-        (place.store.kind() == "http").then_some((&self.app.data.outages, asked))
+        let can = place.store.capabilities();
+        (can.one_server || !can.writable).then_some((&self.app.data.outages, asked))
     }
 
     /// Who gave what was read last; `None`: nothing was read.

@@ -80,6 +80,8 @@ impl Staging {
         Ok(Self {
             parts: Arc::new(parts),
             named: NamedStore {
+                health: Arc::default(),
+                meter: Arc::default(),
                 name: STAGING.to_owned(),
                 description: String::new(),
                 weight: 0,

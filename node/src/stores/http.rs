@@ -102,7 +102,7 @@ impl Fetcher for Fetched {
             }
         };
         if data.is_some_and(|data| !fetch.head().is_of(data)) {
-            return Err(StoreError::Damaged("it was changed meanwhile".to_owned()));
+            return Err(StoreError::changed());
         }
         let reading = (fetch, url.to_owned(), Arc::clone(&self.standing));
         let pieces = stream::try_unfold(reading, |(mut fetch, url, standing)| async move {

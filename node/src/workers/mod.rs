@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::{task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use crate::{app::App, config::WorkersConfig};
+use crate::{app::App, config::WorkersConfig, stores::health};
 
 /// What a step left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -161,6 +161,16 @@ pub fn spawn_all(app: &Arc<App>, shutdown: &CancellationToken) -> WorkersHandle 
     }
     let importer = importer::Importer::new(Arc::clone(app));
     handle.spawn(importer, config.clone(), shutdown.clone());
+    // No workers: a probe may be broken off at any point, and none waits for that of another store.
+    let stores = app.stores.by_name.values();
+    for named in stores.filter(|named| named.store.capabilities().one_server) {
+        let watching = shutdown
+            .clone()
+            .run_until_cancelled_owned(health::watch(named.clone()));
+        handle
+            .tasks
+            .spawn(async { watching.await.unwrap_or_default() });
+    }
     handle
 }
 

@@ -318,6 +318,7 @@ impl Reaper {
         let named = self.app.place(&location.store).ok_or_else(|| {
             StoreError::Unavailable(format!("store {:?} is not configured", location.store))
         })?;
+        named.health.check()?;
         match objects::remove(named.of(location).as_ref(), &location.url).await {
             Ok(removed) => {
                 self.app

@@ -1,11 +1,11 @@
 //! Why a store call failed: one enum for all drivers, shaped by what the caller will do.
 
-use std::io;
+use std::{io, time::Duration};
 
 use rustix::io::Errno;
 
 /// Why a store call failed, shaped by what the caller will do. Messages hold no secret and no path.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
     /// No such object: 404 or 204.
     #[error("the store has no such object")]
@@ -49,7 +49,40 @@ pub(crate) struct KeptFree;
 /// Shorthand.
 pub type Result<T, E = StoreError> = std::result::Result<T, E>;
 
+/// For calls where it is no error that nothing is there.
+pub(crate) trait Found<T> {
+    /// `None` for `NotFound`.
+    fn found(self) -> Result<Option<T>>;
+}
+
+impl<T> Found<T> for Result<T> {
+    fn found(self) -> Result<Option<T>> {
+        match self {
+            Err(StoreError::NotFound) => Ok(None),
+            other => other.map(Some),
+        }
+    }
+}
+
 impl StoreError {
+    pub(crate) fn unavailable(why: impl ToString) -> Self {
+        Self::Unavailable(why.to_string())
+    }
+
+    /// No answer came for so long.
+    pub fn silent(time: Duration) -> Self {
+        Self::Unavailable(format!("it was silent for {time:?}"))
+    }
+
+    pub(crate) fn short(size: u64, wanted: u64) -> Self {
+        Self::Damaged(format!("it ends at byte {size}, not at {wanted}"))
+    }
+
+    /// It is not the data that [`crate::Stat::parts`] named any more.
+    pub fn changed() -> Self {
+        Self::Damaged("it was changed meanwhile".to_owned())
+    }
+
     /// What an error of the operating system means to the caller (image-api 7.3, file).
     pub fn from_io(error: &io::Error) -> Self {
         if error.get_ref().is_some_and(|cause| cause.is::<KeptFree>()) {

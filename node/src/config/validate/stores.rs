@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use super::NOT_BUILT;
+use glimpse_store::{rbd, s3, swift};
+
 use crate::config::{Config, Problem, StoreCache, StoreConfig};
 
 /// The directories of a store of files. `taken`: those of the stores before it.
@@ -34,19 +35,17 @@ impl Config {
     pub(super) fn check_stores(&self, found: &mut Vec<Problem>) {
         let mut names = BTreeSet::new();
         let mut paths = BTreeSet::new();
+        let mut on_servers = BTreeSet::new();
         for (index, store) in self.stores.iter().enumerate() {
             let key = |name: &str| format!("stores[{index}].{name}");
-            match store.kind.as_str() {
-                "file" => {}
-                "http" => self.check_http_store(store, &key, found),
-                "s3" | "swift" | "rbd" => found.push(Problem::new(
-                    key("type"),
-                    format!("{:?} {NOT_BUILT}", store.kind),
-                )),
-                other => found.push(Problem::new(
-                    key("type"),
-                    format!("{other:?} is no type of store: file, http"),
-                )),
+            check_driver(store, &key, found);
+            if let Some(place) = place_on_server(store)
+                && !on_servers.insert(place)
+            {
+                found.push(Problem::new(
+                    key(&store.kind),
+                    "names the place of another store",
+                ));
             }
             let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
             if store.name.is_empty() || !store.name.chars().all(plain) {
@@ -65,8 +64,14 @@ impl Config {
                     format!("{:?} is used twice", store.name),
                 ));
             }
-            if store.threads == 0 {
-                found.push(Problem::new(key("threads"), "must be at least 1"));
+            for (name, count) in [
+                ("threads", store.threads),
+                ("concurrent_calls", store.concurrent_calls),
+                ("parallel_parts", store.parallel_parts),
+            ] {
+                if count == 0 {
+                    found.push(Problem::new(key(name), "must be at least 1"));
+                }
             }
             if store.kind != "file" && store.cache == StoreCache::Trust {
                 found.push(Problem::new(
@@ -87,27 +92,78 @@ impl Config {
             ));
         }
     }
+}
 
-    fn check_http_store(
-        &self,
-        store: &StoreConfig,
-        key: &dyn Fn(&str) -> String,
-        found: &mut Vec<Problem>,
-    ) {
-        if store.default {
-            found.push(Problem::new(
-                key("default"),
-                "a store of type http takes no uploads",
-            ));
+/// Bytes of a part at most, for S3 and for Swift.
+const LARGEST_PART: u64 = 5 << 30;
+
+/// What the driver of a store needs.
+fn check_driver(store: &StoreConfig, key: &dyn Fn(&str) -> String, found: &mut Vec<Problem>) {
+    let mut refuse = |name: &str, message: &str| found.push(Problem::new(key(name), message));
+    let (kind, part) = (store.kind.as_str(), store.settings("").part_size);
+    match kind {
+        "http" if store.default => refuse("default", "a store of type http takes no uploads"),
+        "rbd" if !part.is_power_of_two() || !rbd::OBJECT_SIZES.contains(&part) => {
+            refuse("part_size", "must be a power of two from 4KiB to 32MiB");
         }
-        let file = store.https_ca_certificates_file.as_ref();
-        if let Some(path) = file
-            && let Err(cause) = std::fs::File::open(path)
-        {
-            found.push(Problem::new(
-                key("https_ca_certificates_file"),
-                format!("{}: {cause}", path.display()),
-            ));
+        "s3" if part < s3::LEAST_PART => refuse("part_size", "must be at least 5MiB"),
+        "s3" | "swift" if part > LARGEST_PART => refuse("part_size", "must be at most 5GiB"),
+        "file" | "http" | "rbd" | "s3" | "swift" => {}
+        other => refuse(
+            "type",
+            &format!("{other:?} is no type of store: file, http, rbd, s3, swift"),
+        ),
+    }
+    for (table, is_set, problems) in [
+        (
+            "rbd",
+            store.rbd != rbd::Config::default(),
+            store.rbd.problems(),
+        ),
+        ("s3", store.s3 != s3::Config::default(), store.s3.problems()),
+        (
+            "swift",
+            store.swift != swift::Config::default(),
+            store.swift.problems(),
+        ),
+    ] {
+        if table == kind {
+            for (name, message) in problems {
+                refuse(&format!("{table}.{name}"), message);
+            }
+        } else if is_set {
+            refuse(table, &format!("is set for a store of type {kind:?}"));
         }
     }
+    if let Some(path) = &store.https_ca_certificates_file
+        && let Err(cause) = std::fs::File::open(path)
+    {
+        refuse(
+            "https_ca_certificates_file",
+            &format!("{}: {cause}", path.display()),
+        );
+    }
+}
+
+/// Where on a server a store has its objects. Two stores in one place would take one object for two copies.
+fn place_on_server(store: &StoreConfig) -> Option<Vec<&str>> {
+    let StoreConfig {
+        kind,
+        rbd,
+        s3,
+        swift,
+        ..
+    } = store;
+    let names = match kind.as_str() {
+        "rbd" => vec![kind, &rbd.ceph_conf, &rbd.pool],
+        "s3" => vec![kind, &s3.endpoint, &s3.bucket],
+        "swift" => vec![kind, &swift.reference, &swift.container],
+        _ => return None,
+    };
+    Some(
+        names
+            .into_iter()
+            .map(|name| name.trim_end_matches('/'))
+            .collect(),
+    )
 }

@@ -356,6 +356,8 @@ pub(super) fn registry_config(dir: &TempDir, config: &Config) -> glimpse_registr
 
 pub(super) fn named_store(name: &str, store: Arc<dyn Store>) -> NamedStore {
     NamedStore {
+        health: Arc::default(),
+        meter: Arc::default(),
         name: name.to_owned(),
         description: String::new(),
         weight: 0,

@@ -35,7 +35,10 @@ impl Reaper {
             {
                 continue;
             }
-            let result = self.sweep_store(named).await;
+            let result = match named.health.check() {
+                Ok(()) => (self.sweep_attempts(named).await).and(self.sweep_store(named).await),
+                Err(error) => Err(StepError::store(name, error)),
+            };
             let pause = match result {
                 Ok(()) => self.config.sweep_interval,
                 Err(_) => self.config.sweep_interval.min(self.config.max_backoff),
@@ -44,6 +47,30 @@ impl Reaper {
             outcome = outcome.and(result);
         }
         outcome
+    }
+
+    /// Removes what uploads left on a server that was away when they failed.
+    async fn sweep_attempts(&self, named: &NamedStore) -> Result<(), StepError> {
+        let (name, store) = (&named.name, named.own());
+        let failed = |error| StepError::store(name, error);
+        let attempts = store.attempts(None).await.map_err(failed)?;
+        if !attempts.is_empty() {
+            // After the listing: an upload is recorded before it begins, so one that is not any more has ended.
+            drop(self.app.registry.read().await?);
+        }
+        let mut outcome = Ok(());
+        for attempt in attempts {
+            // Beside an image's data nothing is touched: a server that is behind may not know that they belong together.
+            if matches!(self.object(&attempt.key)?, Object::Leftover) {
+                tracing::info!(
+                    image.id = attempt.key,
+                    store = name,
+                    "removing an unfinished upload"
+                );
+                outcome = outcome.and(store.discard(&attempt).await);
+            }
+        }
+        outcome.map_err(failed)
     }
 
     /// Removes what unfinished puts left in one store, those of earlier processes and those that

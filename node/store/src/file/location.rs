@@ -13,10 +13,7 @@ use std::{
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
-use crate::{Result, StoreError};
-
-/// Bytes of a key at most (a file name has 255, and the temporary name adds to the key).
-const MAX_KEY: usize = 128;
+use crate::{Result, StoreError, key::is_key};
 
 /// What stays as it is in a URL path.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
@@ -25,12 +22,6 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'.')
     .remove(b'_')
     .remove(b'~');
-
-/// Whether `key` may be a file name: letters, digits and dashes.
-pub(super) fn is_key(key: &str) -> bool {
-    (1..=MAX_KEY).contains(&key.len())
-        && key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
-}
 
 /// Makes and reads the URLs of one store.
 pub(super) struct Locations {

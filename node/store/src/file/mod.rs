@@ -5,7 +5,6 @@
 //! a temporary name and no lock, and [`Store::remove_unfinished`] removes it. A marker in the directory
 //! says whose it is. A store can have several directories (`spread`).
 
-mod calls;
 mod config;
 pub mod disk;
 mod location;
@@ -32,13 +31,14 @@ use futures_util::{
 };
 
 use self::{
-    calls::Calls,
     disk::{Disk, Entries, File, Lock, RealDisk, make_folder},
-    location::{Locations, is_key},
+    location::Locations,
     room::{Room, Seldom},
     write::FileWrite,
 };
-use crate::{Capabilities, Listed, Result, Stat, Store, StoreError, Write};
+use crate::{
+    Capabilities, Listed, Result, Stat, Store, StoreError, Write, calls::Calls, key::is_key,
+};
 
 pub use config::Config;
 pub use owner::{MARKER, NotOurs, Owner};
@@ -166,6 +166,7 @@ impl Store for FileStore {
             writable: true,
             random_access: true,
             thin: self.config.thin_provisioning,
+            ..Capabilities::default()
         }
     }
 
@@ -206,8 +207,7 @@ impl Store for FileStore {
                 let piece = calls.run(move || file.read_at(start, len)).await?;
                 if piece.len() < len {
                     let end = start.saturating_add(piece.len() as u64);
-                    let text = format!("it ends at byte {end}, not at {}", rest.end);
-                    return Err(StoreError::Damaged(text));
+                    return Err(StoreError::short(end, rest.end));
                 }
                 let next = start.saturating_add(len as u64)..rest.end;
                 Ok(Some((piece, next)))

@@ -72,6 +72,7 @@ impl Store for SpreadStore {
             writable: true,
             random_access: true,
             thin: all.map(Store::capabilities).all(|each| each.thin),
+            ..Capabilities::default()
         }
     }
 

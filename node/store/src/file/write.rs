@@ -17,13 +17,13 @@ use tokio::{runtime::Handle, task::JoinHandle};
 
 use super::{
     Config, TEMPORARY,
-    calls::Calls,
     disk::{Disk, File},
     room::Room,
 };
 use crate::{
     Result, StoreError, Stored, Write,
     buffer::{BLOCK, Block, DIRECT_ALIGNMENT},
+    calls::Calls,
 };
 
 /// Runs of zeros of this many bytes become holes when provisioning is thin.

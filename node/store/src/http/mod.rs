@@ -1,7 +1,7 @@
 //! The `http` driver: objects of other servers, by their URLs; read only (image-api 7.2, 7.3).
 //!
 //! How an object is fetched (which addresses may be reached, redirects, certificates, resumption) is the
-//! caller's, through [`Fetcher`]: this crate knows no HTTP. What is left is what every driver owes: which
+//! caller's, through [`Fetcher`]: users name these URLs, so they pass the filter of all that users name. What is left is what every driver owes: which
 //! URLs are its own, and which calls it cannot do.
 
 mod location;
@@ -17,7 +17,7 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 
-use crate::{Capabilities, Listed, Result, Stat, Store, StoreError, Write};
+use crate::{Capabilities, Listed, Located, Result, Stat, Store, StoreError, Write};
 
 pub use location::is_location;
 
@@ -56,14 +56,18 @@ impl Store for HttpStore {
 
     fn capabilities(&self) -> Capabilities {
         Capabilities {
-            writable: false,
             random_access: true,
-            thin: false,
+            ..Capabilities::default()
         }
     }
 
     fn urls(&self, _: &str) -> Result<Vec<String>> {
         Err(READ_ONLY)
+    }
+
+    fn locate(&self, url: &str) -> Option<Located> {
+        let (url, name) = (url.to_owned(), None);
+        is_location(&url).then_some(Located { url, name })
     }
 
     async fn put(&self, _: &str, _: Option<u64>) -> Result<Box<dyn Write>> {
@@ -101,9 +105,5 @@ impl Store for HttpStore {
     /// Nothing is ours to list.
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
         Ok(stream::empty().boxed())
-    }
-
-    async fn remove_unfinished(&self) -> Result<u64> {
-        Ok(0)
     }
 }

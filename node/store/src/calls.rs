@@ -1,4 +1,4 @@
-//! Runs file system calls off the async threads: at most so many at once, and with a time limit.
+//! Runs calls that block off the async threads: at most so many at once, and with a time limit.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -6,15 +6,15 @@ use tokio::sync::Semaphore;
 
 use crate::{Result, StoreError};
 
-/// The gate that every file system call of one store passes.
+/// The gate that every such call of one store passes.
 #[derive(Clone)]
-pub(super) struct Calls {
+pub(crate) struct Calls {
     permits: Arc<Semaphore>,
     timeout: Option<Duration>,
 }
 
 impl Calls {
-    pub(super) fn new(threads: usize, timeout: Option<Duration>) -> Self {
+    pub(crate) fn new(threads: usize, timeout: Option<Duration>) -> Self {
         let permits = threads.clamp(1, Semaphore::MAX_PERMITS);
         Self {
             permits: Arc::new(Semaphore::new(permits)),
@@ -24,7 +24,7 @@ impl Calls {
 
     /// Runs `work` on a blocking thread. Past the time limit the caller gets an error, while the
     /// call keeps its place: a hung file system holds `threads` threads and no more.
-    pub(super) async fn run<T, F>(&self, work: F) -> Result<T>
+    pub(crate) async fn run<T, F>(&self, work: F) -> Result<T>
     where
         T: Send + 'static,
         F: FnOnce() -> io::Result<T> + Send + 'static,
@@ -39,7 +39,7 @@ impl Calls {
                 work()
             })
             .await
-            .map_err(|_| StoreError::Unavailable("a file system call did not end".into()))?
+            .map_err(|_| StoreError::Unavailable("a call did not end".into()))?
             .map_err(|error| StoreError::from_io(&error))
         };
         match self.timeout {

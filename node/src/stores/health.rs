@@ -1,0 +1,90 @@
+//! How the server of a store is: for operators, for the choice among the copies of an image, and for work that can wait.
+//!
+//! Whether it is away is found by probes alone. What fails for a client may be one damaged object.
+
+use std::time::{Duration, Instant};
+
+use glimpse_store::{Store, StoreError};
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+
+use crate::{app::NamedStore, config::StoreConfig};
+
+/// No image has it: to be told so proves server and credentials, and costs it nothing.
+const PROBE_KEY: &str = "00000000-glimpse-probe";
+
+/// Of one store; always well for those that have no server.
+#[derive(Debug, Default)]
+pub struct Health {
+    /// Why the last probe failed.
+    failure: Mutex<Option<StoreError>>,
+    /// When another copy was last quicker than its own.
+    late: Mutex<Option<Instant>>,
+    probe_interval: Duration,
+    timeout: Duration,
+    /// How long it has for a chunk before another copy is asked besides.
+    pub hedge_after: Option<Duration>,
+}
+
+impl Health {
+    /// Of a store on a server.
+    pub(super) fn new(store: &StoreConfig) -> Self {
+        Self {
+            probe_interval: store.probe_interval,
+            timeout: store.settings("").timeout,
+            hedge_after: store.hedge_after,
+            ..Self::default()
+        }
+    }
+
+    /// Why it cannot be used, as of the last probe.
+    pub fn check(&self) -> Result<(), StoreError> {
+        self.failure.lock().clone().map_or(Ok(()), Err)
+    }
+
+    /// Whether other copies are better asked first.
+    pub fn is_doubtful(&self) -> bool {
+        let was_late = self
+            .late
+            .lock()
+            .is_some_and(|at| at.elapsed() < self.probe_interval);
+        was_late || self.failure.lock().is_some()
+    }
+
+    /// Another copy gave a chunk that it was asked for first.
+    pub fn note_late(&self) {
+        *self.late.lock() = Some(Instant::now());
+    }
+}
+
+/// Asks a store once whether it is there.
+pub(crate) async fn probe(store: &dyn Store, patience: Duration) -> Result<(), StoreError> {
+    for url in store.urls(PROBE_KEY)? {
+        match timeout(patience, store.stat(&url)).await {
+            Ok(Ok(_) | Err(StoreError::NotFound)) => {}
+            Ok(Err(error)) => return Err(error),
+            Err(_) => return Err(StoreError::silent(patience)),
+        }
+    }
+    Ok(())
+}
+
+/// Keeps the health of a store up to date, for ever.
+pub(crate) async fn watch(named: NamedStore) {
+    let NamedStore {
+        name,
+        store,
+        health,
+        ..
+    } = named;
+    loop {
+        let failure = probe(store.as_ref(), health.timeout).await.err();
+        let before = std::mem::replace(&mut *health.failure.lock(), failure.clone());
+        match (before, failure) {
+            (None, Some(error)) => tracing::error!(store = name, %error, "a store cannot be used"),
+            (Some(_), None) => tracing::info!(store = name, "a store is back"),
+            (None, None) | (Some(_), Some(_)) => {}
+        }
+        sleep(health.probe_interval).await;
+    }
+}

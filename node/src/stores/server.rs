@@ -1,0 +1,33 @@
+//! Opens a store that lies on a server: its driver within the layers that guard it.
+
+use std::sync::Arc;
+
+use glimpse_store::{
+    Store, StoreError,
+    layers::{Deadline, Limit, guarded},
+    rbd::RbdStore,
+    s3::S3Store,
+    swift::SwiftStore,
+};
+
+use crate::config::StoreConfig;
+
+/// Nothing is asked of the server yet: one that is away keeps no node from starting. `cluster`: the id of whose objects
+/// are put. Blocks.
+pub(crate) fn open(store: &StoreConfig, cluster: &str) -> Result<Arc<dyn Store>, StoreError> {
+    // With its name: where two stores are one place under two spellings, neither cleans up what the other has put.
+    let settings = store.settings(&format!("{cluster}/{}", store.name));
+    let (deadline, retry) = (Deadline(settings.timeout), settings.retry);
+    let driver: Arc<dyn Store> = match store.kind.as_str() {
+        "rbd" => Arc::new(RbdStore::open(store.rbd.clone(), settings)),
+        "s3" => Arc::new(S3Store::open(store.s3.clone(), settings)?),
+        "swift" => Arc::new(SwiftStore::open(store.swift.clone(), settings)?),
+        _ => return Err(StoreError::Unsupported("there is no such driver")),
+    };
+    Ok(guarded(
+        driver,
+        Limit::new(store.concurrent_calls),
+        deadline,
+        retry,
+    ))
+}

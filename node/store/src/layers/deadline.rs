@@ -1,0 +1,30 @@
+//! No call waits for ever.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tokio::time::timeout;
+
+use super::{Call, Layer, Operation};
+use crate::{Result, StoreError};
+
+/// So many times as long may take what is many requests, each of which has its driver's own timeout.
+const MANY_REQUESTS: u32 = 40;
+
+/// A store that is silent for so long is `Unavailable`.
+#[derive(Debug, Clone, Copy)]
+pub struct Deadline(pub Duration);
+
+#[async_trait]
+impl Layer for Deadline {
+    async fn once<T: Send>(&self, operation: Operation, call: Call<'_, T>) -> Result<T> {
+        let limit = match operation {
+            Operation::Stat | Operation::Get | Operation::Read | Operation::Put => self.0,
+            Operation::Write | Operation::Delete | Operation::List => {
+                self.0.saturating_mul(MANY_REQUESTS)
+            }
+        };
+        let ended = timeout(limit, call).await;
+        ended.unwrap_or_else(|_| Err(StoreError::silent(limit)))
+    }
+}

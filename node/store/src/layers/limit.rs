@@ -1,0 +1,42 @@
+//! The bulkhead: a store that hangs holds so many connections and buffers, and no more.
+
+use std::{ops::Range, sync::Arc};
+
+use async_trait::async_trait;
+use futures_util::StreamExt as _;
+use tokio::sync::Semaphore;
+
+use super::{Call, Layer, Open, Operation};
+use crate::{Pieces, Result};
+
+/// Calls and ranges under way at once. Writes are not counted: who begins uploads bounds them.
+#[derive(Debug)]
+pub struct Limit(Arc<Semaphore>);
+
+impl Limit {
+    /// So many at most; others wait for their turn.
+    pub fn new(calls: usize) -> Self {
+        Self(Arc::new(Semaphore::new(
+            calls.clamp(1, Semaphore::MAX_PERMITS),
+        )))
+    }
+}
+
+#[async_trait]
+impl Layer for Limit {
+    async fn once<T: Send>(&self, operation: Operation, call: Call<'_, T>) -> Result<T> {
+        if operation == Operation::Write {
+            return call.await;
+        }
+        let _turn = self.0.acquire().await;
+        call.await
+    }
+
+    async fn read(self: Arc<Self>, range: Range<u64>, open: Open) -> Result<Pieces> {
+        let turn = Arc::clone(&self.0).acquire_owned().await;
+        let pieces = open(range).await?.inspect(move |_| {
+            let _held_by_the_stream = &turn;
+        });
+        Ok(pieces.boxed())
+    }
+}

@@ -1,0 +1,193 @@
+//! The connection to a cluster, for async code: made when it is needed, and anew when the cluster refuses it or is silent,
+//! which is how a new key is taken up. What blocks has a few threads, so a cluster that hangs holds those and no others.
+
+use std::{
+    io,
+    sync::{Arc, OnceLock},
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use rustix::io::Errno;
+use tokio::sync::OnceCell;
+
+use super::{
+    Config,
+    ffi::{Ceph, Image, Pool},
+    read::{self, Reader},
+};
+use crate::{
+    Result, StoreError,
+    calls::Calls,
+    remote::{Settings, recent::Recent},
+};
+
+/// A connection, or a failure to get one, lasts so long at least: each begins a dozen threads.
+const LEAST_LIFE: Duration = Duration::from_secs(1);
+
+/// What came of connecting, and when.
+type Connected = OnceCell<(Result<Arc<Session>>, Instant)>;
+
+pub(super) struct Client {
+    pub(super) config: Config,
+    pub(super) settings: Settings,
+    calls: Calls,
+    connected: Mutex<Arc<Connected>>,
+    /// Of the cluster, from the first connection on.
+    fsid: OnceLock<String>,
+}
+
+/// One connection.
+pub(super) struct Session {
+    pub(super) fsid: String,
+    pub(super) readers: Recent<OnceCell<Arc<Reader>>>,
+    pool: Arc<Pool>,
+    calls: Calls,
+    timeout: Duration,
+    /// Set once another one is to be made.
+    failed: OnceLock<()>,
+}
+
+impl Client {
+    pub(super) fn new(config: Config, settings: Settings) -> Self {
+        Self {
+            calls: Calls::new(settings.threads, None),
+            config,
+            settings,
+            connected: Mutex::default(),
+            fsid: OnceLock::new(),
+        }
+    }
+
+    pub(super) fn fsid(&self) -> Option<&str> {
+        self.fsid.get().map(String::as_str)
+    }
+
+    pub(super) async fn session(self: &Arc<Self>) -> Result<Arc<Session>> {
+        let connected = {
+            let mut connected = self.connected.lock();
+            match connected.get() {
+                Some((Ok(session), _)) if session.failed.get().is_none() => {
+                    return Ok(Arc::clone(session));
+                }
+                Some((_, since)) if since.elapsed() >= LEAST_LIFE => *connected = Arc::default(),
+                Some(_) | None => {}
+            }
+            Arc::clone(&connected)
+        };
+        let client = Arc::clone(self);
+        // In a task: when the first caller gives up, the next one does not begin another connection beside his.
+        let connecting = tokio::spawn(async move {
+            let connect = async || {
+                let session = client.calls.clone().run(move || Ok(client.connect())).await;
+                (session.flatten().map(Arc::new), Instant::now())
+            };
+            connected.get_or_init(connect).await.0.clone()
+        });
+        connecting.await.map_err(StoreError::unavailable)?
+    }
+
+    /// Blocks.
+    fn connect(&self) -> Result<Session> {
+        let missing =
+            || StoreError::unavailable("librbd.so.1 of Ceph 15 or later is not installed");
+        let timeout = self.settings.timeout;
+        let seconds = timeout.as_secs().max(1).to_string();
+        let options = [
+            (c"client_mount_timeout", seconds.as_str()),
+            (c"rados_mon_op_timeout", &seconds),
+            (c"rados_osd_op_timeout", &seconds),
+            // The node has a cache, and a write that has ended is to be durable.
+            (c"rbd_cache", "false"),
+            (c"rbd_non_blocking_aio", "true"),
+            // Standard error is the node's log. Ceph's own goes where its `log_file` says.
+            (c"log_to_stderr", "false"),
+            (c"err_to_stderr", "false"),
+        ];
+        // Never `NotFound`: that would be said of an image.
+        let refused = |(step, error): (&str, io::Error)| match error.kind() {
+            io::ErrorKind::PermissionDenied => StoreError::Denied(format!("{step}: {error}")),
+            _ => StoreError::Unavailable(format!("{step}: {error}")),
+        };
+        let pool = Pool::connect(Ceph::load().ok_or_else(missing)?, &self.config, &options);
+        let pool = Arc::new(pool.map_err(refused)?);
+        let fsid = pool.fsid().map_err(StoreError::unavailable)?;
+        if *self.fsid.get_or_init(|| fsid.clone()) != fsid {
+            return Err(StoreError::unavailable(
+                "its ceph_conf names another cluster than at the start",
+            ));
+        }
+        Ok(Session {
+            fsid,
+            readers: Recent::new(read::KEPT),
+            pool,
+            calls: self.calls.clone(),
+            timeout,
+            failed: OnceLock::new(),
+        })
+    }
+}
+
+impl Session {
+    /// Does what blocks, to its end also where nobody waits for it any more.
+    pub(super) async fn run<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Arc<Pool>) -> io::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let session = Arc::clone(self);
+        let work = move || Ok(work(&session.pool).map_err(|error| session.judge(&error)));
+        self.calls.run(work).await?
+    }
+
+    /// Waits for an asynchronous call.
+    pub(super) async fn wait<T>(&self, call: impl Future<Output = io::Result<T>>) -> Result<T> {
+        let ended = tokio::time::timeout(self.timeout, call).await;
+        let ended = ended.unwrap_or_else(|_| Err(Errno::TIMEDOUT.into()));
+        ended.map_err(|error| self.judge(&error))
+    }
+
+    fn judge(&self, error: &io::Error) -> StoreError {
+        match Errno::from_io_error(error) {
+            Some(Errno::BUSY) => return StoreError::InUse,
+            // The last: the cluster has this client on its blocklist.
+            Some(Errno::ACCESS | Errno::PERM | Errno::TIMEDOUT | Errno::SHUTDOWN) => {
+                let _ = self.failed.set(());
+            }
+            _ => {}
+        }
+        StoreError::from_io(error)
+    }
+}
+
+/// An open image in the hands of async code: it is closed on another thread.
+pub(super) struct Held(Option<Image>);
+
+impl Held {
+    pub(super) fn new(image: Image) -> Self {
+        Self(Some(image))
+    }
+
+    /// Closes it on this one. Blocks.
+    pub(super) fn close(mut self) {
+        self.0 = None;
+    }
+}
+
+impl std::ops::Deref for Held {
+    type Target = Image;
+
+    #[expect(clippy::expect_used, reason = "only its end takes it")]
+    fn deref(&self) -> &Image {
+        self.0.as_ref().expect("it is open")
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        if let Some(image) = self.0.take() {
+            // Not one of the runtime's, which other stores need. Without a thread it is closed here.
+            let thread = std::thread::Builder::new().name("rbd-close".into());
+            drop(thread.spawn(move || drop(image)));
+        }
+    }
+}

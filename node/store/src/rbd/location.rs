@@ -1,0 +1,60 @@
+//! Location URLs of the `rbd` driver: `rbd://fsid/pool/image/snapshot`, which Nova and Cinder clone from, and of old
+//! `rbd://image` (image-api 7.3).
+
+use super::Config;
+use crate::{
+    Result, StoreError,
+    key::{decode, encode},
+};
+
+/// The snapshot that holds an image's data.
+pub(super) const SNAPSHOT: &str = "snap";
+
+/// An image of the configured pool, if the cluster is the one that is connected to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Location {
+    pub(super) image: String,
+    /// The id of its cluster and the name of its snapshot; `None` in the old form.
+    full: Option<(String, String)>,
+}
+
+impl Location {
+    /// Where a key is put; in the old form while the cluster's id is not known.
+    pub(super) fn of_key(fsid: Option<&str>, key: &str) -> Self {
+        Self {
+            image: key.to_owned(),
+            full: fsid.map(|fsid| (fsid.to_owned(), SNAPSHOT.to_owned())),
+        }
+    }
+
+    pub(super) fn parse(config: &Config, url: &str) -> Result<Self> {
+        let parts = url.strip_prefix("rbd://").unwrap_or_default().split('/');
+        let parts: Option<Vec<_>> = parts.map(decode).collect();
+        match parts.as_deref() {
+            Some([image]) => Ok(Self::of_key(None, image)),
+            Some([fsid, pool, image, snapshot]) if *pool == config.pool => Ok(Self {
+                image: image.clone(),
+                full: Some((fsid.clone(), snapshot.clone())),
+            }),
+            _ => Err(StoreError::BadLocation),
+        }
+    }
+
+    pub(super) fn url(&self, config: &Config) -> String {
+        let (pool, image) = (encode(&config.pool), encode(&self.image));
+        match &self.full {
+            Some((fsid, snapshot)) => {
+                format!("rbd://{}/{pool}/{image}/{}", encode(fsid), encode(snapshot))
+            }
+            None => format!("rbd://{image}"),
+        }
+    }
+
+    pub(super) fn is_in(&self, cluster: &str) -> bool {
+        self.full.as_ref().is_none_or(|(fsid, _)| fsid == cluster)
+    }
+
+    pub(super) fn snapshot(&self) -> Option<&str> {
+        self.full.as_ref().map(|(_, snapshot)| snapshot.as_str())
+    }
+}

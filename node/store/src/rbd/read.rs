@@ -1,0 +1,60 @@
+//! Ranges of images, several pieces at once. An image stays open for the next range: opening it takes a dozen requests.
+
+use std::{ops::Range, sync::Arc, time::Duration};
+
+use futures_util::{StreamExt as _, stream};
+
+use super::{RbdStore, client::Held};
+use crate::{Pieces, Result, StoreError, buffer::BLOCK};
+
+/// How long an image stays open. No key, and short: one that others remove meanwhile reads as zeros.
+pub(super) const KEPT: Duration = Duration::from_secs(5);
+
+/// Pieces of one range that are read at once.
+const AT_ONCE: usize = 8;
+
+/// An image that is open to be read.
+pub(super) struct Reader {
+    image: Held,
+    size: u64,
+    id: String,
+}
+
+impl RbdStore {
+    /// With `id` of the image that has it alone.
+    pub(super) async fn read(
+        &self,
+        url: &str,
+        range: Range<u64>,
+        id: Option<&str>,
+    ) -> Result<Pieces> {
+        let (session, at) = self.find(url).await?;
+        let open = || {
+            session.run(move |pool| {
+                let image = pool.view(&at.image, at.snapshot())?;
+                let (size, id, image) = (image.size()?, image.id()?, Held::new(image));
+                Ok(Arc::new(Reader { image, size, id }))
+            })
+        };
+        let reader = Arc::clone(session.readers.of(url).get_or_try_init(open).await?);
+        if id.is_some_and(|id| id != reader.id) {
+            session.readers.forget(url);
+            return Err(StoreError::changed());
+        }
+        let end = range.end;
+        if end > reader.size {
+            return Err(StoreError::short(reader.size, end));
+        }
+        let pieces = stream::iter(range.step_by(BLOCK)).map(move |offset| {
+            let len = usize::try_from(end - offset).map_or(BLOCK, |left| left.min(BLOCK));
+            let (session, read) = (Arc::clone(&session), reader.image.read(offset, len));
+            async move {
+                match session.wait(read).await? {
+                    piece if piece.len() == len => Ok(piece),
+                    piece => Err(StoreError::short(offset + piece.len() as u64, end)),
+                }
+            }
+        });
+        Ok(pieces.buffered(AT_ONCE).boxed())
+    }
+}

@@ -1,0 +1,236 @@
+//! An upload: an image under its key, written by several calls at once. Its location names its snapshot, so that nothing
+//! is visible before that is made, last.
+
+use std::{collections::VecDeque, io, ops::Range, sync::Arc};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::{
+    FutureExt as _, TryFutureExt as _,
+    future::{BoxFuture, try_join_all},
+};
+
+use super::{
+    client::{Client, Held, Session},
+    ffi::{Image, Pool, Snapshot},
+    images::{self, MARK},
+    location::{Location, SNAPSHOT},
+};
+use crate::{
+    Attempt, Result, StoreError, Stored, Write,
+    buffer::{Buffer, Buffers},
+    errors::Found as _,
+    remote::{Count, mark, undo_aside, warn_of_rest},
+};
+
+/// Bytes of one call.
+const PIECE: usize = 4 << 20;
+
+/// Thin provisioning leaves out zeros in blocks of this size.
+const HOLE: usize = 64 << 10;
+
+/// An image of unknown size is doubled when it is full, by steps between these (image-api 7.3).
+const STEPS: (u64, u64) = (64 << 20, 8 << 30);
+
+pub(super) struct RbdWrite {
+    client: Arc<Client>,
+    session: Arc<Session>,
+    attempt: Attempt,
+    /// Until there is nothing to undo.
+    image: Option<Arc<Held>>,
+    count: Count,
+    /// The size of the image now, and where the next piece goes.
+    room: u64,
+    offset: u64,
+    buffers: Buffers,
+    filling: Option<Buffer>,
+    /// One for each piece, the oldest first.
+    writing: VecDeque<BoxFuture<'static, io::Result<()>>>,
+}
+
+impl RbdWrite {
+    pub(super) async fn begin(client: Arc<Client>, key: String, size: Option<u64>) -> Result<Self> {
+        let session = client.session().await?;
+        // Made where the image is, so that it is undone also where nobody waits for it any more.
+        let begun = Arc::clone(&session)
+            .run(move |pool| {
+                let (image, id) = create(&client, pool, &key)?;
+                Ok(Self {
+                    buffers: Buffers::new(client.settings.parallel_parts + 1, PIECE),
+                    client,
+                    session,
+                    attempt: Attempt { key, id },
+                    image: Some(Arc::new(Held::new(image))),
+                    count: Count::new(size),
+                    room: 0,
+                    offset: 0,
+                    filling: None,
+                    writing: VecDeque::new(),
+                })
+            })
+            .await;
+        begun
+            .found()?
+            .ok_or_else(|| StoreError::unavailable("its pool or data_pool is not there"))
+    }
+
+    fn image(&self) -> Result<Arc<Held>> {
+        self.image
+            .clone()
+            .ok_or_else(|| StoreError::unavailable("the upload has ended"))
+    }
+
+    async fn send(&mut self, piece: Bytes) -> Result<()> {
+        let (offset, end) = (self.offset, self.offset + piece.len() as u64);
+        if end > self.room {
+            let doubled = self.room + self.room.clamp(STEPS.0, STEPS.1);
+            self.resize(self.count.declared.unwrap_or(doubled)).await?;
+        }
+        self.wait(self.client.settings.parallel_parts.saturating_sub(1))
+            .await?;
+        let image = self.image()?;
+        let write = |run: Range<usize>| image.write(offset + run.start as u64, piece.slice(run));
+        let calls = match self.client.settings.thin_provisioning {
+            true => runs_of_data(&piece).into_iter().map(write).collect(),
+            false => vec![write(0..piece.len())],
+        };
+        if !calls.is_empty() {
+            self.writing
+                .push_back(try_join_all(calls).map_ok(drop).boxed());
+        }
+        self.offset = end;
+        Ok(())
+    }
+
+    /// Until no more than so many pieces are on their way.
+    async fn wait(&mut self, most: usize) -> Result<()> {
+        while self.writing.len() > most
+            && let Some(oldest) = self.writing.pop_front()
+        {
+            self.session.wait(oldest).await?;
+        }
+        Ok(())
+    }
+
+    async fn resize(&mut self, size: u64) -> Result<()> {
+        self.wait(0).await?;
+        if size != self.room {
+            let image = self.image()?;
+            self.session.run(move |_| image.resize(size)).await?;
+            self.room = size;
+        }
+        Ok(())
+    }
+
+    async fn commit(&mut self) -> Result<u64> {
+        let size = self.count.end()?;
+        if let Some(rest) = self.filling.take() {
+            self.send(rest.freeze()).await?;
+        }
+        self.resize(size).await?;
+        let image = self.image()?;
+        let seal = move |_: &_| {
+            image.flush()?;
+            image.snapshot(Snapshot::Create, SNAPSHOT)?;
+            image.snapshot(Snapshot::Protect, SNAPSHOT)
+        };
+        self.session.run(seal).await?;
+        self.close().await?;
+        Ok(size)
+    }
+
+    /// From then on the image can be removed.
+    fn close(&mut self) -> impl Future<Output = Result<()>> + use<> {
+        let (session, image) = (Arc::clone(&self.session), self.image.take());
+        let close = move |_: &_| {
+            image
+                .and_then(Arc::into_inner)
+                .map(Held::close)
+                .unwrap_or_default();
+            Ok(())
+        };
+        async move { session.run(close).await }
+    }
+
+    fn undo(&mut self) -> impl Future<Output = Result<()>> + use<> {
+        let (close, client, attempt) =
+            (self.close(), Arc::clone(&self.client), self.attempt.clone());
+        async move {
+            close.await?;
+            // That of the upload may be what failed.
+            let session = client.session().await?;
+            session
+                .run(move |pool| images::take_back(pool, &attempt))
+                .await
+        }
+    }
+}
+
+/// An empty image with its mark, open, and its id. Blocks.
+fn create(client: &Client, pool: &Arc<Pool>, key: &str) -> io::Result<(Image, String)> {
+    let order = client.settings.part_size.max(1).ilog2();
+    pool.create(key, order, &client.config.data_pool)?;
+    let marked = pool.edit(key).and_then(|image| {
+        image.set_metadata(MARK, &mark::new(&client.settings.owner, key))?;
+        let id = image.id()?;
+        Ok((image, id))
+    });
+    marked.inspect_err(|_| warn_of_rest(pool.remove(key).map_err(StoreError::unavailable)))
+}
+
+/// What is left of a piece without its blocks of zeros.
+fn runs_of_data(piece: &[u8]) -> Vec<Range<usize>> {
+    static ZEROS: [u8; HOLE] = [0; HOLE];
+    let mut runs: Vec<Range<usize>> = Vec::new();
+    for (start, block) in (0..).step_by(HOLE).zip(piece.chunks(HOLE)) {
+        match runs.last_mut() {
+            _ if ZEROS.starts_with(block) => {}
+            Some(run) if run.end == start => run.end += block.len(),
+            _ => runs.push(start..start + block.len()),
+        }
+    }
+    runs
+}
+
+#[async_trait]
+impl Write for RbdWrite {
+    async fn write(&mut self, mut data: Bytes) -> Result<()> {
+        self.count.add(data.len())?;
+        while !data.is_empty() {
+            // A copy: the caller has few buffers, and needs this one back.
+            let mut buffer = match self.filling.take() {
+                Some(buffer) => buffer,
+                None => self.buffers.take().await,
+            };
+            buffer.fill(&mut data);
+            match buffer.is_full() {
+                true => self.send(buffer.freeze()).await?,
+                false => self.filling = Some(buffer),
+            }
+        }
+        Ok(())
+    }
+
+    async fn finish(mut self: Box<Self>) -> Result<Stored> {
+        let committed = self.commit().await;
+        if committed.is_err() {
+            warn_of_rest(self.undo().await);
+        }
+        let url =
+            Location::of_key(Some(&self.session.fsid), &self.attempt.key).url(&self.client.config);
+        self.session.readers.forget(&url);
+        committed.map(|size| Stored { url, size })
+    }
+
+    async fn abort(mut self: Box<Self>) -> Result<()> {
+        self.undo().await
+    }
+}
+
+impl Drop for RbdWrite {
+    fn drop(&mut self) {
+        if self.image.is_some() {
+            undo_aside(self.undo());
+        }
+    }
+}

@@ -1,0 +1,389 @@
+//! An upload to an object store: one request where it is small, else parts side by side, which the server joins. A part
+//! stays in memory until the server has it, so that a failed request costs that part again and not the image.
+
+use std::{mem, sync::Arc};
+
+use async_trait::async_trait;
+use bytes::{Bytes, BytesMut};
+use reqwest::Response;
+use tokio::{
+    sync::Semaphore,
+    task::{JoinSet, spawn_blocking},
+};
+
+use super::{
+    Count, Settings, mark, undo_aside, warn_of_rest,
+    web::{self, Request},
+};
+use crate::{
+    Attempt, Result, Stat, Store, StoreError, Stored, Write, buffer::BLOCK, errors::Found as _,
+};
+
+/// Parts of one object at most: what S3 allows, and what Swift lists at once.
+const MOST_PARTS: u64 = 10_000;
+
+/// Where no size is declared, a part is this share of all before it once that is more than the configured size:
+/// [`MOST_PARTS`] then hold more than a million times that.
+const GROWTH: u64 = MOST_PARTS / 8;
+
+/// The requests of an upload, in a driver's protocol.
+#[async_trait]
+pub(crate) trait Server: Store + Clone {
+    /// What it compares a part with. Blocks.
+    fn checksum(blocks: &[Bytes]) -> String;
+    /// What it says of the object under a key now.
+    async fn head(&self, key: &str) -> Result<Head>;
+    /// Makes the bucket or container of a key, which was found missing, or says why not.
+    async fn make_place(&self, key: &str) -> Result<()>;
+    /// Puts an object of one part, with its [`mark`].
+    async fn put_whole(&self, key: &str, mark: &str, part: &Part) -> Result<()>;
+    /// Begins an object of several.
+    async fn begin(&self, key: &str, mark: &str) -> Result<Attempt>;
+    /// Puts one of them, counted from 1.
+    async fn put_part(&self, attempt: &Attempt, number: u32, part: &Part) -> Result<Response>;
+    /// Makes the object of all of them, which are in their order.
+    async fn join(&self, attempt: &Attempt, mark: &str, parts: &[Sent]) -> Result<()>;
+}
+
+/// What a server says of an object.
+pub(crate) struct Head {
+    size: u64,
+    etag: Option<String>,
+    mark: Option<String>,
+}
+
+impl Head {
+    /// Of an answer to HEAD, in which that header has the [`mark`].
+    pub(crate) fn of(answer: &Response, mark: &str) -> Result<Self> {
+        Ok(Self {
+            size: web::length(answer).ok_or_else(web::unreadable)?,
+            etag: web::etag(answer).map(str::to_owned),
+            mark: web::header(answer, mark).map(str::to_owned),
+        })
+    }
+
+    /// For this owner, of the object with this name.
+    pub(crate) fn stat(self, owner: &str, name: &str) -> Stat {
+        Stat {
+            size: self.size,
+            foreign: !mark::is_of(self.mark.as_deref(), owner, name),
+            parts: self.etag,
+        }
+    }
+}
+
+/// A part that is ready to be sent.
+pub(crate) struct Part {
+    blocks: Vec<Bytes>,
+    checksum: Option<String>,
+}
+
+impl Part {
+    /// Makes it the body of a request, with its checksum in that header.
+    pub(crate) fn within(&self, request: Request, header: &'static str) -> Request {
+        let request = request.body(self.blocks.clone());
+        match &self.checksum {
+            Some(checksum) => request.header(header, checksum),
+            None => request,
+        }
+    }
+}
+
+/// A part that the server has.
+pub(crate) struct Sent {
+    pub(crate) number: u32,
+    pub(crate) size: u64,
+    pub(crate) etag: String,
+}
+
+/// What the uploads of one store share.
+pub(crate) struct Uploads {
+    pub(crate) settings: Settings,
+    /// In blocks.
+    memory: Arc<Semaphore>,
+}
+
+impl Uploads {
+    pub(crate) fn new(settings: Settings) -> Arc<Self> {
+        let blocks = u32::try_from(settings.upload_memory / BLOCK as u64).unwrap_or(u32::MAX);
+        let memory = Arc::new(Semaphore::new(blocks as usize));
+        Arc::new(Self { settings, memory })
+    }
+
+    /// [`Store::put`] of the object that is to have this URL.
+    pub(crate) async fn put<S: Server>(
+        self: &Arc<Self>,
+        server: &S,
+        key: &str,
+        url: String,
+        size: Option<u64>,
+    ) -> Result<Box<dyn Write>> {
+        if server.head(key).await.found()?.is_some() {
+            return Err(StoreError::Exists);
+        }
+        let target = Target {
+            server: server.clone(),
+            uploads: Arc::clone(self),
+            mark: mark::new(&self.settings.owner, key),
+            key: key.to_owned(),
+            url,
+        };
+        Ok(Box::new(PartWrite {
+            target: Arc::new(target),
+            count: Count::new(size),
+            filling: Vec::new(),
+            filled: 0,
+            before: 0,
+            attempt: None,
+            parts: 0,
+            sending: JoinSet::new(),
+            sent: Vec::new(),
+        }))
+    }
+}
+
+/// Bytes of the part that comes after so many.
+fn part_size(least: u64, declared: Option<u64>, before: u64) -> u64 {
+    let needed = declared.map_or(before / GROWTH, |size| size.div_ceil(MOST_PARTS));
+    // No chunk lies in two of them.
+    needed.max(least).max(1).next_multiple_of(BLOCK as u64)
+}
+
+/// The object of one upload.
+struct Target<S> {
+    server: S,
+    uploads: Arc<Uploads>,
+    key: String,
+    mark: String,
+    url: String,
+}
+
+impl<S: Server> Target<S> {
+    async fn part(&self, blocks: Vec<BytesMut>) -> Result<Part> {
+        let checksums = self.uploads.settings.checksums;
+        let part = spawn_blocking(move || {
+            let blocks: Vec<_> = blocks.into_iter().map(BytesMut::freeze).collect();
+            let checksum = checksums.then(|| S::checksum(&blocks));
+            Part { blocks, checksum }
+        });
+        part.await.map_err(StoreError::unavailable)
+    }
+
+    /// Makes a request until it goes well or is given up. Where it finds nothing, bucket or container may be missing.
+    async fn insist<T, F: Future<Output = Result<T>>>(&self, request: impl Fn() -> F) -> Result<T> {
+        let once = || async {
+            if let Some(done) = request().await.found()? {
+                return Ok(done);
+            }
+            self.server.make_place(&self.key).await?;
+            let done = request().await.found()?;
+            done.ok_or_else(|| StoreError::unavailable("it has lost the upload"))
+        };
+        self.uploads.settings.retry.run(once).await
+    }
+
+    async fn begin(&self) -> Result<Attempt> {
+        let begin = || async {
+            let begun = self.server.begin(&self.key, &self.mark).await;
+            if let Err(StoreError::Unavailable(_)) = begun {
+                // It may have been begun all the same, under a name that was lost with the answer.
+                warn_of_rest(crate::discard_attempts(&self.server, &self.key).await);
+            }
+            begun
+        };
+        self.insist(begin).await
+    }
+
+    /// Has `request` make the object, unless it is there: by another, or by a request whose answer was lost.
+    async fn commit<F: Future<Output = Result<()>>>(
+        &self,
+        size: u64,
+        request: impl Fn() -> F,
+    ) -> Result<()> {
+        let commit = || async {
+            let head = match self.server.head(&self.key).await.found()? {
+                Some(head) => head,
+                None => match request().await {
+                    Ok(()) | Err(StoreError::Exists) => self.server.head(&self.key).await?,
+                    Err(error) => return Err(error),
+                },
+            };
+            if head.mark.as_ref() != Some(&self.mark) {
+                return Err(StoreError::Exists);
+            }
+            match head.size {
+                kept if kept == size => Ok(()),
+                kept => Err(StoreError::Unavailable(format!(
+                    "it has kept {kept} bytes of {size}"
+                ))),
+            }
+        };
+        self.insist(commit).await
+    }
+
+    /// Removes the object if this upload made it.
+    async fn take_back(&self) -> Result<()> {
+        let head = self.server.head(&self.key).await.found()?;
+        match head.and_then(|head| head.mark) {
+            Some(mark) if mark == self.mark => self.server.delete(&self.url).await,
+            _ => Ok(()),
+        }
+    }
+}
+
+struct PartWrite<S: Server> {
+    target: Arc<Target<S>>,
+    count: Count,
+    /// The next part, its bytes, and those of all parts before it.
+    filling: Vec<BytesMut>,
+    filled: u64,
+    before: u64,
+    /// From the first part on until there is nothing to undo.
+    attempt: Option<Attempt>,
+    parts: u32,
+    sending: JoinSet<Result<Sent>>,
+    sent: Vec<Sent>,
+}
+
+impl<S: Server> PartWrite<S> {
+    /// Sends what is filled, and waits until there is room for another part.
+    async fn send(&mut self) -> Result<()> {
+        let target = Arc::clone(&self.target);
+        let attempt = match &self.attempt {
+            Some(attempt) => attempt.clone(),
+            None => self.attempt.insert(target.begin().await?).clone(),
+        };
+        let (blocks, size) = (mem::take(&mut self.filling), mem::take(&mut self.filled));
+        self.before += size;
+        self.parts += 1;
+        let number = self.parts;
+        let needed = u32::try_from(blocks.len()).unwrap_or(u32::MAX);
+        let memory = Arc::clone(&target.uploads.memory).try_acquire_many_owned(needed);
+        // Nobody waits for what others hold: he goes on with the memory of one part, which is his own.
+        let beside = match memory {
+            Ok(_) => target.uploads.settings.parallel_parts.saturating_sub(1),
+            Err(_) => 0,
+        };
+        self.sending.spawn(async move {
+            let _memory = memory;
+            let part = target.part(blocks).await?;
+            let put = || target.server.put_part(&attempt, number, &part);
+            let answer = target.insist(put).await?;
+            let etag = web::etag(&answer).ok_or_else(web::unreadable)?.to_owned();
+            Ok(Sent { number, size, etag })
+        });
+        self.wait(beside).await
+    }
+
+    /// Until no more than so many parts are on their way.
+    async fn wait(&mut self, most: usize) -> Result<()> {
+        while self.sending.len() > most
+            && let Some(ended) = self.sending.join_next().await
+        {
+            self.sent.push(ended.map_err(StoreError::unavailable)??);
+        }
+        Ok(())
+    }
+
+    async fn commit(&mut self) -> Result<u64> {
+        let size = self.count.end()?;
+        let target = Arc::clone(&self.target);
+        let Target {
+            server, key, mark, ..
+        } = &*target;
+        if let Some(attempt) = self.attempt.clone() {
+            self.send().await?;
+            self.wait(0).await?;
+            self.sent.sort_by_key(|part| part.number);
+            target
+                .commit(size, || server.join(&attempt, mark, &self.sent))
+                .await?;
+            self.attempt = None;
+        } else {
+            let part = target.part(mem::take(&mut self.filling)).await?;
+            target
+                .commit(size, || server.put_whole(key, mark, &part))
+                .await?;
+        }
+        Ok(size)
+    }
+
+    /// Removes the parts.
+    fn undo(&mut self) -> impl Future<Output = Result<()>> + use<S> {
+        let (attempt, mut sending) = (self.attempt.take(), mem::take(&mut self.sending));
+        let target = Arc::clone(&self.target);
+        async move {
+            // One that was broken off could arrive after the others are gone.
+            while sending.join_next().await.is_some() {}
+            let Some(attempt) = attempt else {
+                return Ok(());
+            };
+            let retry = target.uploads.settings.retry;
+            retry.run(|| target.server.discard(&attempt)).await
+        }
+    }
+}
+
+#[async_trait]
+impl<S: Server> Write for PartWrite<S> {
+    async fn write(&mut self, mut data: Bytes) -> Result<()> {
+        self.count.add(data.len())?;
+        let least = self.target.uploads.settings.part_size;
+        while !data.is_empty() {
+            // Only once more has come: the last part is never empty.
+            if self.filled == part_size(least, self.count.declared, self.before) {
+                self.send().await?;
+            }
+            // A copy: the caller has few buffers, and needs this one back.
+            let begun = self.filling.pop_if(|block| block.len() < BLOCK);
+            let mut block = begun.unwrap_or_else(|| BytesMut::with_capacity(BLOCK));
+            let taken = data.split_to(data.len().min(BLOCK - block.len()));
+            block.extend_from_slice(&taken);
+            self.filled += taken.len() as u64;
+            self.filling.push(block);
+        }
+        Ok(())
+    }
+
+    async fn finish(mut self: Box<Self>) -> Result<Stored> {
+        let committed = self.commit().await;
+        if committed.is_err() {
+            warn_of_rest(self.target.take_back().await);
+            warn_of_rest(self.undo().await);
+        }
+        let url = self.target.url.clone();
+        committed.map(|size| Stored { url, size })
+    }
+
+    async fn abort(mut self: Box<Self>) -> Result<()> {
+        self.undo().await
+    }
+}
+
+impl<S: Server> Drop for PartWrite<S> {
+    fn drop(&mut self) {
+        if self.attempt.is_some() {
+            undo_aside(self.undo());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_largest_object_of_s3_fits_into_its_parts_whether_its_size_is_declared_or_not() {
+        let (least, largest) = (5 << 20, 5 << 40);
+        for declared in [None, Some(largest)] {
+            let (mut bytes, mut parts) = (0, 0);
+            while bytes < largest {
+                let part = part_size(least, declared, bytes);
+                assert!((least..=5 << 30).contains(&part));
+                (bytes, parts) = (bytes + part, parts + 1);
+            }
+            assert!(parts <= MOST_PARTS, "{parts}");
+        }
+        assert_eq!(part_size(least, None, 5 << 30), least);
+    }
+}

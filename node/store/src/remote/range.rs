@@ -1,0 +1,100 @@
+//! A range of an object over HTTP (RFC 9110 14). Nothing of an answer is believed: a client library notices neither a
+//! 200 in place of a 206, nor another range than was asked for, nor a body that ends early where no length was told.
+
+use std::ops::Range;
+
+use futures_util::{StreamExt as _, stream};
+use http::StatusCode;
+use reqwest::Response;
+
+use super::web::{self, Request};
+use crate::{Pieces, Result, StoreError};
+
+/// Asks for a range, which is not empty.
+pub(crate) fn ask(request: Request, range: &Range<u64>) -> Request {
+    request.header("range", format!("bytes={}-{}", range.start, range.end - 1))
+}
+
+/// The bytes of a successful answer to [`ask`], all and no others; with `etag` of that version of the object alone.
+pub(crate) fn pieces(answer: Response, range: &Range<u64>, etag: Option<&str>) -> Result<Pieces> {
+    let told = web::header(&answer, "content-range");
+    check(answer.status(), told, web::length(&answer), range)?;
+    if etag.is_some_and(|etag| web::etag(&answer) != Some(etag)) {
+        return Err(StoreError::changed());
+    }
+    let reading = (answer, range.end - range.start);
+    let pieces = stream::try_unfold(reading, |(mut answer, left)| async move {
+        match answer.chunk().await.map_err(web::failed)? {
+            None if left == 0 => Ok(None),
+            None => Err(StoreError::unavailable("its answer ends early")),
+            Some(piece) => match left.checked_sub(piece.len() as u64) {
+                Some(left) => Ok(Some((piece, (answer, left)))),
+                None => Err(StoreError::unavailable("its answer is too long")),
+            },
+        }
+    });
+    Ok(pieces.boxed())
+}
+
+fn check(
+    status: StatusCode,
+    content_range: Option<&str>,
+    length: Option<u64>,
+    wanted: &Range<u64>,
+) -> Result<()> {
+    let told = match status {
+        StatusCode::PARTIAL_CONTENT => content_range.and_then(parse),
+        _ => length.map(|size| (0..size, size)),
+    };
+    let fits = length.is_none_or(|length| length == wanted.end - wanted.start);
+    match told {
+        Some((_, size)) if size < wanted.end => Err(StoreError::short(size, wanted.end)),
+        Some((range, _)) if range == *wanted && fits => Ok(()),
+        _ => Err(StoreError::unavailable(
+            "it answers with other bytes than were asked for",
+        )),
+    }
+}
+
+/// The range and the size of the whole in `bytes 0-9/100`.
+fn parse(content_range: &str) -> Option<(Range<u64>, u64)> {
+    let (range, size) = content_range.strip_prefix("bytes ")?.split_once('/')?;
+    let (first, last) = range.split_once('-')?;
+    let end = last.parse::<u64>().ok()?.checked_add(1)?;
+    Some((first.parse().ok()?..end, size.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_very_range_that_was_asked_for_is_taken() {
+        for (status, told, length, wanted, verdict) in [
+            (206, Some("bytes 5-9/20"), Some(5), 5..10, "taken"),
+            (206, Some("bytes 5-9/20"), None, 5..10, "taken"),
+            (200, None, Some(20), 0..20, "taken"),
+            (206, Some("bytes 5-7/8"), Some(3), 5..10, "damaged"),
+            (200, None, Some(0), 0..1, "damaged"),
+            (206, Some("bytes 4-8/20"), Some(5), 5..10, "again"),
+            (206, Some("bytes 5-9/20"), Some(6), 5..10, "again"),
+            (
+                206,
+                Some("bytes 5-18446744073709551615/20"),
+                None,
+                5..10,
+                "again",
+            ),
+            (206, None, Some(5), 5..10, "again"),
+            (200, Some("bytes 5-9/20"), Some(20), 5..10, "again"),
+            (200, None, None, 0..20, "again"),
+        ] {
+            let found = match check(status.try_into().unwrap(), told, length, &wanted) {
+                Ok(()) => "taken",
+                Err(StoreError::Damaged(_)) => "damaged",
+                Err(_) => "again",
+            };
+            assert_eq!(found, verdict, "{status} {told:?} {length:?}");
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! Signatures of requests (AWS Signature Version 4), and where their credentials come from.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use http::request::Parts;
+use parking_lot::Mutex;
+use reqsign_aws_v4::{
+    Credential, DefaultCredentialProvider, ProfileCredentialProvider, RequestSigner,
+    StaticCredentialProvider,
+};
+use reqsign_core::{Context, Error, FileRead, HttpSend, OsEnv, Signer, crypto::CryptoProvider};
+use ring::{digest, hmac};
+
+use super::Config;
+use crate::{
+    Result, StoreError,
+    remote::{
+        Settings,
+        web::{Request, Web},
+    },
+};
+
+/// Credentials that are refused are looked for anew so often at most.
+const RENEW: Duration = Duration::from_secs(1);
+
+/// Signs the requests of one store.
+pub(super) struct Auth {
+    context: Context,
+    /// With the credentials that it has found, and when it last had to forget them.
+    signer: Mutex<(Signer<Credential>, Option<Instant>)>,
+}
+
+impl Auth {
+    /// Looks for nothing yet. Blocks.
+    pub(super) fn new(config: &Config, timeout: Duration) -> Result<Self> {
+        // Who gives out credentials is trusted as the system says, however the store is; and where there is nobody,
+        // there is time left to say so.
+        let settings = Settings {
+            timeout: timeout / 4,
+            ..Settings::default()
+        };
+        let system = System(Arc::new(Web::new(&settings)?));
+        let context = Context::new()
+            .with_crypto(Ring)
+            .with_file_read(system.clone());
+        let signs = RequestSigner::new("s3", &config.region);
+        let (context, signer) = if !config.access_key.is_empty() {
+            let keys = StaticCredentialProvider::new(
+                config.access_key.reveal(),
+                config.secret_key.reveal(),
+            );
+            (context.clone(), Signer::new(context, keys, signs))
+        } else if !config.credentials_file.is_empty() {
+            let file = ProfileCredentialProvider::new()
+                .with_credentials_file(&config.credentials_file)
+                .with_profile(&config.profile);
+            (context.clone(), Signer::new(context, file, signs))
+        } else {
+            let context = context.with_env(OsEnv).with_http_send(system);
+            let chain = DefaultCredentialProvider::builder().no_sso().no_process();
+            (context.clone(), Signer::new(context, chain.build(), signs))
+        };
+        let signer = Mutex::new((signer, None));
+        Ok(Self { context, signer })
+    }
+
+    pub(super) async fn sign(&self, head: &mut Parts) -> Result<()> {
+        let signer = self.signer.lock().0.clone();
+        // Its text may quote a file of secrets.
+        let none = |_| StoreError::Denied("no credentials were found for it".to_owned());
+        signer.sign(head, None).await.map_err(none)
+    }
+
+    /// The server has refused the credentials: there may be new ones by now.
+    pub(super) fn renew(&self) {
+        let (signer, renewed) = &mut *self.signer.lock();
+        if renewed.is_none_or(|at| at.elapsed() >= RENEW) {
+            *signer = signer.clone().with_context(self.context.clone());
+            *renewed = Some(Instant::now());
+        }
+    }
+}
+
+/// Files and servers that have credentials.
+#[derive(Debug, Clone)]
+struct System(Arc<Web>);
+
+impl FileRead for System {
+    async fn file_read(&self, path: &str) -> Result<Vec<u8>, Error> {
+        Ok(tokio::fs::read(path).await?)
+    }
+}
+
+impl HttpSend for System {
+    async fn http_send(
+        &self,
+        request: http::Request<Bytes>,
+    ) -> Result<http::Response<Bytes>, Error> {
+        let failed = |error: StoreError| Error::unexpected(error.to_string());
+        let (mut head, body) = request.into_parts();
+        head.headers.insert("content-length", body.len().into());
+        let request = Request::new(head.method.clone(), []).body(vec![body]);
+        let answer = self.0.send(head, &request).await.map_err(failed)?;
+        let head = http::Response::builder().status(answer.status());
+        Ok(head.body(self.0.document(answer).await.map_err(failed)?.into())?)
+    }
+}
+
+/// The hashes of the library that TLS has already.
+#[derive(Debug)]
+struct Ring;
+
+impl CryptoProvider for Ring {
+    fn sha1(&self, input: &[u8]) -> Result<[u8; 20], Error> {
+        array(digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, input))
+    }
+
+    fn sha256(&self, input: &[u8]) -> Result<[u8; 32], Error> {
+        array(digest::digest(&digest::SHA256, input))
+    }
+
+    fn hmac_sha1(&self, key: &[u8], input: &[u8]) -> Result<[u8; 20], Error> {
+        let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, key);
+        array(hmac::sign(&key, input))
+    }
+
+    fn hmac_sha256(&self, key: &[u8], input: &[u8]) -> Result<[u8; 32], Error> {
+        array(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), input))
+    }
+}
+
+fn array<const N: usize>(hash: impl AsRef<[u8]>) -> Result<[u8; N], Error> {
+    let array = hash.as_ref().try_into();
+    array.map_err(|_| Error::unexpected("a hash of another length"))
+}

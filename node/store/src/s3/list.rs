@@ -1,0 +1,79 @@
+//! What a bucket holds: ListObjects, in its first version, which every server has, and ListMultipartUploads. A bucket
+//! that is not there holds nothing.
+
+use http::Method;
+use serde::Deserialize;
+
+use super::{S3Store, location};
+use crate::{
+    Attempt, Listed, Result,
+    errors::Found as _,
+    key::is_key,
+    remote::{pages::Page, web::Request},
+};
+
+/// A page of either.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Listing {
+    is_truncated: bool,
+    #[serde(default)]
+    contents: Vec<Object>,
+    #[serde(default)]
+    upload: Vec<Upload>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Object {
+    key: String,
+    size: u64,
+}
+
+#[derive(Clone, Default, PartialEq, Eq, Hash, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Upload {
+    key: String,
+    upload_id: String,
+}
+
+impl S3Store {
+    pub(super) async fn objects_after(self, marker: String) -> Result<Page<Listed, String>> {
+        let page = self
+            .page(Request::new(Method::GET, []).filter("marker", &marker))
+            .await?;
+        let last = page.contents.last().map_or(marker, |last| last.key.clone());
+        let ours = page
+            .contents
+            .into_iter()
+            .filter(|object| is_key(&object.key));
+        let listed = ours.map(|Object { key, size }| {
+            let url = location::url(&self.config, &key);
+            Listed { key, url, size }
+        });
+        Ok((listed.collect(), page.is_truncated.then_some(last)))
+    }
+
+    pub(super) async fn attempts_after(
+        self,
+        key: Option<String>,
+        marker: Upload,
+    ) -> Result<Page<Attempt, Upload>> {
+        let request = Request::new(Method::GET, [])
+            .query("uploads", "")
+            .filter("prefix", key.as_deref().unwrap_or_default())
+            .filter("key-marker", &marker.key)
+            .filter("upload-id-marker", &marker.upload_id);
+        let page = self.page(request).await?;
+        let last = page.upload.last().cloned().unwrap_or(marker);
+        let is_wanted =
+            |found: &Upload| is_key(&found.key) && key.iter().all(|key| *key == found.key);
+        let wanted = page.upload.into_iter().filter(is_wanted);
+        let attempts = wanted.map(|Upload { key, upload_id: id }| Attempt { key, id });
+        Ok((attempts.collect(), page.is_truncated.then_some(last)))
+    }
+
+    async fn page(&self, request: Request) -> Result<Listing> {
+        Ok(self.client.ask(&request).await.found()?.unwrap_or_default())
+    }
+}

@@ -1,0 +1,142 @@
+//! The `s3` driver: objects of one bucket, each named by its key, at AWS or any server that speaks as it does.
+
+mod auth;
+mod client;
+mod config;
+mod list;
+mod location;
+mod write;
+
+use std::{ops::Range, sync::Arc};
+
+use async_trait::async_trait;
+use futures_util::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
+use http::Method;
+
+use self::client::Client;
+pub use self::config::{Addressing, Config};
+use crate::{
+    Attempt, Capabilities, Listed, Located, Pieces, Result, Stat, Store, Write,
+    errors::Found as _,
+    key,
+    remote::{
+        Settings, pages,
+        parts::{Server as _, Uploads},
+        range,
+        web::Request,
+    },
+};
+
+/// Bytes of every part but the last at least.
+pub const LEAST_PART: u64 = 5 << 20;
+
+/// The region of servers that know of none, and the one that a new bucket must not name.
+const FIRST_REGION: &str = "us-east-1";
+
+/// A store of objects in a bucket. Clones are the same.
+#[derive(Clone)]
+pub struct S3Store {
+    config: Arc<Config>,
+    client: Arc<Client>,
+    uploads: Arc<Uploads>,
+}
+
+impl S3Store {
+    /// Asks the server nothing yet; fails where the certificates cannot be read. Blocks.
+    pub fn open(config: Config, settings: Settings) -> Result<Self> {
+        Ok(Self {
+            client: Arc::new(Client::new(&config, &settings)?),
+            config: Arc::new(config),
+            uploads: Uploads::new(settings),
+        })
+    }
+
+    fn url(&self, key: &str) -> Result<String> {
+        Ok(location::url(&self.config, key::check(key)?))
+    }
+
+    async fn read(&self, url: &str, range: Range<u64>, etag: Option<&str>) -> Result<Pieces> {
+        let request = Request::new(Method::GET, [location::name(&self.config, url)?]);
+        if range.is_empty() {
+            return Ok(stream::empty().boxed());
+        }
+        let answer = self.client.send(&range::ask(request, &range)).await?;
+        range::pieces(answer, &range, etag)
+    }
+}
+
+#[async_trait]
+impl Store for S3Store {
+    fn kind(&self) -> &'static str {
+        "s3"
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities {
+            writable: true,
+            random_access: true,
+            one_server: true,
+            ..Capabilities::default()
+        }
+    }
+
+    fn urls(&self, key: &str) -> Result<Vec<String>> {
+        Ok(vec![self.url(key)?])
+    }
+
+    fn locate(&self, url: &str) -> Option<Located> {
+        let name = location::name(&self.config, url).ok()?;
+        Some(Located {
+            url: location::url(&self.config, name),
+            name: Some(name.to_owned()),
+        })
+    }
+
+    async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
+        self.uploads.put(self, key, self.url(key)?, size).await
+    }
+
+    async fn get(&self, url: &str, range: Range<u64>) -> Result<Pieces> {
+        self.read(url, range, None).await
+    }
+
+    async fn get_part(&self, url: &str, range: Range<u64>, data: &str) -> Result<Pieces> {
+        self.read(url, range, Some(data)).await
+    }
+
+    async fn stat(&self, url: &str) -> Result<Stat> {
+        let name = location::name(&self.config, url)?;
+        let head = self.head(name).await?;
+        Ok(head.stat(&self.uploads.settings.owner, name))
+    }
+
+    async fn delete(&self, url: &str) -> Result<()> {
+        let name = location::name(&self.config, url)?;
+        // DELETE does not say whether there was anything.
+        self.head(name).await?;
+        let request = Request::new(Method::DELETE, [name]);
+        self.client.send(&request).await.map(drop)
+    }
+
+    async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
+        let store = self.clone();
+        let page = move |marker| store.clone().objects_after(marker);
+        Ok(pages::all(self.uploads.settings.retry, page))
+    }
+
+    async fn attempts(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
+        let (store, key) = (self.clone(), key.map(str::to_owned));
+        let page = move |marker| store.clone().attempts_after(key.clone(), marker);
+        pages::all(self.uploads.settings.retry, page)
+            .try_collect()
+            .await
+    }
+
+    async fn discard(&self, attempt: &Attempt) -> Result<()> {
+        let request = write::about(Method::DELETE, attempt);
+        self.client.send(&request).await.found().map(drop)
+    }
+}

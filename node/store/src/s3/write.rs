@@ -1,0 +1,109 @@
+//! The requests of an upload: PutObject, or a multipart upload.
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use http::Method;
+use reqwest::Response;
+use ring::digest;
+use serde::Deserialize;
+
+use super::{FIRST_REGION, S3Store};
+use crate::{
+    Attempt, Result, StoreError,
+    remote::{
+        parts::{Head, Part, Sent, Server},
+        web::Request,
+    },
+};
+
+const MARK: &str = "x-amz-meta-glimpse-put";
+
+/// It is signed, and so the one checksum that every server compares.
+const CHECKSUM: &str = "x-amz-content-sha256";
+
+/// A request about a multipart upload.
+pub(super) fn about(method: Method, attempt: &Attempt) -> Request {
+    Request::new(method, [attempt.key.as_str()]).query("uploadId", &attempt.id)
+}
+
+impl S3Store {
+    /// Makes an object, but none in place of another where the server can see to that.
+    async fn create(&self, request: Request) -> Result<()> {
+        let careful = request.clone().header("if-none-match", "*");
+        let answer = match self.client.send(&careful).await {
+            Err(StoreError::Unsupported(_)) => self.client.send(&request).await,
+            answer => answer,
+        };
+        self.client.body(answer?).await.map(drop)
+    }
+}
+
+#[async_trait]
+impl Server for S3Store {
+    fn checksum(blocks: &[Bytes]) -> String {
+        let mut hash = digest::Context::new(&digest::SHA256);
+        blocks.iter().for_each(|block| hash.update(block));
+        hex::encode(hash.finish())
+    }
+
+    async fn head(&self, key: &str) -> Result<Head> {
+        let request = Request::new(Method::HEAD, [key]);
+        Head::of(&self.client.send(&request).await?, MARK)
+    }
+
+    async fn make_place(&self, _: &str) -> Result<()> {
+        if !self.config.create_bucket {
+            return Err(StoreError::unavailable(
+                "its bucket is not there (create_bucket), or has lost the upload",
+            ));
+        }
+        let mut request = Request::new(Method::PUT, []);
+        if self.config.region != FIRST_REGION {
+            let place = format!(
+                "<LocationConstraint>{}</LocationConstraint>",
+                self.config.region
+            );
+            let body = format!("<CreateBucketConfiguration>{place}</CreateBucketConfiguration>");
+            request = request.body(vec![body.into()]);
+        }
+        match self.client.send(&request).await {
+            Ok(_) | Err(StoreError::Exists) => Ok(()),
+            Err(StoreError::NotFound) => Err(StoreError::unavailable("it makes no bucket")),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn put_whole(&self, key: &str, mark: &str, part: &Part) -> Result<()> {
+        let request = Request::new(Method::PUT, [key]).header(MARK, mark);
+        self.create(part.within(request, CHECKSUM)).await
+    }
+
+    async fn begin(&self, key: &str, mark: &str) -> Result<Attempt> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "PascalCase")]
+        struct Begun {
+            upload_id: String,
+        }
+        let request = Request::new(Method::POST, [key]).query("uploads", "");
+        let Begun { upload_id: id } = self.client.ask(&request.header(MARK, mark)).await?;
+        let key = key.to_owned();
+        Ok(Attempt { key, id })
+    }
+
+    async fn put_part(&self, attempt: &Attempt, number: u32, part: &Part) -> Result<Response> {
+        let request = about(Method::PUT, attempt).query("partNumber", &number.to_string());
+        self.client.send(&part.within(request, CHECKSUM)).await
+    }
+
+    async fn join(&self, attempt: &Attempt, _: &str, parts: &[Sent]) -> Result<()> {
+        let part = |Sent { number, etag, .. }: &Sent| {
+            let etag = quick_xml::escape::escape(etag);
+            format!("<Part><PartNumber>{number}</PartNumber><ETag>\"{etag}\"</ETag></Part>")
+        };
+        let all: String = parts.iter().map(part).collect();
+        let body = format!("<CompleteMultipartUpload>{all}</CompleteMultipartUpload>");
+        let request = about(Method::POST, attempt).header("content-type", "application/xml");
+        self.create(request.body(vec![body.into()]).over(parts.len()))
+            .await
+    }
+}

@@ -1,0 +1,181 @@
+//! The three ways to log in. Each gives a token, how long it lasts, and the URL of the account.
+
+use std::time::Duration;
+
+use http::{HeaderValue, Method};
+use jiff::Timestamp;
+use reqwest::Response;
+use serde_json::{Value, json};
+
+use super::Config;
+use crate::{
+    Result, StoreError,
+    remote::web::{self, Request, Web},
+};
+
+/// What a login gave.
+pub(super) struct Login {
+    pub(super) token: HeaderValue,
+    /// `None`: until it is refused.
+    pub(super) lasts: Option<Duration>,
+    pub(super) account: String,
+}
+
+pub(super) async fn login(config: &Config, web: &Web) -> Result<Login> {
+    let key = match config.key_file.as_str() {
+        "" => config.key.reveal().to_owned(),
+        file => match tokio::fs::read_to_string(file).await {
+            Ok(text) => text.trim_end_matches(['\r', '\n']).to_owned(),
+            Err(_) => return Err(StoreError::Denied("its key_file cannot be read".to_owned())),
+        },
+    };
+    let asking = Asking { config, web, key };
+    match config.auth_version {
+        1 => asking.version_1().await,
+        2 => asking.version_2().await,
+        _ => asking.version_3().await,
+    }
+}
+
+struct Asking<'a> {
+    config: &'a Config,
+    web: &'a Web,
+    key: String,
+}
+
+impl Asking<'_> {
+    async fn version_1(&self) -> Result<Login> {
+        let request = Request::new(Method::GET, [])
+            .header("x-auth-user", &self.config.user)
+            .header("x-auth-key", &self.key);
+        let answer = self.send(request).await?;
+        let told = |name| web::header(&answer, name);
+        let lasts = told("x-auth-token-expires").and_then(|seconds| seconds.parse().ok());
+        self.login(
+            told("x-auth-token"),
+            lasts.map(Duration::from_secs),
+            told("x-storage-url"),
+        )
+    }
+
+    async fn version_2(&self) -> Result<Login> {
+        let (project, user) = self.config.user.split_once(':').unwrap_or_default();
+        let credentials = json!({"username": user, "password": self.key});
+        let auth = json!({"tenantName": project, "passwordCredentials": credentials});
+        let (_, told) = self.post(&["tokens"], &auth).await?;
+        let (token, catalog) = (&told["access"]["token"], &told["access"]["serviceCatalog"]);
+        let field = format!("{}URL", self.config.interface);
+        let accounts = self
+            .endpoints(catalog)
+            .filter_map(|endpoint| endpoint[&field].as_str());
+        self.login(token["id"].as_str(), until(&token["expires"]), accounts)
+    }
+
+    async fn version_3(&self) -> Result<Login> {
+        let config = self.config;
+        let domain = |id: &str, name: &str| match name {
+            "" => json!({"id": id}),
+            name => json!({"name": name}),
+        };
+        let (project, user) = config.user.split_once(':').unwrap_or_default();
+        let auth = match config.application_credential_id.as_str() {
+            "" => json!({
+                "identity": {"methods": ["password"], "password": {"user": {
+                    "name": user,
+                    "password": self.key,
+                    "domain": domain(&config.user_domain_id, &config.user_domain_name),
+                }}},
+                "scope": {"project": {
+                    "name": project,
+                    "domain": domain(&config.project_domain_id, &config.project_domain_name),
+                }},
+            }),
+            id => json!({"identity": {
+                "methods": ["application_credential"],
+                "application_credential": {"id": id, "secret": self.key},
+            }}),
+        };
+        let (token, told) = self.post(&["auth", "tokens"], &auth).await?;
+        let accounts = (self.endpoints(&told["token"]["catalog"]))
+            .filter(|endpoint| endpoint["interface"] == config.interface)
+            .filter_map(|endpoint| endpoint["url"].as_str());
+        self.login(
+            token.as_deref(),
+            until(&told["token"]["expires_at"]),
+            accounts,
+        )
+    }
+
+    /// Those of the service in its region.
+    fn endpoints<'a>(&'a self, catalog: &'a Value) -> impl Iterator<Item = &'a Value> {
+        let all = |list: &'a Value| list.as_array().into_iter().flatten();
+        let Config {
+            service_type,
+            region,
+            ..
+        } = self.config;
+        all(catalog)
+            .filter(move |service| service["type"] == *service_type)
+            .flat_map(move |service| all(&service["endpoints"]))
+            .filter(move |endpoint| region.is_empty() || endpoint["region"] == *region)
+    }
+
+    fn login<'a>(
+        &self,
+        token: Option<&str>,
+        lasts: Option<Duration>,
+        accounts: impl IntoIterator<Item = &'a str>,
+    ) -> Result<Login> {
+        let token = token.and_then(|token| HeaderValue::from_str(token).ok());
+        let mut token = token.ok_or_else(web::unreadable)?;
+        token.set_sensitive(true);
+        let mut accounts = Vec::from_iter(accounts);
+        accounts.dedup();
+        let account = match (self.config.endpoint.as_str(), accounts.as_slice()) {
+            ("", [only]) => only,
+            // Any of several might be another cluster next time.
+            ("", all) => {
+                let count = all.len();
+                return Err(StoreError::Unavailable(format!(
+                    "its login names {count} endpoints, not one (region, interface, service_type)"
+                )));
+            }
+            (configured, _) => configured,
+        };
+        let account = account.trim_end_matches('/').to_owned();
+        Ok(Login {
+            token,
+            lasts,
+            account,
+        })
+    }
+
+    /// Keystone's answer: the token in its head, and its body.
+    async fn post(&self, path: &[&str], auth: &Value) -> Result<(Option<String>, Value)> {
+        let request = Request::new(Method::POST, path.iter().copied())
+            .header("content-type", "application/json")
+            .body(vec![json!({"auth": auth}).to_string().into()]);
+        let answer = self.send(request).await?;
+        let token = web::header(&answer, "x-subject-token").map(str::to_owned);
+        let body = serde_json::from_slice(&self.web.document(answer).await?);
+        Ok((token, body.map_err(|_| web::unreadable())?))
+    }
+
+    async fn send(&self, request: Request) -> Result<Response> {
+        let head = request.head(self.config.auth_url.trim_end_matches('/'))?;
+        let answer = self.web.send(head, &request).await?;
+        let text = format!("its login is answered {}", answer.status());
+        // Never `NotFound`: that would be said of an object.
+        match answer.status().as_u16() {
+            200..300 => Ok(answer),
+            401 | 403 => Err(StoreError::Denied(text)),
+            _ => Err(StoreError::Unavailable(text)),
+        }
+    }
+}
+
+/// From now to a time of RFC 3339.
+fn until(time: &Value) -> Option<Duration> {
+    let time: Timestamp = time.as_str()?.parse().ok()?;
+    time.duration_since(Timestamp::now()).try_into().ok()
+}

@@ -1,0 +1,88 @@
+//! Location URLs of the `swift` driver (image-api 7.3): `swift+config://reference/container/name`, and of old
+//! `swift[+http|+https]://user:key@auth/container/name`.
+//!
+//! A URL only names an object of the configured account: the key in an old one is never used, and need not be right.
+
+use http::Method;
+use percent_encoding::percent_decode_str;
+
+use super::Config;
+use crate::{
+    Result, StoreError,
+    key::is_name,
+    remote::web::{Request, without_scheme},
+};
+
+/// An object of the account: an image, or a segment of one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Object {
+    pub(super) container: String,
+    pub(super) name: String,
+}
+
+impl Object {
+    /// Where a key is put. Dashes are counted as the reference counts them.
+    pub(super) fn of_key(config: &Config, key: &str) -> Self {
+        let (mut container, seed) = (config.container.clone(), config.multiple_containers_seed);
+        if seed > 0 {
+            let dashes = key.chars().take(seed).filter(|c| *c == '-').count();
+            container.push('_');
+            container.extend(key.to_lowercase().chars().take(seed + dashes));
+        }
+        let name = key.to_owned();
+        Self { container, name }
+    }
+
+    /// What is at a location of this store.
+    pub(super) fn at(config: &Config, url: &str) -> Result<Self> {
+        let parse = || {
+            let (scheme, rest) = url.split_once("://")?;
+            let (rest, name) = rest.rsplit_once('/')?;
+            let (account, container) = rest.rsplit_once('/')?;
+            let is_our_account = match scheme {
+                "swift+config" => account == config.reference,
+                "swift" | "swift+http" | "swift+https" => {
+                    let (credentials, auth) = account.rsplit_once('@')?;
+                    let user = percent_decode_str(credentials.rsplit_once(':')?.0);
+                    user.eq(config.user.bytes()) && auth == without_scheme(&config.auth_url)
+                }
+                _ => false,
+            };
+            let is_ours = is_our_account && is_our_container(config, container) && is_name(name);
+            let (container, name) = (container.to_owned(), name.to_owned());
+            is_ours.then_some(Self { container, name })
+        };
+        parse().ok_or(StoreError::BadLocation)
+    }
+
+    /// What a manifest calls `/container/name`; `None` for what a URL would take for another path.
+    pub(super) fn of_path(path: &str) -> Option<Self> {
+        let (container, name) = path.trim_start_matches('/').split_once('/')?;
+        let climbs = path.split('/').any(|part| matches!(part, "." | ".."));
+        let (container, name) = (container.to_owned(), name.to_owned());
+        (!climbs && !name.is_empty()).then_some(Self { container, name })
+    }
+
+    pub(super) fn path(&self) -> String {
+        format!("/{}/{}", self.container, self.name)
+    }
+
+    pub(super) fn url(&self, config: &Config) -> String {
+        format!("swift+config://{}{}", config.reference, self.path())
+    }
+
+    pub(super) fn request(&self, method: Method) -> Request {
+        let container = std::iter::once(self.container.as_str());
+        Request::new(method, container.chain(self.name.split('/')))
+    }
+}
+
+/// Whether images may lie in it, with whatever seed they were put.
+pub(super) fn is_our_container(config: &Config, container: &str) -> bool {
+    let of_id = |c: char| c.is_ascii_hexdigit() || c == '-';
+    // Keys that are no ids have other letters.
+    let of_key = |c: char| config.multiple_containers_seed > 0 && c.is_ascii_alphabetic();
+    let is_seed = |seed: &str| seed.chars().all(|c| of_id(c) || of_key(c));
+    let rest = container.strip_prefix(&config.container);
+    rest.is_some_and(|rest| rest.is_empty() || rest.strip_prefix('_').is_some_and(is_seed))
+}

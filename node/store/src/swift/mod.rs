@@ -1,0 +1,127 @@
+//! The `swift` driver: objects of one account, each named by its key, in OpenStack Swift or Ceph's gateway.
+
+mod auth;
+mod client;
+mod config;
+mod list;
+mod location;
+mod read;
+mod segments;
+mod write;
+
+use std::{ops::Range, sync::Arc};
+
+use async_trait::async_trait;
+use futures_util::stream::BoxStream;
+use http::Method;
+use reqwest::Response;
+
+pub use self::config::Config;
+use self::{client::Client, location::Object};
+use crate::{
+    Attempt, Capabilities, Listed, Located, Pieces, Result, Stat, Store, Write, key,
+    remote::{
+        Settings,
+        parts::{Head, Uploads},
+        recent::Recent,
+    },
+};
+
+const MARK: &str = "x-object-meta-glimpse-put";
+
+/// A store of objects in containers. Clones are the same.
+#[derive(Clone)]
+pub struct SwiftStore {
+    config: Arc<Config>,
+    client: Arc<Client>,
+    uploads: Arc<Uploads>,
+    layouts: Arc<Recent<read::Known>>,
+}
+
+impl SwiftStore {
+    /// Asks the server nothing yet; fails where the certificates cannot be read. Blocks.
+    pub fn open(config: Config, settings: Settings) -> Result<Self> {
+        let config = Arc::new(config);
+        Ok(Self {
+            client: Arc::new(Client::new(Arc::clone(&config), &settings)?),
+            config,
+            uploads: Uploads::new(settings),
+            layouts: Arc::new(Recent::new(read::KEPT)),
+        })
+    }
+
+    fn url(&self, key: &str) -> Result<String> {
+        Ok(Object::of_key(&self.config, key::check(key)?).url(&self.config))
+    }
+
+    /// The head of an object by the newest of its replicas: what is removed is decided by it.
+    async fn newest(&self, object: &Object) -> Result<Response> {
+        let request = object.request(Method::HEAD).header("x-newest", "true");
+        self.client.send(&request).await
+    }
+}
+
+#[async_trait]
+impl Store for SwiftStore {
+    fn kind(&self) -> &'static str {
+        "swift"
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities {
+            writable: true,
+            random_access: true,
+            one_server: true,
+            ..Capabilities::default()
+        }
+    }
+
+    fn urls(&self, key: &str) -> Result<Vec<String>> {
+        Ok(vec![self.url(key)?])
+    }
+
+    fn locate(&self, url: &str) -> Option<Located> {
+        let object = Object::at(&self.config, url).ok()?;
+        // No client may name the node's own credentials (OSSA-2015-002).
+        (!url.starts_with("swift+config")).then(|| Located {
+            url: object.url(&self.config),
+            name: Some(object.name),
+        })
+    }
+
+    async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
+        self.uploads.put(self, key, self.url(key)?, size).await
+    }
+
+    async fn get(&self, url: &str, range: Range<u64>) -> Result<Pieces> {
+        self.read(url, range, None).await
+    }
+
+    async fn get_part(&self, url: &str, range: Range<u64>, data: &str) -> Result<Pieces> {
+        self.read(url, range, Some(data)).await
+    }
+
+    async fn stat(&self, url: &str) -> Result<Stat> {
+        let object = Object::at(&self.config, url)?;
+        let head = Head::of(&self.newest(&object).await?, MARK)?;
+        Ok(head.stat(&self.uploads.settings.owner, &object.name))
+    }
+
+    async fn delete(&self, url: &str) -> Result<()> {
+        let object = Object::at(&self.config, url)?;
+        self.layouts.forget(&object.path());
+        self.remove(&object).await
+    }
+
+    async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
+        self.images().await
+    }
+
+    async fn attempts(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
+        self.unfinished(key).await
+    }
+
+    async fn discard(&self, attempt: &Attempt) -> Result<()> {
+        self.remove_attempt(attempt).await
+    }
+}

@@ -1,0 +1,118 @@
+//! The requests of an upload: one object, or segments and their manifest.
+//!
+//! The manifest is a static one wherever the server takes it: that is compared with its segments when it is put, and does
+//! not depend on listings, which may be behind.
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use http::Method;
+use md5::{Digest as _, Md5};
+use reqwest::Response;
+use serde_json::{Value, json};
+
+use super::{MARK, SwiftStore, location::Object};
+use crate::{
+    Attempt, Result, StoreError,
+    errors::Found as _,
+    key::encode,
+    remote::{
+        mark,
+        parts::{Head, Part, Sent, Server},
+        web::Request,
+    },
+};
+
+const CHECKSUM: &str = "etag";
+
+impl SwiftStore {
+    /// Makes the object of a key, but none in place of another.
+    fn create(&self, key: &str, mark: &str) -> Request {
+        Object::of_key(&self.config, key)
+            .request(Method::PUT)
+            .header("if-none-match", "*")
+            .header("content-type", "application/octet-stream")
+            .header(MARK, mark)
+    }
+
+    fn container(&self, method: Method, key: &str) -> Request {
+        Request::new(
+            method,
+            [Object::of_key(&self.config, key).container.as_str()],
+        )
+    }
+
+    /// `NotFound` where the container is missing. Asked first, since a refusal of data that is still being sent may be
+    /// lost with its connection.
+    async fn has_container(&self, key: &str) -> Result<()> {
+        self.client
+            .send(&self.container(Method::HEAD, key))
+            .await
+            .map(drop)
+    }
+}
+
+#[async_trait]
+impl Server for SwiftStore {
+    fn checksum(blocks: &[Bytes]) -> String {
+        hex::encode(blocks.iter().fold(Md5::new(), Md5::chain_update).finalize())
+    }
+
+    async fn head(&self, key: &str) -> Result<Head> {
+        Head::of(
+            &self.newest(&Object::of_key(&self.config, key)).await?,
+            MARK,
+        )
+    }
+
+    async fn make_place(&self, key: &str) -> Result<()> {
+        if !self.config.create_container {
+            return Err(StoreError::unavailable(
+                "its container is not there (create_container)",
+            ));
+        }
+        let made = self
+            .client
+            .send(&self.container(Method::PUT, key))
+            .await
+            .found()?;
+        made.map(drop)
+            .ok_or_else(|| StoreError::unavailable("its account is not there"))
+    }
+
+    async fn put_whole(&self, key: &str, mark: &str, part: &Part) -> Result<()> {
+        self.has_container(key).await?;
+        let request = part.within(self.create(key, mark), CHECKSUM);
+        self.client.send(&request).await.map(drop)
+    }
+
+    async fn begin(&self, key: &str, _: &str) -> Result<Attempt> {
+        self.has_container(key).await?;
+        let (key, id) = (key.to_owned(), mark::nonce());
+        Ok(Attempt { key, id })
+    }
+
+    async fn put_part(&self, attempt: &Attempt, number: u32, part: &Part) -> Result<Response> {
+        let request = self.segment(attempt, number).request(Method::PUT);
+        self.client.send(&part.within(request, CHECKSUM)).await
+    }
+
+    async fn join(&self, attempt: &Attempt, mark: &str, parts: &[Sent]) -> Result<()> {
+        let request = self.create(&attempt.key, mark);
+        let request = if parts.len() <= self.config.max_manifest_segments {
+            let line = |Sent { number, size, etag }: &Sent| {
+                let path = self.segment(attempt, *number).path();
+                json!({"path": path, "etag": etag, "size_bytes": size})
+            };
+            let manifest: Value = parts.iter().map(line).collect();
+            let request = request.query("multipart-manifest", "put").over(parts.len());
+            request.body(vec![manifest.to_string().into()])
+        } else {
+            let Object { container, name } = self.prefix(attempt);
+            request.header(
+                "x-object-manifest",
+                format!("{}/{name}", encode(&container)),
+            )
+        };
+        self.client.send(&request).await.map(drop)
+    }
+}
