@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use glimpse_tests::{Output, Setup, glimpse};
+use serde_json::json;
 use toml::Table;
 
 /// Writes the files into a folder and converts them; the result is `glimpse.toml` there.
@@ -119,6 +120,27 @@ async fn what_cannot_be_read_ends_with_2() {
     assert_eq!(output.code, Some(2));
     let output = glimpse(folder.path(), &["config", "from-glance"], &[]).await;
     assert_eq!(output.code, Some(2));
+}
+
+#[tokio::test]
+async fn stores_on_servers_make_a_node_that_offers_them() {
+    let folder = tempfile::tempdir().unwrap();
+    let api = "[DEFAULT]\nbind_host = 127.0.0.1\nenabled_backends = a:rbd, b:s3, c:swift, d:swift\n\
+        [glance_store]\ndefault_backend = b\n[a]\nrbd_store_ceph_conf = /nonexistent\n\
+        [b]\ns3_store_host = 127.0.0.1:1\ns3_store_bucket = b\ns3_store_access_key = a\n\
+        s3_store_secret_key = s\n[c]\nswift_store_config_file = /elsewhere/swift.conf\n\
+        [d]\nswift_store_config_file = swift.conf\ndefault_swift_reference = ref2\n";
+    let swift = "[DEFAULT]\nauth_address = http://127.0.0.1:1/v3\n\
+        [ref1]\nuser = p:one\nkey = 1\n[ref2]\nuser = p:two\nkey = 2\n";
+    let files = [("glance-api.conf", api), ("swift.conf", swift)];
+    let output = convert(folder.path(), &files, &[]).await;
+    assert_eq!((output.code, output.stderr.as_str()), (Some(0), ""));
+    let table: Table = output.stdout.parse().unwrap();
+    assert_eq!(table["stores"][1]["default"].as_bool(), Some(true));
+    assert_eq!(table["stores"][3]["swift"]["user"].as_str(), Some("p:two"));
+    let node = Setup::of_file(folder, &output.stdout).start().await;
+    let made = node.client().create(json!({})).await.expect(201);
+    assert_eq!(made.header("openstack-image-store-ids"), Some("a,b,c,d"));
 }
 
 /// A file as a whole deployment has it: several stores, Keystone, cache, import, policy.

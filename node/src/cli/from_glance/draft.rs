@@ -107,17 +107,14 @@ impl Draft {
             && let Some(store) = self.stores.get_mut(index)
         {
             let why = why(&format!("stores.{below}"));
+            // With a default in place of one of these, or of a key of its driver's table, it would be another store.
+            let is_vital =
+                matches!(below, "name" | "type" | "path" | "directories") || below.contains('.');
             match store.keys.remove(below) {
-                Some((_, option)) if !matches!(below, "name" | "type" | "path" | "directories") => {
-                    self.say(Said::Lost, option, why);
-                }
+                Some((_, option)) if !is_vital => self.say(Said::Lost, option, why),
                 _ => {
                     let group = self.stores.remove(index).group;
-                    // It all goes: nothing is to be said of its parts.
-                    let part = format!("{group} ");
-                    self.said
-                        .retain(|(_, option, _)| !option.starts_with(&part));
-                    self.say(Said::Lost, group, why);
+                    self.say(Said::Lost, group, format!("the store is left out: {why}"));
                 }
             }
             return true;
@@ -169,15 +166,8 @@ impl Draft {
 
     /// The configuration.
     fn table(&self) -> Table {
-        let mut table = Table::new();
-        for (key, (value, _)) in &self.keys {
-            put(&mut table, key, value.clone());
-        }
-        let stores = self.stores.iter().map(|store| {
-            let keys = store.keys.iter();
-            let keys = keys.map(|(key, (value, _))| (key.clone(), value.clone()));
-            Value::Table(keys.collect())
-        });
+        let mut table = nested(&self.keys);
+        let stores = self.stores.iter().map(|store| nested(&store.keys).into());
         let stores: Vec<Value> = stores.collect();
         if !stores.is_empty() {
             table.insert("stores".to_owned(), Value::Array(stores));
@@ -219,6 +209,15 @@ impl Store {
 fn store_key(key: &str) -> Option<(usize, &str)> {
     let (index, below) = key.strip_prefix("stores[")?.split_once(']')?;
     Some((index.parse().ok()?, below.strip_prefix('.').unwrap_or("")))
+}
+
+/// Dotted keys as tables within a table.
+fn nested(keys: &Keys) -> Table {
+    let mut table = Table::new();
+    for (key, (value, _)) in keys {
+        put(&mut table, key, value.clone());
+    }
+    table
 }
 
 fn put(table: &mut Table, key: &str, value: Value) {

@@ -99,6 +99,15 @@ impl Options {
         names.entry(to.1.to_owned()).or_insert(values);
     }
 
+    /// Gives a group those wanted options of another of which it says nothing itself.
+    pub(super) fn inherit(&mut self, group: &str, from: &str, wanted: impl Fn(&str) -> bool) {
+        let offered = self.0.get(from).cloned().unwrap_or_default();
+        let names = self.0.entry(folded(group)).or_default();
+        for (name, values) in offered.into_iter().filter(|(name, _)| wanted(name)) {
+            names.entry(name).or_insert(values);
+        }
+    }
+
     /// All that is said, by group and name.
     pub(super) fn all(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().flat_map(|(group, names)| {
@@ -118,7 +127,8 @@ impl Options {
         raw.map(|value| self.filled(group, value, 0)).collect()
     }
 
-    fn raw(&self, group: &str, name: &str) -> Option<&Vec<String>> {
+    /// The same as they are written.
+    pub(super) fn raw(&self, group: &str, name: &str) -> Option<&Vec<String>> {
         self.0.get(&folded(group))?.get(name)
     }
 

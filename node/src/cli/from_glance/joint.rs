@@ -26,7 +26,7 @@ pub(super) struct Files<'a> {
 impl Files<'_> {
     /// A file that an option names: as it is, below the folder of the main file, or one of those that
     /// were named, by its name.
-    fn find(&self, name: &str) -> Option<PathBuf> {
+    pub(super) fn find(&self, name: &str) -> Option<PathBuf> {
         let path = Path::new(name);
         let named = self
             .named
@@ -38,7 +38,8 @@ impl Files<'_> {
     }
 }
 
-fn set(options: &Options, group: &str, name: &str) -> Option<String> {
+/// The value of an option, unless it is empty.
+pub(super) fn set(options: &Options, group: &str, name: &str) -> Option<String> {
     let value = options.get(group, name)?;
     (!value.trim().is_empty()).then(|| value.trim().to_owned())
 }

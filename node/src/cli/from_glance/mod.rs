@@ -6,6 +6,7 @@ mod ini;
 mod joint;
 mod store_table;
 mod stores;
+mod swift;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -160,7 +161,7 @@ fn convert(options: &mut Options, files: &Files<'_>, draft: &mut Draft) {
         }
     }
     joint::add(options, files, draft);
-    stores::add(options, draft);
+    stores::add(options, files, draft);
     draft.settle();
 }
 

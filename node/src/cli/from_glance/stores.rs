@@ -8,8 +8,10 @@ use toml::Value;
 use super::{
     draft::{Draft, Said, option},
     ini::{self, Options},
-    same,
+    joint::{Files, set},
+    same, swift,
     table::{self, Fate},
+    write::with_scheme,
 };
 
 /// Where a `file` store of the reference lies that says nothing.
@@ -20,6 +22,9 @@ const MARKER: &str = ".glimpse-store";
 
 /// The group of stores as such.
 const SHARED: &str = "glance_store";
+
+/// The group of what holds for each of `enabled_backends` that says nothing else.
+const INHERITED: &str = "backend_defaults";
 
 /// The types that have rows in the table.
 const TYPES: [&str; 7] = ["file", "http", "rbd", "s3", "swift", "cinder", "vmware"];
@@ -65,8 +70,8 @@ fn kind_of(name: &str) -> &str {
         "filesystem" | "glance.store.filesystem.Store" => "file",
         "glance.store.http.Store" | "https" => "http",
         "glance.store.rbd.Store" => "rbd",
-        "glance.store.s3.Store" => "s3",
-        "glance.store.swift.Store" => "swift",
+        "glance.store.s3.Store" | "s3+http" | "s3+https" => "s3",
+        "glance.store.swift.Store" | "swift+http" | "swift+https" | "swift+config" => "swift",
         "glance.store.cinder.Store" => "cinder",
         "vsphere" | "glance.store.vmware_datastore.Store" => "vmware",
         name => name,
@@ -77,7 +82,7 @@ fn kind_of(name: &str) -> &str {
 pub(super) fn is_of_store(options: &Options, group: &str, name: &str) -> bool {
     let stores = all(options);
     let mut of_group = stores.iter().filter(|store| store.group == group);
-    match group == SHARED {
+    match group == SHARED || group == INHERITED {
         // Options of stores that are not enabled are not looked at.
         true => TYPES.iter().any(|kind| table::find(kind, name).is_some()),
         false => of_group.any(|store| {
@@ -89,20 +94,28 @@ pub(super) fn is_of_store(options: &Options, group: &str, name: &str) -> bool {
 }
 
 /// Adds the stores.
-pub(super) fn add(options: &Options, draft: &mut Draft) {
+pub(super) fn add(options: &mut Options, files: &Files<'_>, draft: &mut Draft) {
     let multi = options.get(ini::DEFAULT, "enabled_backends").is_some();
     let default = match multi {
         true => options.get(SHARED, "default_backend").unwrap_or_default(),
-        false => options
-            .get(SHARED, "default_store")
-            .unwrap_or("file".into()),
+        false => kind_of(
+            options
+                .get(SHARED, "default_store")
+                .as_deref()
+                .unwrap_or("file"),
+        )
+        .to_owned(),
     };
-    let default = kind_of(&default).to_owned();
+    let mut accounts = swift::Accounts::default();
     for store in all(options) {
         if matches!(store.kind.as_str(), "cinder" | "vmware") || !TYPES.contains(&&*store.kind) {
             let why = "stores of this type are not known";
             draft.say(Said::Lost, format!("[{}]", store.group), why);
             continue;
+        }
+        if multi {
+            let is_of_type = |name: &str| table::find(&store.kind, name).is_some();
+            options.inherit(&store.group, INHERITED, is_of_type);
         }
         let source = match multi {
             true => option(ini::DEFAULT, "enabled_backends"),
@@ -117,10 +130,34 @@ pub(super) fn add(options: &Options, draft: &mut Draft) {
         match store.kind.as_str() {
             "file" => add_directories(options, &store.group, draft),
             "http" => add_ways(options, &store.group, draft),
+            "s3" => add_host(options, &store.group, draft),
+            "swift" => accounts.add(options, files, &store.group, draft),
             _ => {}
         }
         add_options(options, &store, draft);
     }
+    accounts.tell_of_unused(draft);
+}
+
+/// The server of S3. A host of AWS says the region too, unless an option does, which is read later.
+fn add_host(options: &Options, group: &str, draft: &mut Draft) {
+    let name = "s3_store_host";
+    let Some(host) = set(options, group, name) else {
+        return;
+    };
+    let endpoint = with_scheme("http", &host);
+    if let Some(region) = region_of(&endpoint) {
+        draft.set_of_store("s3.region", region, &option(group, name));
+    }
+    draft.set_of_store("s3.endpoint", endpoint, &option(group, name));
+}
+
+fn region_of(endpoint: &str) -> Option<&str> {
+    let (_, host) = endpoint.split_once("://s3")?;
+    let (before, _) = host
+        .strip_prefix(['-', '.'])?
+        .split_once(".amazonaws.com")?;
+    before.rsplit('.').next()
 }
 
 /// Where files lie: in one directory or in several, `path:priority` each.
@@ -163,13 +200,9 @@ fn add_ways(options: &Options, group: &str, draft: &mut Draft) {
     for (scheme, proxy) in ini::pairs(&options.get(group, name).unwrap_or_default()) {
         match scheme.as_str() {
             "http" | "https" => {
-                let proxy = match proxy.contains("://") {
-                    true => proxy,
-                    false => format!("http://{proxy}"),
-                };
                 draft.set(
                     &format!("outbound.{scheme}_proxy"),
-                    proxy,
+                    with_scheme("http", &proxy),
                     &option(group, name),
                 );
             }

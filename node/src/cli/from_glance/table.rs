@@ -13,7 +13,7 @@ use super::{
 pub(super) enum Fate {
     /// It sets this key.
     Key(&'static str, Write),
-    /// It is read together with others (`joint.rs`, `stores.rs`).
+    /// It is read together with others (`joint.rs`, `stores.rs`, `swift.rs`).
     Joint,
     /// It was an option once; what it was for is no more.
     Removed,

@@ -1,5 +1,7 @@
 //! The table against the inventory of options, and whole conversions.
 
+mod servers;
+
 use super::*;
 
 /// The options that image-api names, by section, written down from there and not from the table: group

@@ -115,6 +115,19 @@ pub(super) fn mode(value: &str) -> Result<Value, String> {
     }
 }
 
+/// Which endpoint of a catalog, also by its old name: `publicURL`.
+pub(super) fn interface(value: &str) -> Result<Value, String> {
+    Ok(value.trim().trim_end_matches("URL").into())
+}
+
+/// An address with this scheme, unless it has one.
+pub(super) fn with_scheme(scheme: &str, address: &str) -> String {
+    match address.contains("://") {
+        true => address.to_owned(),
+        false => format!("{scheme}://{address}"),
+    }
+}
+
 /// The path in a `file://` URI.
 pub(super) fn file_uri(value: &str) -> Result<Value, String> {
     let path = value.trim().strip_prefix("file://");

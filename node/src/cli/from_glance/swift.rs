@@ -1,0 +1,122 @@
+//! The account of a Swift store: a section of the file of references, or else the options that came before that file
+//! (image-api 7.2).
+
+use std::{collections::BTreeSet, path::PathBuf};
+
+use super::{
+    draft::{Draft, Said, option},
+    ini::{self, DEFAULT, Options},
+    joint::{Files, set},
+    write::with_scheme,
+};
+
+const FILE: &str = "swift_store_config_file";
+const REFERENCE: &str = "default_swift_reference";
+const APPLICATION: [&str; 2] = ["application_credential_id", "application_credential_secret"];
+
+/// The references of all stores so far, each by its file and its name.
+#[derive(Default)]
+pub(super) struct Accounts {
+    found: BTreeSet<(PathBuf, String)>,
+    used: BTreeSet<(PathBuf, String)>,
+}
+
+impl Accounts {
+    /// Gives the last store of the draft the account that its group names.
+    pub(super) fn add(
+        &mut self,
+        options: &Options,
+        files: &Files<'_>,
+        group: &str,
+        draft: &mut Draft,
+    ) {
+        let reference = set(options, group, REFERENCE).unwrap_or("ref1".into());
+        draft.set_of_store("swift.reference", &*reference, &option(group, REFERENCE));
+        let single = |name: &str| set(options, group, &format!("swift_store_{name}"));
+        let Some(file) = set(options, group, FILE) else {
+            return add_login(single, group, draft);
+        };
+        let references = match self.read(files, &file, &reference) {
+            Ok(references) => references,
+            Err(why) => return draft.say(Said::Lost, option(group, FILE), why),
+        };
+        let singles = ["auth_address", "user", "key"]
+            .into_iter()
+            .chain(APPLICATION);
+        for name in singles.filter(|name| single(name).is_some()) {
+            let option = option(group, &format!("swift_store_{name}"));
+            draft.say(Said::Dropped, option, format!("{FILE} has the account"));
+        }
+        let said = |name: &str| match references.raw(&reference, name).and_then(|all| all.last()) {
+            // The file is one of Python's configparser, to which `$` means nothing.
+            Some(value) if !value.is_empty() => Some(value.replace("%%", "%")),
+            _ => single(name).filter(|_| name == "auth_version"),
+        };
+        add_login(said, group, draft);
+    }
+
+    /// A file that has this reference.
+    fn read(&mut self, files: &Files<'_>, file: &str, reference: &str) -> Result<Options, String> {
+        let path = files
+            .find(file)
+            .ok_or("its file is not found; name a copy of it among the files")?;
+        let text = std::fs::read_to_string(&path).map_err(|cause| cause.to_string())?;
+        let mut references = Options::default();
+        references.read(&text).map_err(|cause| cause.to_string())?;
+        let named = references.all().filter(|(name, _)| *name != DEFAULT);
+        self.found
+            .extend(named.map(|(name, _)| (path.clone(), name.to_owned())));
+        let wanted = (path, ini::folded(reference));
+        if !self.found.contains(&wanted) {
+            return Err(format!("its file lacks what {REFERENCE} names"));
+        }
+        self.used.insert(wanted);
+        references.inherit(reference, DEFAULT, |_| true);
+        Ok(references)
+    }
+
+    /// Glance reads images of every account in the file; a store here has one.
+    pub(super) fn tell_of_unused(&self, draft: &mut Draft) {
+        for (_, name) in self.found.difference(&self.used) {
+            let why = "no store has this account; images in it need one of their own";
+            draft.say(Said::Lost, format!("[{name}] of {FILE}"), why);
+        }
+    }
+}
+
+/// `said`: the values of an account, by their names in a file of references.
+fn add_login(said: impl Fn(&str) -> Option<String>, group: &str, draft: &mut Draft) {
+    let source = option(group, REFERENCE);
+    let address = said("auth_address").unwrap_or_default();
+    // Glance has come to speak version 3 alone, so that a file may well name another beside an address of that.
+    if let Some(version) = said("auth_version")
+        && !address.trim_end_matches('/').ends_with("/v3")
+    {
+        let version = version.trim_start_matches('v').trim_end_matches(".0");
+        // What is no number is refused with all else that is no version.
+        draft.set_of_store(
+            "swift.auth_version",
+            version.parse().unwrap_or(0_u8),
+            &source,
+        );
+    }
+    draft.set_of_store("swift.auth_url", with_scheme("https", &address), &source);
+    let mut carry = |name: &str, key: &str| {
+        let value = said(name)?;
+        draft.set_of_store(&format!("swift.{key}"), value, &source);
+        Some(())
+    };
+    let [who, secret] = match APPLICATION.map(&said) {
+        [Some(_), Some(_)] => APPLICATION,
+        _ => ["user", "key"],
+    };
+    carry(who, who);
+    carry(secret, "key");
+    for [id, name] in [
+        ["user_domain_id", "user_domain_name"],
+        ["project_domain_id", "project_domain_name"],
+    ] {
+        // Of both the id counts there, and the name would here.
+        carry(id, id).or_else(|| carry(name, name));
+    }
+}

@@ -1,0 +1,192 @@
+//! Stores of the types `rbd`, `s3` and `swift`.
+
+use toml::{Table, Value, toml};
+
+use super::converted;
+
+const ACCOUNT: &str = "swift_store_auth_address = keystone/v3\nswift_store_user = service:glance\n\
+                       swift_store_key = hunter2\n";
+
+/// The store that these options of a single backend come to, less what every store has, and what is said up to the reason.
+fn single(kind: &str, options: &str) -> (Table, Vec<String>) {
+    let (table, said, _) = converted(&format!(
+        "bind_host = 127.0.0.1\n[glance_store]\nstores = {kind}\ndefault_store = {kind}\n{options}"
+    ));
+    assert!(!said.concat().contains("hunter2"), "{said:?}");
+    let store = table.get("stores").and_then(|all| all[0].as_table());
+    let mut store = store.cloned().unwrap_or_default();
+    store.retain(|key, _| !matches!(key, "name" | "type" | "default"));
+    let head = |line: &String| line.split(':').next().unwrap().to_owned();
+    (store, said.iter().map(head).collect())
+}
+
+/// The same of Swift, with a file of references.
+fn referred(references: &str, options: &str) -> (Table, Vec<String>) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, references).unwrap();
+    let path = file.path().display();
+    single(
+        "swift",
+        &format!("swift_store_config_file = {path}\n{options}"),
+    )
+}
+
+#[test]
+fn every_option_of_rbd_is_carried() {
+    let options = "rbd_store_pool = p\nrbd_store_user = glance\nrbd_store_ceph_conf = /c.conf\n\
+                   rbd_store_chunk_size = 4\nrados_connect_timeout = 9\nrbd_thin_provisioning = True";
+    let expected = toml! {
+        part_size = "4MiB"
+        timeout = "9s"
+        thin_provisioning = true
+        rbd = { pool = "p", user = "glance", ceph_conf = "/c.conf" }
+    };
+    assert_eq!(single("rbd", options), (expected, vec![]));
+}
+
+#[test]
+fn the_options_of_s3_are_carried_or_dropped_by_name() {
+    let (store, said) = single(
+        "s3",
+        "s3_store_host = rgw:7480\ns3_store_access_key = a\ns3_store_secret_key = hunter2\n\
+         s3_store_bucket = b\ns3_store_create_bucket_on_put = true\ns3_store_bucket_url_format = path\n\
+         s3_store_large_object_size = 50\ns3_store_large_object_chunk_size = 20\n\
+         s3_store_thread_pools = 3\ns3_store_cacert = /dev/null",
+    );
+    let expected = toml! {
+        part_size = "20MiB"
+        parallel_parts = 3
+        https_ca_certificates_file = "/dev/null"
+        [s3]
+        endpoint = "http://rgw:7480"
+        access_key = "a"
+        secret_key = "hunter2"
+        bucket = "b"
+        create_bucket = true
+        addressing = "path"
+    };
+    assert_eq!(store, expected);
+    assert_eq!(said, ["dropped  [glance_store] s3_store_large_object_size"]);
+}
+
+#[test]
+fn a_host_of_aws_says_the_region_unless_an_option_does() {
+    for (host, option, region) in [
+        ("s3-eu-west-1.amazonaws.com", "", Some("eu-west-1")),
+        ("https://s3.eu-west-2.amazonaws.com", "", Some("eu-west-2")),
+        ("s3-eu-west-1.amazonaws.com", "other", Some("other")),
+        ("s3.amazonaws.com", "", None),
+        ("s3-1.example.org", "", None),
+    ] {
+        let options =
+            format!("s3_store_bucket = b\ns3_store_host = {host}\ns3_store_region_name = {option}");
+        let (store, _) = single("s3", &options);
+        assert_eq!(store["s3"].get("region").and_then(Value::as_str), region);
+    }
+}
+
+#[test]
+fn the_options_of_swift_are_carried_but_for_the_size_of_segments() {
+    let options = format!(
+        "{ACCOUNT}swift_store_container = c\nswift_store_large_object_chunk_size = 500\n\
+         swift_store_create_container_on_put = true\nswift_store_multiple_containers_seed = 1\n\
+         swift_store_endpoint = https://swift/v1/a\nswift_store_endpoint_type = internalURL\n\
+         swift_store_service_type = s\nswift_store_region = r\nswift_store_auth_insecure = true\n\
+         swift_store_cacert = /dev/null\nswift_store_retry_get_count = 5\nswift_store_auth_version = 2"
+    );
+    let expected = toml! {
+        https_insecure = true
+        https_ca_certificates_file = "/dev/null"
+        retries = 5
+        [swift]
+        reference = "ref1"
+        auth_url = "https://keystone/v3"
+        user = "service:glance"
+        key = "hunter2"
+        container = "c"
+        create_container = true
+        multiple_containers_seed = 1
+        endpoint = "https://swift/v1/a"
+        interface = "internal"
+        service_type = "s"
+        region = "r"
+    };
+    let said = "dropped  [glance_store] swift_store_large_object_chunk_size";
+    assert_eq!(single("swift", &options), (expected, vec![said.into()]));
+}
+
+#[test]
+fn a_file_of_references_is_read_in_its_own_dialect_and_goes_before_the_options() {
+    let (store, said) = referred(
+        "[DEFAULT]\nauth_address = http://k/v2.0\n[old]\nuser = o:o\n[Main]\nuser = p:u\n\
+         key = \"$user$$%%\"\nuser_domain_id = d\nuser_domain_name = D\nproject_domain_name = P",
+        "default_swift_reference = Main\nswift_store_key = hunter2\nswift_store_auth_version = 2.0",
+    );
+    let expected = toml! {
+        [swift]
+        reference = "Main"
+        auth_url = "http://k/v2.0"
+        auth_version = 2
+        user = "p:u"
+        key = "$user$$%"
+        user_domain_id = "d"
+        project_domain_name = "P"
+    };
+    assert_eq!(store, expected);
+    assert_eq!(
+        said,
+        [
+            "lost     [old] of swift_store_config_file",
+            "dropped  [glance_store] swift_store_key"
+        ]
+    );
+}
+
+#[test]
+fn an_application_credential_goes_before_a_user() {
+    let options = format!(
+        "{ACCOUNT}swift_store_application_credential_id = i\nswift_store_application_credential_secret = s"
+    );
+    let swift = &single("swift", &options).0["swift"];
+    assert_eq!(swift["application_credential_id"].as_str(), Some("i"));
+    assert_eq!(
+        (swift["key"].as_str(), swift.get("user")),
+        (Some("s"), None)
+    );
+}
+
+#[test]
+fn a_store_whose_place_is_not_known_is_left_out_and_gets_no_other() {
+    let file = " swift_store_config_file";
+    for ((store, said), option) in [
+        (single("rbd", "rbd_store_pool = a/b"), ""),
+        (single("s3", "s3_store_host = h"), ""),
+        (single("swift", "swift_store_config_file = absent"), file),
+        (referred("", ACCOUNT), file),
+        (referred("hunter2", ""), file),
+        (
+            single("swift", "swift_store_multi_tenant = true"),
+            " swift_store_multi_tenant",
+        ),
+    ] {
+        assert_eq!(store, Table::new());
+        let line = format!("lost     [glance_store]{option}");
+        assert!(said.contains(&line), "{line}: {said:?}");
+    }
+}
+
+#[test]
+fn backends_take_from_their_defaults_what_they_do_not_say() {
+    let (table, said, _) = converted(
+        "bind_host = 127.0.0.1\nenabled_backends = a:rbd, b:rbd\n[glance_store]\ndefault_backend = b\n\
+         [backend_defaults]\nrbd_store_user = u\nrbd_store_pool = all\n[b]\nrbd_store_pool = own",
+    );
+    assert_eq!(said, [""; 0]);
+    for (index, pool) in ["all", "own"].into_iter().enumerate() {
+        let rbd = &table["stores"][index]["rbd"];
+        assert_eq!(
+            [&rbd["user"], &rbd["pool"]].map(Value::as_str),
+            ["u", pool].map(Some)
+        );
+    }
+}
