@@ -65,6 +65,7 @@ functions! {
     fn rados_shutdown(Handle);
     fn rados_ioctx_create(Handle, Text, *mut Handle) -> c_int;
     fn rados_set_pool_full_try(Handle);
+    fn rados_append(Handle, Text, Text, usize) -> c_int;
     fn rados_ioctx_destroy(Handle);
     fn rbd_image_options_create(*mut Handle);
     fn rbd_image_options_set_uint64(Handle, c_int, u64) -> c_int;
@@ -245,6 +246,13 @@ impl Pool {
             (ceph.rbd_image_options_destroy)(options);
             check(created)
         }
+    }
+
+    /// Makes the object that lists the trash, unless it is there. Each image is removed by way of it, and a pool that is
+    /// full takes no new object: Ceph 16 then says that the image is missing, and keeps it.
+    pub(super) fn make_trash(&self) -> io::Result<()> {
+        // SAFETY: see the module.
+        check(unsafe { (self.ceph.rados_append)(self.io, c"rbd_trash".as_ptr(), c"".as_ptr(), 0) })
     }
 
     /// Of all images.

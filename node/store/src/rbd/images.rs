@@ -67,9 +67,14 @@ pub(super) fn take_back(pool: &Arc<Pool>, attempt: &Attempt) -> io::Result<()> {
 /// Removes an image and that snapshot of it, from wherever an earlier try ended. `EBUSY` while it has clones or is being
 /// written. One with other snapshots goes to the trash, where they stay of use (image-api 7.3).
 pub(super) fn remove(pool: &Arc<Pool>, name: &str, snapshot: &str) -> io::Result<()> {
+    pool.make_trash()?;
     if let Some(image) = found(pool.edit(name))?
         && image.has_snapshot(snapshot)?
     {
+        // Protection heeds only clones of the first format.
+        if pool.view(name, Some(snapshot))?.has_clones()? {
+            return Err(Errno::BUSY.into());
+        }
         // It is not protected, or cannot be.
         but_for(
             &[Errno::INVAL, Errno::NOSYS],

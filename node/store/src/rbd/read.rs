@@ -30,15 +30,20 @@ impl RbdStore {
     ) -> Result<Pieces> {
         let (session, at) = self.find(url).await?;
         let open = || {
+            let at = at.clone();
             session.run(move |pool| {
                 let image = pool.view(&at.image, at.snapshot())?;
                 let (size, id, image) = (image.size()?, image.id()?, Held::new(image));
                 Ok(Arc::new(Reader { image, size, id }))
             })
         };
-        let reader = Arc::clone(session.readers.of(url).get_or_try_init(open).await?);
-        if id.is_some_and(|id| id != reader.id) {
+        let is_other = |reader: &Arc<Reader>| id.is_some_and(|id| id != reader.id);
+        // It may be the open one that is out of date.
+        if session.readers.of(url).get().is_some_and(is_other) {
             session.readers.forget(url);
+        }
+        let reader = Arc::clone(session.readers.of(url).get_or_try_init(open).await?);
+        if is_other(&reader) {
             return Err(StoreError::changed());
         }
         let end = range.end;

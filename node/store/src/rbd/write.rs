@@ -169,6 +169,7 @@ impl RbdWrite {
 /// An empty image with its mark, open, and its id. Blocks.
 fn create(client: &Client, pool: &Arc<Pool>, key: &str) -> io::Result<(Image, String)> {
     let order = client.settings.part_size.max(1).ilog2();
+    pool.make_trash()?;
     pool.create(key, order, &client.config.data_pool)?;
     let marked = pool.edit(key).and_then(|image| {
         image.set_metadata(MARK, &mark::new(&client.settings.owner, key))?;
