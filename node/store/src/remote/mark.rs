@@ -3,7 +3,7 @@
 
 /// Of one put. The key is a part of it because copies and clones inherit the notes of what they are made from.
 pub(crate) fn new(owner: &str, key: &str) -> String {
-    format!("{owner}/{key}/{}", nonce())
+    format!("{owner}/{key}/{:016x}", rand::random::<u64>())
 }
 
 /// Whether a note says that this owner put the object under this key.
@@ -11,7 +11,7 @@ pub(crate) fn is_of(mark: Option<&str>, owner: &str, key: &str) -> bool {
     mark.is_some_and(|mark| mark.starts_with(&format!("{owner}/{key}/")))
 }
 
-/// 16 hexadecimal digits that nobody else has.
-pub(crate) fn nonce() -> String {
-    format!("{:016x}", rand::random::<u64>())
+/// Its end: 16 hexadecimal digits that no other has.
+pub(crate) fn nonce_of(mark: &str) -> &str {
+    mark.rsplit('/').next().unwrap_or(mark)
 }

@@ -14,6 +14,7 @@ use crate::{
 };
 
 /// What a login gave.
+#[derive(Clone)]
 pub(super) struct Login {
     pub(super) token: HeaderValue,
     /// `None`: until it is refused.

@@ -60,7 +60,7 @@ impl Client {
     /// The list that a request is answered with.
     pub(super) async fn list<T: DeserializeOwned>(&self, request: &Request) -> Result<Vec<T>> {
         let answer = self.send(request).await?;
-        if answer.status() == StatusCode::NO_CONTENT {
+        if answer.status() == StatusCode::NO_CONTENT || web::length(&answer) == Some(0) {
             return Ok(Vec::new());
         }
         serde_json::from_slice(&self.web.document(answer).await?).map_err(|_| web::unreadable())
@@ -83,7 +83,21 @@ impl Client {
                 return outcome.clone();
             }
         }
-        let outcome = login(&self.config, &self.web).await.map(Arc::new);
+        let outcome = login(&self.config, &self.web)
+            .await
+            .or_else(|error| match &*last {
+                // While nobody gives a new token, the old one serves for what is left of its time.
+                Some((Ok(old), at)) if refused.is_none() => {
+                    let left = old.lasts.and_then(|lasts| lasts.checked_sub(at.elapsed()));
+                    let lasts = Some(left.ok_or(error)?);
+                    Ok(Login {
+                        lasts,
+                        ..Login::clone(old)
+                    })
+                }
+                _ => Err(error),
+            });
+        let outcome = outcome.map(Arc::new);
         *last = Some((outcome.clone(), Instant::now()));
         outcome
     }

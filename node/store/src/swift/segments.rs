@@ -8,7 +8,7 @@ use http::Method;
 use percent_encoding::percent_decode_str;
 use reqwest::Response;
 
-use super::{SwiftStore, list::Entry, location::Object};
+use super::{MARK, SwiftStore, list::Entry, location::Object};
 use crate::{Attempt, Result, errors::Found as _, key::is_key, remote::web};
 
 /// Bytes of a manifest at most, as Swift has it by default.
@@ -68,7 +68,8 @@ impl SwiftStore {
         segment
     }
 
-    /// Those of a large object, in their order, each named by its path.
+    /// Those of a large object, in their order, each named by its path. None where the server keeps a static manifest to
+    /// itself, as the gateway of Ceph 16 does.
     pub(super) async fn segments(
         &self,
         object: &Object,
@@ -85,7 +86,10 @@ impl SwiftStore {
         }
     }
 
-    async fn beginning_with(&self, Object { container, name }: &Object) -> Result<Vec<Entry>> {
+    pub(super) async fn beginning_with(
+        &self,
+        Object { container, name }: &Object,
+    ) -> Result<Vec<Entry>> {
         let by_path = |entry: Entry| Entry {
             name: format!("/{container}/{}", entry.name),
             ..entry
@@ -108,9 +112,12 @@ impl SwiftStore {
             Some(Manifest::Dynamic(told)) => told == prefix,
             Some(Manifest::Static) => {
                 let segments = self.segments(&object, &Manifest::Static).await?;
-                segments
-                    .iter()
-                    .any(|segment| segment.name.contains(&prefix.name))
+                let mark = head.as_ref().and_then(|head| web::header(head, MARK));
+                match segments.as_slice() {
+                    // In doubt it is: anybody may have taken the mark off.
+                    [] => mark.is_none_or(|mark| mark.ends_with(&attempt.id)),
+                    all => all.iter().any(|one| one.name.contains(&prefix.name)),
+                }
             }
         })
     }
@@ -135,8 +142,15 @@ impl SwiftStore {
                 );
             }
             Some(manifest) => {
-                self.remove_segments(self.segments(object, &manifest).await?)
-                    .await?
+                let segments = self.segments(object, &manifest).await?;
+                if let (Manifest::Static, []) = (manifest, segments.as_slice()) {
+                    // Only the server knows them.
+                    let request = object.request(Method::DELETE);
+                    let request = request.query("multipart-manifest", "delete");
+                    let most = self.config.max_manifest_segments;
+                    self.client.send(&request.over(most)).await?;
+                }
+                self.remove_segments(segments).await?;
             }
         }
         self.remove_one(object.clone()).await

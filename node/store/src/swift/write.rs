@@ -24,6 +24,9 @@ use crate::{
 
 const CHECKSUM: &str = "etag";
 
+/// At a listing, within one timeout.
+const LOOKS: u32 = 10;
+
 impl SwiftStore {
     /// Makes the object of a key, but none in place of another.
     fn create(&self, key: &str, mark: &str) -> Request {
@@ -32,6 +35,18 @@ impl SwiftStore {
             .header("if-none-match", "*")
             .header("content-type", "application/octet-stream")
             .header(MARK, mark)
+    }
+
+    /// Waits for a listing that is behind: a dynamic large object is what that says.
+    async fn until_listed(&self, attempt: &Attempt, segments: usize) -> Result<()> {
+        let patience = self.uploads.settings.timeout;
+        for _ in 0..LOOKS {
+            if self.beginning_with(&self.prefix(attempt)).await?.len() == segments {
+                return Ok(());
+            }
+            tokio::time::sleep(patience / LOOKS).await;
+        }
+        Err(StoreError::unavailable("it does not list all segments"))
     }
 
     fn container(&self, method: Method, key: &str) -> Request {
@@ -85,9 +100,9 @@ impl Server for SwiftStore {
         self.client.send(&request).await.map(drop)
     }
 
-    async fn begin(&self, key: &str, _: &str) -> Result<Attempt> {
+    async fn begin(&self, key: &str, mark: &str) -> Result<Attempt> {
         self.has_container(key).await?;
-        let (key, id) = (key.to_owned(), mark::nonce());
+        let (key, id) = (key.to_owned(), mark::nonce_of(mark).to_owned());
         Ok(Attempt { key, id })
     }
 
@@ -107,6 +122,7 @@ impl Server for SwiftStore {
             let request = request.query("multipart-manifest", "put").over(parts.len());
             request.body(vec![manifest.to_string().into()])
         } else {
+            self.until_listed(attempt, parts.len()).await?;
             let Object { container, name } = self.prefix(attempt);
             request.header(
                 "x-object-manifest",
