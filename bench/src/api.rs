@@ -63,6 +63,15 @@ impl Api {
         self.call("GET", path, "", b"")
     }
 
+    /// A figure of a node's admin endpoint, by its name and labels.
+    pub(crate) fn metric(self, name: &str) -> Result<f64> {
+        let all = String::from_utf8(self.get_bytes("/metrics")?)?;
+        let line = all
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        Ok(line.with_context(|| format!("no metric {name}"))?.parse()?)
+    }
+
     pub(crate) fn delete(self, id: &str) -> Result<()> {
         self.call("DELETE", &format!("/v2/images/{id}"), "", b"")
             .map(drop)

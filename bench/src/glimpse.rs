@@ -101,9 +101,10 @@ pub(crate) fn configure(data: &Path, ports: [u16; 2], settings: &str) -> Result<
 /// The program with these words and a configuration.
 pub(crate) fn command(options: &Options, words: &[&str], config: &Path) -> Command {
     let mut command = Command::new(&options.glimpse);
-    // The node refuses variables of its prefix that it does not know.
+    // The node refuses variables of its prefix that it does not know. Those of a section's key are meant for it.
     for (name, _) in std::env::vars_os() {
-        if name.as_encoded_bytes().starts_with(b"GLIMPSE_") {
+        let text = name.to_string_lossy();
+        if text.starts_with("GLIMPSE_") && !text.contains("__") {
             command.env_remove(name);
         }
     }

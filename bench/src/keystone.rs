@@ -12,7 +12,7 @@ use crate::{
 };
 
 const PACKAGES: [&str; 3] = ["keystone==30.0.0", "uwsgi", "setuptools"];
-const PASSWORD: &str = "bench";
+pub(crate) const PASSWORD: &str = "bench";
 
 /// A running Keystone.
 pub(crate) struct Keystone {

@@ -43,6 +43,8 @@ enum Table {
     Cluster(Options),
     /// Downloads through the cache over a remote store, beside servers of files and other caches.
     Cache(Options),
+    /// Swift, RBD, S3 and HTTP, beside their own clients and the reference's drivers.
+    Stores(Options),
     /// Have a shell run a command beside the reference image service, which is installed and started for it: on Debian,
     /// as root, with a database server from its packages
     Reference {
@@ -115,6 +117,7 @@ fn main() -> ExitCode {
         Table::Api(options) => run("api", rows::api, options),
         Table::Cluster(options) => run("cluster", rows::cluster, options),
         Table::Cache(options) => run("cache", rows::cache, options),
+        Table::Stores(options) => run("stores", rows::stores, options),
         Table::CrashTables { file } => rows::crash_tables(&file).map(|()| true),
     };
     match result {

@@ -71,6 +71,14 @@ impl Process {
         self.kill();
     }
 
+    /// Has it hang for as long as `meanwhile` takes.
+    pub(crate) fn paused<T>(&self, meanwhile: impl FnOnce() -> T) -> T {
+        self.signal(Signal::STOP);
+        let result = meanwhile();
+        self.signal(Signal::CONT);
+        result
+    }
+
     fn signal(&self, signal: Signal) {
         if let Some(pid) = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw) {
             let _ = kill_process_group(pid, signal);
@@ -181,6 +189,11 @@ pub(crate) fn pin(root: u32, cpu: Option<usize>) -> Result<()> {
 
 /// Runs a command to its end; an error with its output when it fails.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
+    output(command).map(drop)
+}
+
+/// The same, for what it prints.
+pub(crate) fn output(command: &mut Command) -> Result<String> {
     let output = command
         .output()
         .with_context(|| format!("starting {command:?}"))?;
@@ -192,7 +205,7 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
             String::from_utf8_lossy(&output.stderr)
         );
     }
-    Ok(())
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// The environment of this name below `dir`, with these packages of the Python index; made unless

@@ -24,6 +24,11 @@ const PACKAGES: [&str; 6] = [
     "setuptools",
 ];
 
+/// The name of its Python environment.
+pub(crate) const VENV: &str = "venv-reference";
+/// The policy by which everybody may do everything.
+pub(crate) const ALL_ADMINS: &str = "\"context_is_admin\": \"@\"\n";
+
 /// The running reference service and its database.
 pub(crate) struct Reference {
     pub(crate) process: Process,
@@ -55,12 +60,12 @@ pub(crate) async fn beside(dir: &Path, command: &str) -> Result<ExitCode> {
 impl Reference {
     /// Installs and starts both, asking nobody for a token; state is made anew.
     pub(crate) fn start(dir: &Path) -> Result<Self> {
-        Self::start_with(dir, "", "\"context_is_admin\": \"@\"\n")
+        Self::start_with(dir, "", ALL_ADMINS)
     }
 
     /// The same with more settings, as sections of its configuration, and this policy.
     pub(crate) fn start_with(dir: &Path, settings: &str, policy: &str) -> Result<Self> {
-        let venv = process::venv(dir, "venv-reference", "glance-manage", &PACKAGES)?;
+        let venv = process::venv(dir, VENV, "glance-manage", &PACKAGES)?;
         let bin = venv.join("bin");
         let dir = dir.join("reference");
         let _ = std::fs::remove_dir_all(&dir);

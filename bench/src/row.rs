@@ -77,12 +77,12 @@ pub(crate) fn median(values: &[f64]) -> Option<f64> {
 /// Prints the table and writes it as JSON; whether all rows hold.
 pub(crate) fn report(rows: &[Row], file: &Path) -> Result<bool> {
     println!(
-        "\n{:<10} {:<62} {:>12} {:>12} {:<12} {:>9} {:>11}  holds",
+        "\n{:<16} {:<62} {:>12} {:>12} {:<12} {:>9} {:>11}  holds",
         "id", "what", "ours", "peer", "unit", "ratio", "bar"
     );
     for row in rows {
         println!(
-            "{:<10} {:<62} {:>12} {:>12} {:<12} {:>9} {:>11}  {}",
+            "{:<16} {:<62} {:>12} {:>12} {:<12} {:>9} {:>11}  {}",
             row.id,
             row.what,
             number(row.ours),

@@ -13,12 +13,14 @@ mod restart;
 mod serve;
 mod show_list;
 mod side;
+mod stores;
 mod upload;
 
 pub(crate) use api::api;
 pub(crate) use cache::cache;
 pub(crate) use cluster::cluster;
 pub(crate) use restart::crash_tables;
+pub(crate) use stores::stores;
 
 use std::path::PathBuf;
 

@@ -50,7 +50,7 @@ fn settings(images: &Path) -> String {
 }
 
 /// A new image of what lies at that path of the origin.
-fn located(api: Api, origin: &Server, path: &str) -> Result<String> {
+pub(super) fn located(api: Api, origin: &Server, path: &str) -> Result<String> {
     let id = api.create("object")?;
     let url = format!("http://127.0.0.1:{}/{path}", origin.api.port);
     let add = json!([{"op": "add", "path": "/locations/-", "value": {"url": url, "metadata": {}}}]);

@@ -7,13 +7,11 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
 use super::{located, settings};
 use crate::{
-    Options,
-    api::Api,
-    load,
+    Options, load,
     row::{Bar, Row},
     rows::nodes::Nodes,
     web::Server,
@@ -92,18 +90,10 @@ fn storm(options: &Options, origin: &Server, rows: &mut Vec<Row>) -> Result<()> 
 fn held(nodes: &Nodes) -> Result<[f64; 2]> {
     let mut sent = 0.0;
     for node in &nodes.all {
-        sent += metric(node.admin, "cache_to_nodes_bytes_total")?;
+        sent += node.admin.metric("cache_to_nodes_bytes_total")?;
     }
-    let slots = metric(nodes.all[0].admin, "cache_used_slots")?;
+    let slots = nodes.all[0].admin.metric("cache_used_slots")?;
     Ok([slots * MIB as f64, sent])
-}
-
-fn metric(admin: Api, name: &str) -> Result<f64> {
-    let all = String::from_utf8(admin.get_bytes("/metrics")?)?;
-    let line = all
-        .lines()
-        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    Ok(line.with_context(|| format!("no metric {name}"))?.parse()?)
 }
 
 /// What it costs to have the first node read these, whose chunks are known and nowhere.

@@ -4,10 +4,12 @@
 //! Bodies are taken with `recv(MSG_TRUNC)`: the kernel drops the data without copying it, so the
 //! client costs little and the figure is the server's.
 
+pub(crate) mod once;
+
 use std::{
     collections::VecDeque,
     io::{ErrorKind, Write},
-    net::{SocketAddr, TcpStream},
+    net::TcpStream,
     time::{Duration, Instant},
 };
 
@@ -68,6 +70,20 @@ struct Connection {
     /// Bytes of the body still to come; `None`: the head has not come.
     left: Option<u64>,
     closes: bool,
+}
+
+impl Connection {
+    fn to(api: Api, server: usize) -> Result<Self> {
+        let stream = TcpStream::connect(("127.0.0.1", api.port))?;
+        stream.set_nodelay(true)?;
+        Ok(Self {
+            stream,
+            server,
+            asked: Instant::now(),
+            left: None,
+            closes: false,
+        })
+    }
 }
 
 /// Loads `api` over `connections` for `seconds`, counting the CPU of `server` (a pid).
@@ -296,23 +312,15 @@ pub(crate) fn percentile(values: &mut [f64], percent: usize) -> f64 {
 
 fn open(poll: &impl std::os::fd::AsFd, index: usize, asker: &Asker<'_>) -> Result<Connection> {
     let server = index % asker.apis.len();
-    let address = SocketAddr::from(([127, 0, 0, 1], asker.apis[server].port));
-    let stream = TcpStream::connect(address)?;
-    stream.set_nodelay(true)?;
-    stream.set_nonblocking(true)?;
+    let connection = Connection::to(asker.apis[server], server)?;
+    connection.stream.set_nonblocking(true)?;
     epoll::add(
         poll,
-        &stream,
+        &connection.stream,
         epoll::EventData::new_u64(index as u64),
         epoll::EventFlags::IN,
     )?;
-    Ok(Connection {
-        stream,
-        server,
-        asked: Instant::now(),
-        left: None,
-        closes: false,
-    })
+    Ok(connection)
 }
 
 struct Took {

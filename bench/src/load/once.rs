@@ -1,0 +1,108 @@
+//! Loads that ask for nothing twice, as what is to be cold must: they end when all was answered, and count each
+//! answer's bytes. A thread for each connection, which is kept alive.
+
+use std::{
+    io::Write,
+    sync::atomic::{AtomicUsize, Ordering},
+    time::{Duration, Instant},
+};
+
+use anyhow::{Result, anyhow, ensure};
+
+use super::{Connection, advance};
+use crate::api::Api;
+
+/// Bytes of a range.
+pub(crate) const RANGE: u64 = 1 << 20;
+/// For one answer.
+const DEADLINE: Duration = Duration::from_secs(300);
+
+/// Milliseconds until the first and the last byte of each body.
+pub(crate) struct Times {
+    pub(crate) first: Vec<f64>,
+    pub(crate) last: Vec<f64>,
+}
+
+/// All `size` bytes of a path.
+pub(crate) fn whole(api: Api, path: &str, size: u64) -> Result<()> {
+    Client::open(api)?
+        .get(path, "", size, Instant::now())
+        .map(drop)
+}
+
+/// The ranges that begin at `starts`: as fast as they come, or at a `rate`, and then each counts from when it was due.
+pub(crate) fn ranges(
+    api: Api,
+    path: &str,
+    starts: &[u64],
+    connections: usize,
+    rate: Option<f64>,
+) -> Result<Times> {
+    let clients = (0..connections).map(|_| Client::open(api));
+    let clients = clients.collect::<Result<Vec<_>>>()?;
+    let (next, begin) = (AtomicUsize::new(0), Instant::now());
+    let ask = |mut client: Client| -> Result<Vec<(f64, f64)>> {
+        let mut times = Vec::new();
+        loop {
+            let number = next.fetch_add(1, Ordering::Relaxed);
+            let Some(start) = starts.get(number) else {
+                return Ok(times);
+            };
+            let due = match rate {
+                Some(rate) => begin + Duration::from_secs_f64(number as f64 / rate),
+                None => Instant::now(),
+            };
+            std::thread::sleep(due.saturating_duration_since(Instant::now()));
+            let range = format!("Range: bytes={start}-{}\r\n", start + RANGE - 1);
+            times.push(client.get(path, &range, RANGE, due)?);
+        }
+    };
+    std::thread::scope(|scope| {
+        let spawn = |client| scope.spawn(move || ask(client));
+        let threads: Vec<_> = clients.into_iter().map(spawn).collect();
+        let mut times = Vec::new();
+        for thread in threads {
+            times.extend(thread.join().map_err(|_| anyhow!("a client panicked"))??);
+        }
+        let (first, last) = times.into_iter().unzip();
+        Ok(Times { first, last })
+    })
+}
+
+struct Client {
+    api: Api,
+    connection: Connection,
+    scratch: Vec<u8>,
+}
+
+impl Client {
+    fn open(api: Api) -> Result<Self> {
+        let connection = Connection::to(api, 0)?;
+        connection.stream.set_read_timeout(Some(DEADLINE))?;
+        Ok(Self {
+            api,
+            connection,
+            scratch: vec![0; 1 << 20],
+        })
+    }
+
+    /// Milliseconds from `due` to the first and the last of `length` bytes.
+    fn get(&mut self, path: &str, range: &str, length: u64, due: Instant) -> Result<(f64, f64)> {
+        let Api { port, headers } = self.api;
+        let head = format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\n{headers}{range}\r\n");
+        self.connection.left = None;
+        self.connection.stream.write_all(head.as_bytes())?;
+        let since = || due.elapsed().as_secs_f64() * 1e3;
+        let (mut bytes, mut first) = (0, 0.0);
+        while self.connection.left != Some(0) {
+            ensure!(due.elapsed() < DEADLINE, "{path} takes too long");
+            let took = advance(&mut self.connection, &mut self.scratch)?;
+            if bytes == 0 {
+                first = since();
+            }
+            bytes += took.map_or(0, |took| took.bytes);
+        }
+        ensure!(bytes == length, "{bytes} of {length} bytes came");
+        Ok((first, since()))
+    }
+}

@@ -1,0 +1,66 @@
+//! The table `stores`: Swift, RBD, S3 and HTTP through the node, beside the fastest of each store's own clients and
+//! beside the reference with its drivers, all on the same servers. Nothing is tied to a CPU. Cold is the node's cache;
+//! those of the servers are as warm for one side as for the other.
+
+mod down;
+mod ranges;
+mod rounds;
+mod servers;
+mod stage;
+mod store;
+mod up;
+
+use anyhow::{Result, ensure};
+
+use self::{
+    stage::Stage,
+    store::Store::{self, Http, Rbd, S3, Swift, Thin},
+};
+use crate::{Options, row::Row};
+
+type Measure = fn(&Stage, &'static str, Store) -> Result<Vec<Row>>;
+
+/// Each row, the stores that it needs with the one that is measured first, and whether it needs the reference.
+const ROWS: [(&str, Measure, &[Store], bool); 21] = [
+    ("up-swift", up::whole, &[Swift], true),
+    ("down-swift", down::rate, &[Swift], true),
+    ("cpu-swift", down::cpu, &[Swift], true),
+    ("range-swift", ranges::rate, &[Swift], false),
+    ("first-byte-swift", ranges::first_byte, &[Swift], false),
+    ("up-rbd", up::whole, &[Rbd], true),
+    ("down-rbd", down::rate, &[Rbd], true),
+    ("cpu-rbd", down::cpu, &[Rbd], true),
+    ("range-rbd", ranges::rate, &[Rbd], false),
+    ("first-byte-rbd", ranges::first_byte, &[Rbd], false),
+    ("up-s3", up::whole, &[S3], true),
+    ("down-s3", down::rate, &[S3], true),
+    ("cpu-s3", down::cpu, &[S3], true),
+    ("range-s3", ranges::rate, &[S3], false),
+    ("first-byte-s3", ranges::first_byte, &[S3], false),
+    ("down-http", down::rate, &[Http], true),
+    ("cpu-http", down::cpu, &[Http], true),
+    ("range-http", ranges::rate, &[Http], false),
+    ("first-byte-http", ranges::first_byte, &[Http], false),
+    ("thin-rbd", up::thin, &[Thin], true),
+    ("isolate", ranges::isolate, &[S3, Http], false),
+];
+
+pub(crate) fn stores(options: &Options) -> Result<Vec<Row>> {
+    let ids = ROWS.map(|(id, ..)| id);
+    for row in &options.row {
+        ensure!(ids.contains(&row.as_str()), "{row} is none of {ids:?}");
+    }
+    let wanted = || ROWS.into_iter().filter(|(id, ..)| options.wants(id));
+    let stores = wanted()
+        .flat_map(|(_, _, stores, _)| stores)
+        .copied()
+        .collect();
+    let stage = Stage::set(options, stores, wanted().any(|(.., reference)| reference))?;
+    let (mut rows, mut failed) = (Vec::new(), Vec::new());
+    for (id, measure, stores, _) in wanted() {
+        let measured = measure(&stage, id, stores[0]);
+        super::tell(&mut failed, id, measured.map(|new| rows.extend(new)));
+    }
+    rows.extend(failed.into_iter().map(Row::broken));
+    Ok(rows)
+}

@@ -1,0 +1,113 @@
+//! What moving the same bytes has cost each side, round by round.
+
+use std::{collections::BTreeMap, time::Instant};
+
+use anyhow::{Context, Result};
+use serde::Deserialize;
+
+use crate::{
+    process,
+    row::{Bar, Row, median},
+};
+
+pub(super) const GIB: f64 = (1u64 << 30) as f64;
+
+/// The sides that are no client of a store.
+pub(super) const OURS: &str = "glimpse";
+pub(super) const REFERENCE: &str = "reference";
+
+#[derive(Clone, Copy, Deserialize)]
+pub(super) struct Cost {
+    pub(super) seconds: f64,
+    /// Seconds of the service or the store's own client, never of the store.
+    pub(super) cpu: f64,
+}
+
+impl Cost {
+    /// What `work` gives, and what it costs that process.
+    pub(super) fn of<T>(pid: u32, work: impl FnOnce() -> Result<T>) -> Result<(T, Self)> {
+        // The children of this one are servers.
+        let used = match pid == std::process::id() {
+            true => process::cpu_seconds_alone,
+            false => process::cpu_seconds,
+        };
+        let (before, begin) = (used(pid), Instant::now());
+        let result = work()?;
+        let (seconds, cpu) = (begin.elapsed().as_secs_f64(), used(pid) - before);
+        Ok((result, Self { seconds, cpu }))
+    }
+}
+
+pub(super) struct Rounds {
+    id: &'static str,
+    bytes: f64,
+    sides: BTreeMap<String, Vec<Cost>>,
+}
+
+impl Rounds {
+    pub(super) fn new(id: &'static str, bytes: u64) -> Self {
+        Self {
+            id,
+            bytes: bytes as f64,
+            sides: BTreeMap::new(),
+        }
+    }
+
+    /// Keeps and prints it.
+    pub(super) fn add(&mut self, side: &str, cost: Cost) {
+        self.print(side, self.rate(&cost), self.cpu_per_gib(&cost));
+        self.sides.entry(side.to_owned()).or_default().push(cost);
+    }
+
+    pub(super) fn print(&self, side: &str, rate: f64, cpu: f64) {
+        let id = self.id;
+        println!("{id:<16} {side:<16} {rate:>7.0} MB/s {cpu:>7.3} CPU s/GiB");
+    }
+
+    pub(super) fn add_clients(&mut self, costs: BTreeMap<String, Cost>) {
+        for (client, cost) in costs {
+            self.add(&client, cost);
+        }
+    }
+
+    pub(super) fn all(&self, side: &str, figure: impl Fn(&Cost) -> f64) -> Vec<f64> {
+        self.sides
+            .get(side)
+            .into_iter()
+            .flatten()
+            .map(figure)
+            .collect()
+    }
+
+    fn rate(&self, cost: &Cost) -> f64 {
+        self.bytes / 1e6 / cost.seconds
+    }
+
+    pub(super) fn cpu_per_gib(&self, cost: &Cost) -> f64 {
+        cost.cpu * GIB / self.bytes
+    }
+
+    /// Our rate beside that of the fastest client, and beside the reference's.
+    pub(super) fn rates(&self, what: &str) -> Result<Vec<Row>> {
+        let rates = |side: &str| self.all(side, |cost| self.rate(cost));
+        let middle = |side: &str| median(&rates(side)).unwrap_or(0.0);
+        let sides = self.sides.keys().map(String::as_str);
+        let clients = sides.filter(|side| ![OURS, REFERENCE].contains(side));
+        let best = clients.max_by(|a, b| middle(a).total_cmp(&middle(b)));
+        let row = |peer, bar| {
+            let what = format!("{what}, {peer}");
+            Row::new(
+                self.id,
+                what,
+                "MB/s",
+                &rates(OURS),
+                &rates(peer),
+                Bar::AtLeast(bar),
+            )
+        };
+        Ok(vec![
+            row(best.context("no client ran")?, 0.9),
+            row(REFERENCE, 2.0),
+        ])
+    }
+}

@@ -1,0 +1,104 @@
+//! Ceph and Swift, by the scripts that start them for the tests.
+
+use std::{collections::BTreeMap, path::Path, process::Command};
+
+use anyhow::{Context, Result};
+
+use crate::{
+    keystone::{Keystone, PASSWORD},
+    process,
+};
+
+/// Those that were started here end with it, and their data goes.
+pub(super) struct Servers {
+    /// Where they are and how to log in there, beside what the environment says.
+    pub(super) variables: BTreeMap<String, String>,
+    started: Vec<&'static str>,
+    keystone: Option<Keystone>,
+}
+
+impl Servers {
+    /// None yet. Their folder and ports are not those of the tests' servers, which may be running.
+    pub(super) fn new(dir: &Path) -> Self {
+        let mut servers = Self {
+            variables: BTreeMap::new(),
+            started: Vec::new(),
+            keystone: None,
+        };
+        servers.set("SERVERS_DIR", dir.join("servers").display());
+        servers.set("CEPH_PORT", 18700);
+        servers.set("SWIFT_PORT", 18760);
+        servers
+    }
+
+    /// Starts a Ceph, unless the environment names one as `ceph.sh env` does.
+    pub(super) fn ceph(&mut self, gateway: bool) -> Result<()> {
+        if self.get("CEPH_ADMIN_CONF").is_ok() {
+            return Ok(());
+        }
+        self.set("CEPH_RGW", u8::from(gateway));
+        self.start("ceph")
+    }
+
+    /// Always starts a Swift, behind a Keystone: the reference's driver knows no other login.
+    pub(super) fn swift(&mut self, dir: &Path) -> Result<()> {
+        let keystone = Keystone::start(dir)?;
+        let url = format!("http://127.0.0.1:{}/v3", keystone.api.port);
+        self.set("SWIFT_KEYSTONE_URL", url);
+        self.set("SWIFT_KEYSTONE_USER", "admin");
+        self.set("SWIFT_KEYSTONE_PROJECT", "admin");
+        self.set("SWIFT_KEYSTONE_PASSWORD", PASSWORD);
+        self.start("swift")?;
+        let projects = keystone.asked(keystone.api)?.get("/v3/auth/projects")?;
+        let project = projects["projects"][0]["id"]
+            .as_str()
+            .context("no project")?;
+        let prefix = self.get("SWIFT_KEYSTONE_STORAGE_PREFIX")?;
+        self.set("OS_STORAGE_URL", format!("{prefix}{project}"));
+        self.set("OS_AUTH_TOKEN", keystone.token()?);
+        self.keystone = Some(keystone);
+        Ok(())
+    }
+
+    pub(super) fn get(&self, name: &str) -> Result<String> {
+        let own = self.variables.get(name).cloned();
+        own.or_else(|| std::env::var(name).ok())
+            .with_context(|| format!("{name} is not set"))
+    }
+
+    fn set(&mut self, name: &str, value: impl ToString) {
+        self.variables.insert(name.to_owned(), value.to_string());
+    }
+
+    fn start(&mut self, server: &'static str) -> Result<()> {
+        println!("starting {server}");
+        self.started.push(server);
+        // What a run that was killed has left.
+        self.script(server, "clean")?;
+        self.script(server, "up")?;
+        for line in self.script(server, "env")?.lines() {
+            if let Some((name, value)) = line.trim_start_matches("export ").split_once('=') {
+                self.set(name, value.trim_matches('\''));
+            }
+        }
+        Ok(())
+    }
+
+    fn script(&self, server: &str, verb: &str) -> Result<String> {
+        let script = format!(
+            "{}/../tests/servers/{server}.sh",
+            env!("CARGO_MANIFEST_DIR")
+        );
+        process::output(Command::new(script).arg(verb).envs(&self.variables))
+    }
+}
+
+impl Drop for Servers {
+    fn drop(&mut self) {
+        for server in &self.started {
+            if let Err(error) = self.script(server, "clean") {
+                eprintln!("{server} may still run: {error:#}");
+            }
+        }
+    }
+}
