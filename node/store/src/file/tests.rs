@@ -26,28 +26,18 @@ fn open(config: Config) -> Arc<dyn Store> {
 async fn the_file_driver_conforms() {
     let dir = tempfile::tempdir().unwrap();
     for thin_provisioning in [false, true] {
-        let number = std::cell::Cell::new(0);
-        conformance(|| async {
-            number.set(number.get() + 1);
-            let path = dir
-                .path()
-                .join(format!("{thin_provisioning} {}", number.get()));
-            open(Config {
-                thin_provisioning,
-                ..Config::new(path)
-            })
-        })
-        .await;
+        let store = open(Config {
+            thin_provisioning,
+            ..Config::new(dir.path().join(format!("thin {thin_provisioning}")))
+        });
+        conformance(&*store, MIB).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_simulated_disk_conforms() {
-    conformance(|| async {
-        let disk = Arc::new(SimDisk::new());
-        Arc::new(FileStore::with_disk(Config::new("/images"), disk)) as Arc<dyn Store>
-    })
-    .await;
+    let disk = Arc::new(SimDisk::new());
+    conformance(&FileStore::with_disk(Config::new("/images"), disk), MIB).await;
 }
 
 #[tokio::test]

@@ -5,6 +5,8 @@ mod deadline;
 mod limit;
 mod meter;
 mod retry;
+#[cfg(test)]
+mod tests;
 
 use std::{ops::Range, sync::Arc};
 

@@ -7,6 +7,8 @@ mod ffi;
 mod images;
 mod location;
 mod read;
+#[cfg(test)]
+mod tests;
 mod write;
 
 use std::{

@@ -5,6 +5,8 @@ mod client;
 mod config;
 mod list;
 mod location;
+#[cfg(test)]
+mod tests;
 mod write;
 
 use std::{ops::Range, sync::Arc};

@@ -7,6 +7,8 @@ mod list;
 mod location;
 mod read;
 mod segments;
+#[cfg(test)]
+mod tests;
 mod write;
 
 use std::{ops::Range, sync::Arc};

@@ -1,9 +1,9 @@
-//! What every driver must do, checked against a fresh, empty store each time.
+//! What every driver must do, checked against a store that is emptied after each case.
 
-use std::{future::Future, ops::Range, sync::Arc, time::Duration};
+use std::{fmt::Debug, ops::Range, time::Duration};
 
 use bytes::Bytes;
-use futures_util::TryStreamExt as _;
+use futures_util::{FutureExt as _, TryStreamExt as _, future::join_all};
 use tokio::time::Instant;
 
 use crate::{Listed, Result, Store, StoreError, Stored};
@@ -44,39 +44,45 @@ pub async fn collect(store: &dyn Store, url: &str, range: Range<u64>) -> Result<
 }
 
 /// Everything in the store, in order of key.
-async fn list(store: &dyn Store) -> Vec<Listed> {
+pub async fn list(store: &dyn Store) -> Vec<Listed> {
     let mut all: Vec<Listed> = store.list().await.unwrap().try_collect().await.unwrap();
     all.sort_by(|a, b| a.key.cmp(&b.key));
     all
 }
 
 /// Bytes in which a shifted or swapped piece shows.
-fn sample(len: usize, salt: u64) -> Bytes {
-    let words =
-        (0..len.div_ceil(8) as u64).map(|at| (at ^ salt).wrapping_mul(0x9e37_79b9_7f4a_7c15));
-    let mut data: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
+pub fn sample(len: usize, salt: u64) -> Bytes {
+    // Repeated, which is quick in a debug build too, after a prime number of words: no two pieces are the same.
+    let words = (0..8191).map(|at| (at ^ salt).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let period: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
+    let mut data = period.repeat(len.div_ceil(period.len()));
     data.truncate(len);
     data.into()
 }
 
-/// Runs the suite. `make` gives a store that holds nothing.
-pub async fn conformance<F, S>(make: F)
-where
-    F: Fn() -> S,
-    S: Future<Output = Arc<dyn Store>>,
-{
-    what_is_put_is_got(&*make().await).await;
-    zeros_come_back_as_zeros(&*make().await).await;
-    a_range_is_exact(&*make().await).await;
-    what_is_missing_is_not_found(&*make().await).await;
-    a_key_is_taken_once(&*make().await).await;
-    of_writers_of_one_key_one_wins(make().await).await;
-    nothing_is_visible_before_finish(&*make().await).await;
-    a_write_that_ends_early_leaves_nothing(&*make().await).await;
-    a_size_that_was_not_declared_is_refused(&*make().await).await;
-    a_short_object_breaks_the_stream(&*make().await).await;
-    a_foreign_url_is_refused(&*make().await).await;
-    a_bad_key_is_refused(&*make().await).await;
+/// Runs the suite on a store that holds nothing, and leaves it so. `part`: the bytes that its driver sends at once.
+pub async fn conformance(store: &dyn Store, part: usize) {
+    for case in [
+        a_bad_key_is_refused(store).boxed_local(),
+        what_is_put_is_got(store, part).boxed_local(),
+        zeros_come_back_as_zeros(store).boxed_local(),
+        a_range_is_exact(store, part).boxed_local(),
+        what_is_missing_is_not_found(store).boxed_local(),
+        a_key_is_taken_once(store).boxed_local(),
+        the_later_of_two_writers_loses(store, part).boxed_local(),
+        of_writers_that_end_at_once_one_wins(store).boxed_local(),
+        nothing_is_visible_before_finish(store, part).boxed_local(),
+        a_write_that_ends_early_leaves_nothing(store, part).boxed_local(),
+        a_size_that_was_not_declared_is_refused(store, part).boxed_local(),
+        a_short_object_breaks_the_stream(store).boxed_local(),
+        no_part_is_given_of_other_data(store, part).boxed_local(),
+        a_foreign_url_is_refused(store).boxed_local(),
+    ] {
+        case.await;
+        let delete = async |listed: Listed| store.delete(&listed.url).await.unwrap();
+        join_all(list(store).await.into_iter().map(delete)).await;
+        holds_nothing(store).await;
+    }
 }
 
 /// What a driver that cannot write has to pass. `url` names an object with this data, `missing` none.
@@ -116,40 +122,29 @@ pub async fn read_only(store: &dyn Store, url: &str, missing: &str, data: &Bytes
     }
 }
 
-async fn what_is_put_is_got(store: &dyn Store) {
-    let sizes = [
-        0,
-        1,
-        4095,
-        4096,
-        4097,
-        MIB - 1,
-        MIB,
-        MIB + 1,
-        5 * MIB + 12_345,
-    ];
-    let mut expected = Vec::new();
-    for (number, size) in sizes.into_iter().enumerate() {
-        for (declared, piece) in [(None, MIB), (Some(size as u64), 65_537)] {
-            let key = format!("object-{number}-{}", u8::from(declared.is_some()));
-            let data = sample(size, number as u64);
-            let stored = put(store, &key, declared, &data, piece).await.unwrap();
-            assert_eq!(stored.size, size as u64);
-            assert!(store.urls(&key).unwrap().contains(&stored.url));
-            let got = collect(store, &stored.url, 0..stored.size).await.unwrap();
-            assert!(got == data, "{size} bytes, declared {declared:?}");
-            let stat = store.stat(&stored.url).await.unwrap();
-            assert_eq!(stat.size, stored.size);
-            let (url, size) = (stored.url, stored.size);
-            expected.push(Listed { key, url, size });
-        }
-    }
+async fn what_is_put_is_got(store: &dyn Store, part: usize) {
+    let mut sizes = vec![0, 1, 4095, 4096, 4097, MIB - 1, MIB, MIB + 1];
+    sizes.extend([part, part + 1, (2 * part).max(5 * MIB) + 12_345]);
+    sizes.sort_unstable();
+    sizes.dedup();
+    let one = async |size: usize, declared: Option<u64>, piece| {
+        let key = format!("object-{size}-{}", declared.is_some());
+        let data = sample(size, size as u64);
+        let Stored { url, size } = put(store, &key, declared, &data, piece).await.unwrap();
+        assert!(store.urls(&key).unwrap().contains(&url));
+        assert!(
+            collect(store, &url, 0..size).await.unwrap() == data,
+            "{key}"
+        );
+        let stat = store.stat(&url).await.unwrap();
+        assert_eq!((stat.size, stat.foreign), (size, false));
+        Listed { key, url, size }
+    };
+    let both = |size| [one(size, None, MIB), one(size, Some(size as u64), 65_537)];
+    let mut expected = join_all(sizes.into_iter().flat_map(both)).await;
     expected.sort_by(|a, b| a.key.cmp(&b.key));
     assert_eq!(list(store).await, expected);
-    for listed in &expected {
-        store.delete(&listed.url).await.unwrap();
-    }
-    assert_eq!(list(store).await, []);
+    assert_eq!(store.attempts(None).await.unwrap(), []);
 }
 
 async fn zeros_come_back_as_zeros(store: &dyn Store) {
@@ -164,14 +159,14 @@ async fn zeros_come_back_as_zeros(store: &dyn Store) {
     assert!(got == data);
 }
 
-async fn a_range_is_exact(store: &dyn Store) {
+async fn a_range_is_exact(store: &dyn Store, part: usize) {
     if !store.capabilities().random_access {
         return;
     }
-    let data = sample(3 * MIB + 17, 9);
+    let data = sample(part + 2 * MIB + 17, 9);
     let len = data.len() as u64;
     let url = put(store, "ranged", None, &data, MIB).await.unwrap().url;
-    let mib = MIB as u64;
+    let (mib, part) = (MIB as u64, part as u64);
     for range in [
         0..0,
         5..5,
@@ -179,6 +174,9 @@ async fn a_range_is_exact(store: &dyn Store) {
         1..2,
         mib - 1..mib + 1,
         7..2 * mib + 9,
+        part - 1..part,
+        part - 2..part + 2,
+        part..part + 3,
         len - 1..len,
         0..len,
     ] {
@@ -213,7 +211,26 @@ async fn a_key_is_taken_once(store: &dyn Store) {
     assert_eq!(list(store).await.len(), 1);
 }
 
-async fn of_writers_of_one_key_one_wins(store: Arc<dyn Store>) {
+async fn the_later_of_two_writers_loses(store: &dyn Store, part: usize) {
+    let data = sample(part + 1, 1);
+    let mut first = store.put("twice", None).await.unwrap();
+    first.write(data.clone()).await.unwrap();
+    let mut second = store.put("twice", None).await;
+    if let Ok(write) = &mut second {
+        write.write(sample(part + 1, 2)).await.unwrap();
+    }
+    let stored = first.finish().await.unwrap();
+    let lost = async { second?.finish().await }.await;
+    assert!(matches!(lost, Err(StoreError::Exists)), "{lost:?}");
+    until_holds(store, &["twice"]).await;
+    assert!(collect(store, &stored.url, 0..stored.size).await.unwrap() == data);
+}
+
+async fn of_writers_that_end_at_once_one_wins(store: &dyn Store) {
+    // Not every server tells which was first.
+    if store.capabilities().one_server {
+        return;
+    }
     let mut begun = Vec::new();
     for salt in 0..8 {
         let mut write = store.put("contended", None).await.unwrap();
@@ -221,13 +238,12 @@ async fn of_writers_of_one_key_one_wins(store: Arc<dyn Store>) {
         write.write(data.clone()).await.unwrap();
         begun.push((data, write));
     }
-    let writers: Vec<_> = begun
+    let writers = begun
         .into_iter()
-        .map(|(data, write)| tokio::spawn(async move { (data, write.finish().await) }))
-        .collect();
+        .map(|(data, write)| tokio::spawn(async move { (data, write.finish().await) }));
     let mut winner = None;
-    for writer in writers {
-        match writer.await.unwrap() {
+    for ended in join_all(writers).await {
+        match ended.unwrap() {
             (data, Ok(stored)) => {
                 assert!(winner.replace((data, stored)).is_none(), "two won");
             }
@@ -235,15 +251,17 @@ async fn of_writers_of_one_key_one_wins(store: Arc<dyn Store>) {
         }
     }
     let (data, stored) = winner.expect("one wins");
-    let got = collect(&*store, &stored.url, 0..stored.size).await.unwrap();
+    let got = collect(store, &stored.url, 0..stored.size).await.unwrap();
     assert!(got == data);
-    until_holds(&*store, &["contended"]).await;
+    until_holds(store, &["contended"]).await;
 }
 
-async fn nothing_is_visible_before_finish(store: &dyn Store) {
+async fn nothing_is_visible_before_finish(store: &dyn Store, part: usize) {
     let mut write = store.put("hidden", None).await.unwrap();
-    for salt in 0..3 {
-        write.write(sample(MIB, salt)).await.unwrap();
+    let size = part + 2 * MIB;
+    write.write(sample(size, 0)).await.unwrap();
+    for url in store.urls("hidden").unwrap() {
+        assert!(matches!(store.stat(&url).await, Err(StoreError::NotFound)));
     }
     let visible = list(store).await;
     assert!(
@@ -253,21 +271,21 @@ async fn nothing_is_visible_before_finish(store: &dyn Store) {
     // A store that is cleaned meanwhile does not lose it.
     store.remove_unfinished().await.unwrap();
     let stored = write.finish().await.unwrap();
-    assert_eq!(store.stat(&stored.url).await.unwrap().size, 3 * MIB as u64);
+    assert_eq!(store.stat(&stored.url).await.unwrap().size, size as u64);
 }
 
-async fn a_write_that_ends_early_leaves_nothing(store: &dyn Store) {
-    for blocks in [0, 1, 3] {
+async fn a_write_that_ends_early_leaves_nothing(store: &dyn Store, part: usize) {
+    for size in [0, MIB, part + 2 * MIB] {
         let mut write = store.put("early", None).await.unwrap();
-        for salt in 0..blocks {
-            write.write(sample(MIB, salt)).await.unwrap();
-        }
+        write.write(sample(size, 0)).await.unwrap();
         write.abort().await.unwrap();
-        assert_eq!(list(store).await, []);
+        holds_nothing(store).await;
 
         let mut write = store.put("early", None).await.unwrap();
-        for salt in 0..blocks {
-            write.write(sample(MIB, salt)).await.unwrap();
+        write.write(sample(size, 0)).await.unwrap();
+        // Else nothing might be found only because nothing has arrived yet.
+        if store.capabilities().one_server && size > part {
+            until(|| async { store.attempts(None).await.unwrap().len() }, 1).await;
         }
         drop(write);
         until_holds(store, &[]).await;
@@ -275,8 +293,8 @@ async fn a_write_that_ends_early_leaves_nothing(store: &dyn Store) {
     put(store, "early", None, &sample(3, 0), 3).await.unwrap();
 }
 
-async fn a_size_that_was_not_declared_is_refused(store: &dyn Store) {
-    let data = sample(2 * MIB, 4);
+async fn a_size_that_was_not_declared_is_refused(store: &dyn Store, part: usize) {
+    let data = sample(part + MIB, 4);
     for declared in [0, 1, data.len() as u64 - 1, data.len() as u64 + 1] {
         let refused = put(store, "odd", Some(declared), &data, 100_000).await;
         assert!(
@@ -300,6 +318,25 @@ async fn a_short_object_breaks_the_stream(store: &dyn Store) {
     ] {
         let got = collect(store, &url, range.clone()).await;
         assert!(matches!(got, Err(StoreError::Damaged(_))), "{range:?}");
+    }
+}
+
+async fn no_part_is_given_of_other_data(store: &dyn Store, part: usize) {
+    let mut before: Option<String> = None;
+    for salt in 0..2 {
+        let data = sample(part + 1, salt);
+        let url = put(store, "named", None, &data, MIB).await.unwrap().url;
+        let Some(name) = store.stat(&url).await.unwrap().parts else {
+            return;
+        };
+        let pieces = store.get_part(&url, 3..99, &name).await.unwrap();
+        let pieces: Vec<_> = pieces.try_collect().await.unwrap();
+        assert_eq!(pieces.concat(), data[3..99]);
+        if let Some(before) = before.replace(name) {
+            let got = store.get_part(&url, 3..99, &before).await.map(drop);
+            assert!(matches!(got, Err(StoreError::Damaged(_))), "{got:?}");
+        }
+        store.delete(&url).await.unwrap();
     }
 }
 
@@ -360,19 +397,29 @@ async fn a_bad_key_is_refused(store: &dyn Store) {
     assert_eq!(list(store).await, []);
 }
 
+async fn holds_nothing(store: &dyn Store) {
+    assert_eq!(list(store).await, []);
+    assert_eq!(store.attempts(None).await.unwrap(), []);
+}
+
 /// Waits until the store holds these keys and nothing else.
 async fn until_holds(store: &dyn Store, keys: &[&str]) {
+    until(|| async { store.attempts(None).await.unwrap() }, []).await;
+    let held = || async { Vec::from_iter(list(store).await.into_iter().map(|one| one.key)) };
+    until(held, keys).await;
+}
+
+async fn until<T: PartialEq<E> + Debug, E, F: Future<Output = T>>(
+    look: impl Fn() -> F,
+    expected: E,
+) {
     let deadline = Instant::now() + PATIENCE;
     loop {
-        let held = list(store).await;
-        if held
-            .iter()
-            .map(|listed| listed.key.as_str())
-            .eq(keys.iter().copied())
-        {
+        let found = look().await;
+        if found == expected {
             return;
         }
-        assert!(Instant::now() < deadline, "left behind: {held:?}");
-        tokio::time::sleep(Duration::from_millis(2)).await;
+        assert!(Instant::now() < deadline, "it stays at {found:?}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

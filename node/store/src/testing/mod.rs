@@ -1,5 +1,5 @@
-//! For tests: the conformance suite that every driver passes, and a disk that loses power and runs
-//! out of room (feature `testing`).
+//! For tests: the conformance suite that every driver passes, a layer of faults, and a disk that loses power and
+//! runs out of room (feature `testing`).
 
 #[expect(
     clippy::unwrap_used,
@@ -7,7 +7,9 @@
     reason = "a suite fails by panicking, wherever it is built"
 )]
 mod conformance;
+mod faults;
 mod sim_disk;
 
-pub use conformance::{collect, conformance, put, read_only};
+pub use conformance::{collect, conformance, list, put, read_only, sample};
+pub use faults::{Fault, Faults};
 pub use sim_disk::SimDisk;

@@ -24,11 +24,8 @@ async fn lands(store: &SpreadStore, key: &str, declared: Option<u64>) -> Result<
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn several_directories_conform_as_one_does() {
-    conformance(|| async {
-        let disks = [SimDisk::new(), SimDisk::new()];
-        Arc::new(spread(&[(1, &disks[0]), (2, &disks[1])])) as Arc<dyn Store>
-    })
-    .await;
+    let disks = [SimDisk::new(), SimDisk::new()];
+    conformance(&spread(&[(1, &disks[0]), (2, &disks[1])]), MIB).await;
 }
 
 #[tokio::test]

@@ -1,0 +1,93 @@
+//! What the `s3` driver decides without a server.
+
+use super::*;
+use crate::Secret;
+
+fn config() -> Config {
+    Config {
+        endpoint: "https://s3.example:8443/".to_owned(),
+        bucket: "images".to_owned(),
+        ..Config::default()
+    }
+}
+
+#[test]
+fn a_location_is_kept_without_its_credentials() {
+    let store = S3Store::open(config(), Settings::default()).unwrap();
+    let clean = "s3+https://s3.example:8443/images/id";
+    assert_eq!(store.urls("id").unwrap(), [clean]);
+    for url in [
+        clean,
+        "s3://S3.example:8443/images/id",
+        "s3+http://key:secret@s3.example:8443/images/id",
+        "s3://key:se/cr@et+@s3.example:8443/images/id",
+    ] {
+        let Located { url, name } = store.locate(url).unwrap();
+        assert_eq!((&*url, name.as_deref()), (clean, Some("id")));
+    }
+}
+
+#[test]
+fn no_location_leads_out_of_the_bucket() {
+    for url in [
+        "https://s3.example:8443/images/id",
+        "s3://s3.example/images/id",
+        "s3://s3.example:8443@evil.example/images/id",
+        "s3://key:secret@https://s3.example:8443/images/id",
+        "s3://s3.example:8443/images2/id",
+        "s3://s3.example:8443/other/images/id",
+        "s3://s3.example:8443/images/../other/id",
+        "s3://s3.example:8443/images/..",
+        "s3://s3.example:8443/images/",
+        "s3://s3.example:8443/images/id?acl",
+        "s3://s3.example:8443/images/id\r\nhost: evil",
+    ] {
+        assert!(location::name(&config(), url).is_err(), "{url}");
+    }
+    // An escape in a name is no escape on the way to the server.
+    let head = Request::new(Method::GET, ["%2e%2e"]).head(&config().base());
+    assert_eq!(head.unwrap().uri.path(), "/images/%252e%252e");
+}
+
+#[test]
+fn the_bucket_is_named_in_the_host_where_that_is_asked_for_or_fits() {
+    use Addressing::{Auto, Path, Virtual};
+    for (addressing, host, bucket, base) in [
+        (Auto, "s3.amazonaws.com/", "b", "b.s3.amazonaws.com"),
+        (Auto, "s3.amazonaws.com", "a.b", "s3.amazonaws.com/a.b"),
+        (Auto, "ceph:7480", "b", "ceph:7480/b"),
+        (Path, "s3.amazonaws.com", "b", "s3.amazonaws.com/b"),
+        (Virtual, "ceph:7480", "b", "b.ceph:7480"),
+    ] {
+        let config = Config {
+            endpoint: format!("https://{host}"),
+            bucket: bucket.to_owned(),
+            addressing,
+            ..config()
+        };
+        assert_eq!(config.base(), format!("https://{base}"));
+        let listing = Request::new(Method::GET, []).query("uploads", "");
+        let uri = listing.head(&config.base()).unwrap().uri;
+        assert!(uri.path().starts_with('/') && uri.query() == Some("uploads="));
+    }
+}
+
+#[test]
+fn each_problem_of_a_configuration_names_its_key() {
+    let named = |change: fn(&mut Config)| {
+        let mut config = config();
+        change(&mut config);
+        String::from_iter(config.problems().into_iter().map(|(key, _)| key))
+    };
+    assert_eq!(named(|_| ()), "");
+    assert_eq!(named(|c| c.endpoint = "host".into()), "endpoint");
+    assert_eq!(named(|c| c.endpoint = "http://a:b@c".into()), "endpoint");
+    assert_eq!(named(|c| c.bucket = "..".into()), "bucket");
+    assert_eq!(named(|c| c.bucket = "a/b".into()), "bucket");
+    assert_eq!(named(|c| c.region = "a<b".into()), "region");
+    assert_eq!(named(|c| c.access_key = Secret::new("a")), "secret_key");
+    assert_eq!(
+        named(|c| c.credentials_file = "/missing".into()),
+        "credentials_file"
+    );
+}

@@ -1,0 +1,208 @@
+//! The suite of all drivers on each server, and what only stores on servers have: attempts, and objects of others.
+
+use std::mem;
+
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use glimpse_store::{
+    Attempt, Store, StoreError, Write, discard_attempts,
+    file::{self, FileStore},
+    testing::{collect, conformance, sample},
+};
+use glimpse_tests::eventually;
+
+use crate::{
+    MIB, assert_has,
+    place::{Driver, GATEWAY, Place, SWIFT},
+    pool::{PIECE, Pool},
+    upload,
+};
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn s3_conforms_on_cephs_gateway() {
+    conforms(Place::new(GATEWAY, Driver::S3).await).await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn s3_conforms_on_swift() {
+    conforms(Place::new(SWIFT, Driver::S3).await).await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn swift_conforms_with_static_large_objects() {
+    conforms(Place::new(SWIFT, Driver::Swift).await).await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn swift_conforms_with_dynamic_large_objects() {
+    conforms(Place::new(SWIFT, Driver::SwiftDynamic).await).await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn swift_conforms_with_several_containers() {
+    let mut place = Place::new(SWIFT, Driver::Swift).await;
+    place.swift.multiple_containers_seed = 1;
+    conforms(place).await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn swift_conforms_on_cephs_gateway() {
+    for driver in [Driver::Swift, Driver::SwiftDynamic] {
+        conforms(Place::new(GATEWAY, driver).await).await;
+    }
+}
+
+async fn conforms(mut place: Place) {
+    let (store, part) = (place.store(), place.part());
+    conformance(&*store, part).await;
+    place.settings.owner = "others".to_owned();
+    what_is_finished_stays_and_is_foreign_to_others(&*store, &*place.store(), part).await;
+
+    // With one part at a time none is on its way when the writer is forgotten.
+    place.settings.parallel_parts = 1;
+    let store = place.store();
+    let (write, _) = begin(&*store, &sample(part + 1, 0)).await;
+    mem::forget(write);
+    assert_ne!(place.held().await, [""; 0]);
+    discard_attempts(&*store, "begun").await.unwrap();
+    place.end().await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn rbd_conforms_thick_and_thin() {
+    let conforms = async |thin| {
+        let mut pool = Pool::new().await;
+        pool.settings.thin_provisioning = thin;
+        let store = pool.store();
+        conformance(&*store, PIECE).await;
+        pool.settings.owner = "others".to_owned();
+        what_is_finished_stays_and_is_foreign_to_others(&*store, &*pool.store(), PIECE).await;
+        pool.assert_empty().await;
+    };
+    // Side by side: most of the time goes by while the monitor numbers snapshots.
+    tokio::join!(conforms(false), conforms(true));
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn rbd_discards_an_attempt_of_its_own_once_the_writer_is_gone() {
+    let mut pool = Pool::new().await;
+    let (write, attempt) = begin(&*pool.store(), &sample(PIECE + 1, 0)).await;
+    mem::forget(write);
+    let store = pool.store();
+    fails!(store.discard(&attempt), StoreError::InUse);
+    pool.evict_writer("begun").await;
+
+    pool.settings.owner = "others".to_owned();
+    let others = pool.store();
+    assert_eq!(others.attempts(None).await.unwrap(), []);
+    others.discard(&attempt).await.unwrap();
+    assert_eq!(pool.run("rbd ls $POOL").await, "begun\n");
+
+    eventually("it is discarded", || async {
+        store.discard(&attempt).await.ok()
+    })
+    .await;
+    pool.assert_empty().await;
+}
+
+/// A write of which the server has something, and the attempt that it is found as.
+async fn begin(store: &dyn Store, data: &Bytes) -> (Box<dyn Write>, Attempt) {
+    let mut write = store.put("begun", None).await.unwrap();
+    write.write(data.clone()).await.unwrap();
+    let found = || async { store.attempts(None).await.unwrap().pop() };
+    let attempt = eventually("the attempt is found", found).await;
+    let of_key = store.attempts(Some("begun")).await.unwrap();
+    assert_eq!(of_key, std::slice::from_ref(&attempt));
+    assert_eq!(store.attempts(Some("beg")).await.unwrap(), []);
+    (write, attempt)
+}
+
+async fn what_is_finished_stays_and_is_foreign_to_others(
+    store: &dyn Store,
+    others: &dyn Store,
+    part: usize,
+) {
+    let data = sample(part + 1, 0);
+    let (write, attempt) = begin(store, &data).await;
+    let url = write.finish().await.unwrap().url;
+    store.discard(&attempt).await.unwrap();
+    assert_has(others, &url, &data).await;
+    assert!(others.stat(&url).await.unwrap().foreign);
+
+    // Who has read the one before is given the new one, by the name of its data.
+    store.delete(&url).await.unwrap();
+    let data = sample(part + 2, 1);
+    upload(store, "begun", &data).await.unwrap();
+    let name = others.stat(&url).await.unwrap().parts.unwrap();
+    let pieces = others.get_part(&url, 0..99, &name).await.unwrap();
+    let pieces: Vec<_> = pieces.try_collect().await.unwrap();
+    assert_eq!(pieces.concat(), data[..99]);
+    store.delete(&url).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn five_sparse_gibibytes_go_through_thin_stores_and_with_full_size_through_all() {
+    let folder = tempfile::tempdir().unwrap();
+    let thin = file::Config {
+        thin_provisioning: true,
+        ..file::Config::new(folder.path())
+    };
+    five_sparse_gibibytes(&FileStore::open(thin).unwrap()).await;
+    let mut pool = Pool::new().await;
+    pool.settings.thin_provisioning = true;
+    five_sparse_gibibytes(&*pool.store()).await;
+    if std::env::var_os("FULL_SIZE").is_none() {
+        return;
+    }
+    pool.settings.thin_provisioning = false;
+    five_sparse_gibibytes(&*pool.store()).await;
+    drop(pool);
+    for (server, driver) in [(GATEWAY, Driver::S3), (SWIFT, Driver::Swift)] {
+        let mut place = Place::new(server, driver).await;
+        place.settings.part_size = 16 << 20;
+        five_sparse_gibibytes(&*place.store()).await;
+        place.end().await;
+    }
+}
+
+async fn five_sparse_gibibytes(store: &dyn Store) {
+    const BLOCKS: u64 = 5 << 10;
+    let zeros = Bytes::from(vec![0; MIB]);
+    // Data on both sides of each gibibyte, where numbers of 32 bits end too.
+    let block = |number: u64| match number % 1024 {
+        0 | 1023 => sample(MIB, number),
+        _ => zeros.clone(),
+    };
+    let mut write = store.put("sparse", None).await.unwrap();
+    for number in 0..BLOCKS {
+        write.write(block(number)).await.unwrap();
+    }
+    let url = write.finish().await.unwrap().url;
+    assert_eq!(store.stat(&url).await.unwrap().size, BLOCKS << 20);
+    let across = collect(store, &url, 4095 << 20..4097 << 20).await.unwrap();
+    assert!(across == [block(4095), block(4096)].concat());
+
+    let mut pieces = store.get(&url, 0..BLOCKS << 20).await.unwrap();
+    let mut piece = Bytes::new();
+    for number in 0..BLOCKS {
+        let mut expected = block(number);
+        while !expected.is_empty() {
+            if piece.is_empty() {
+                piece = pieces.try_next().await.unwrap().expect("more");
+            }
+            let both = piece.len().min(expected.len());
+            assert!(piece.split_to(both) == expected.split_to(both), "{number}");
+        }
+    }
+    assert!(piece.is_empty() && pieces.try_next().await.unwrap().is_none());
+    store.delete(&url).await.unwrap();
+}

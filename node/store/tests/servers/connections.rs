@@ -1,0 +1,116 @@
+//! What can go wrong before an object store has heard a request, and what it refuses by itself.
+
+use futures_util::TryStreamExt as _;
+use glimpse_store::{Secret, StoreError, testing::sample};
+use glimpse_tests::{TestCertificate, free_port};
+use http::Method;
+
+use crate::{
+    MIB,
+    place::{Driver, GATEWAY, Place, SWIFT, Server, send},
+    round_trip, upload,
+    web::{self, Reply},
+};
+
+const BOTH: [(Server, Driver); 2] = [(GATEWAY, Driver::S3), (SWIFT, Driver::Swift)];
+
+/// Each with these words in its error: never is an object said to be missing, nor a listing empty.
+async fn all_calls_fail(place: &Place, words: &[&str]) {
+    let store = place.store();
+    let url = store.urls("any").unwrap().remove(0);
+    for ended in [
+        store.put("any", None).await.map(drop),
+        store.stat(&url).await.map(drop),
+        store.get(&url, 1..2).await.map(drop),
+        store.delete(&url).await,
+        store.attempts(None).await.map(drop),
+        async { store.list().await?.try_next().await.map(drop) }.await,
+    ] {
+        let told = ended.unwrap_err().to_string();
+        assert!(words.iter().all(|word| told.contains(word)), "{told}");
+        place.assert_no_secret_in(&told);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn a_server_that_is_not_there_is_unavailable() {
+    for (server, driver) in BOTH {
+        let place = Place::new(server, driver).await;
+        let closed = format!("http://127.0.0.1:{}", free_port());
+        all_calls_fail(&place.behind(&closed), &["unavailable", "refused"]).await;
+        // Too long for a label: the resolver fails without asking anybody.
+        let unknown = format!("http://{}.invalid", "x".repeat(64));
+        all_calls_fail(&place.behind(&unknown), &["unavailable", "lookup"]).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn a_certificate_is_taken_only_where_it_is_trusted_or_any_will_do() {
+    let (folder, certificate) = (tempfile::tempdir().unwrap(), TestCertificate::generate());
+    for (server, driver) in BOTH {
+        let plain = Place::new(server, driver).await;
+        let origin = plain.origin();
+        let forward = |request| async move { Reply::Close(web::forward(&origin, request).await) };
+        let mut place = plain.behind(&web::serve(Some(&certificate), forward).await);
+        all_calls_fail(&place, &["unavailable", "certificate"]).await;
+        place.settings.ca_file = Some(TestCertificate::generate().write(folder.path()).0);
+        all_calls_fail(&place, &["unavailable", "certificate"]).await;
+
+        certificate.write(folder.path());
+        round_trip(&*place.store()).await.unwrap();
+        (place.settings.ca_file, place.settings.insecure) = (None, true);
+        round_trip(&*place.store()).await.unwrap();
+        place.end().await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn a_wrong_key_is_denied_and_not_told() {
+    for (server, driver) in BOTH {
+        let mut place = Place::new(server, driver).await;
+        place.s3.secret_key = Secret::new("hunter2");
+        place.swift.key = Secret::new("hunter2");
+        all_calls_fail(&place, &["denies"]).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn a_missing_place_is_made_for_any_size_or_the_error_names_the_key_that_would() {
+    for (server, driver) in BOTH.into_iter().chain([(SWIFT, Driver::S3)]) {
+        for more in [0, 1] {
+            let mut place = Place::new(server, driver).await;
+            let (making, data) = (place.store(), sample(place.part() + more, 0));
+            (place.s3.create_bucket, place.swift.create_container) = (false, false);
+            let error = upload(&*place.store(), "first", &data).await.unwrap_err();
+            assert!(
+                error.to_string().contains("(create_"),
+                "{server:?}: {error}"
+            );
+            let url = upload(&*making, "first", &data).await.unwrap();
+            making.delete(&url).await.unwrap();
+            place.end().await;
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn an_upload_over_the_quota_finds_the_store_full_and_leaves_nothing() {
+    for (server, driver) in BOTH {
+        let mut place = Place::new(server, driver).await;
+        // More than a connection holds: the refusal comes while the data is still being sent.
+        place.settings.part_size = 16 << 20;
+        let container = place.request(Method::PUT, "").header("content-length", 0);
+        send(container.header("x-container-meta-quota-bytes", 50_000)).await;
+        let store = place.store();
+        for size in [100_000, 16 * MIB, 17 * MIB] {
+            fails!(upload(&*store, "large", &sample(size, 0)), StoreError::Full);
+        }
+        round_trip(&*store).await.unwrap();
+        place.end().await;
+    }
+}

@@ -1,0 +1,97 @@
+//! The drivers against real servers: Ceph with its gateway, and Swift with its S3 API.
+//!
+//! `tests/servers/ceph.sh` and `swift.sh` start them, and their `env` says where they are. Each test has buckets,
+//! containers or pools of its own, but one stops Ceph's OSD for a while: nobody else should use that cluster meanwhile.
+
+// Clippy's exemption covers test functions only, not what they call.
+#![allow(clippy::unwrap_used, clippy::expect_used)]
+
+/// Holds a call to an error.
+macro_rules! fails {
+    ($call:expr, $error:pat) => {{
+        let ended = $call.await.map(drop);
+        assert!(matches!(ended, Err($error)), "{ended:?}");
+    }};
+}
+
+mod conformance;
+mod connections;
+mod faults;
+mod place;
+mod pool;
+mod proxy;
+mod rbd;
+mod rbd_faults;
+mod s3;
+mod swift;
+mod web;
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use glimpse_store::{
+    Result, Store,
+    layers::{self, Deadline, Limit, Retry},
+    remote::Settings,
+    testing::{collect, put, sample},
+};
+use tokio::{process::Command, sync::RwLock};
+
+const MIB: usize = 1 << 20;
+
+/// Read by each test that needs the servers to answer, written by who stops one.
+static SERVERS: RwLock<()> = RwLock::const_new(());
+
+fn env(name: &str) -> String {
+    std::env::var(name).unwrap_or_else(|_| panic!("{name} is not set: see tests/servers"))
+}
+
+/// Of a bucket, container, pool or user that nobody else has.
+fn new_name() -> String {
+    format!("test-{:08x}", rand::random::<u32>())
+}
+
+/// What a program prints, which must end well.
+async fn output(command: &mut Command) -> String {
+    let ended = command.output().await.unwrap();
+    assert!(ended.status.success(), "{command:?}: {ended:?}");
+    String::from_utf8(ended.stdout).unwrap()
+}
+
+/// With parts of so many bytes, and short pauses.
+fn settings(part: usize) -> Settings {
+    Settings {
+        owner: "tests".to_owned(),
+        part_size: part as u64,
+        retry: Retry {
+            retries: 1,
+            pause: Duration::from_millis(1),
+        },
+        ..Settings::default()
+    }
+}
+
+/// A driver as a node has it.
+fn guarded(driver: impl Store, settings: &Settings) -> Arc<dyn Store> {
+    let deadline = Deadline(settings.timeout);
+    layers::guarded(Arc::new(driver), Limit::new(16), deadline, settings.retry)
+}
+
+/// Puts data of a size that is not declared, and says where.
+async fn upload(store: &dyn Store, key: &str, data: &Bytes) -> Result<String> {
+    Ok(put(store, key, None, data, MIB).await?.url)
+}
+
+/// Holds a location to its data.
+async fn assert_has(store: &dyn Store, url: &str, data: &[u8]) {
+    let size = store.stat(url).await.unwrap().size;
+    assert!(collect(store, url, 0..size).await.unwrap() == data, "{url}");
+}
+
+/// Puts a small object, reads it and deletes it.
+async fn round_trip(store: &dyn Store) -> Result<()> {
+    let data = sample(1000, 0);
+    let url = upload(store, "round-trip", &data).await?;
+    assert_eq!(collect(store, &url, 0..1000).await?, data);
+    store.delete(&url).await
+}

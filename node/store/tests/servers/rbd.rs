@@ -1,0 +1,124 @@
+//! The images of the `rbd` driver as Ceph's own programs see them, and theirs as it does.
+
+use std::fs;
+
+use bytes::Bytes;
+use glimpse_store::{
+    StoreError,
+    testing::{list, sample},
+};
+
+use crate::{MIB, assert_has, new_name, pool::Pool, upload};
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn an_image_grows_to_its_size_in_objects_as_configured_and_a_thin_one_has_none_for_zeros() {
+    let (mut pool, file) = (Pool::new().await, tempfile::NamedTempFile::new().unwrap());
+    // Past the first step by which an image of unknown size grows.
+    let mut data = vec![0; 65 * MIB + 3];
+    (data[5], data[64 * MIB]) = (1, 2);
+    let data = Bytes::from(data);
+    for (thin, object_size, objects) in [(false, 16 << 20, 5), (true, 1 << 20, 2)] {
+        (pool.settings.thin_provisioning, pool.settings.part_size) = (thin, object_size);
+        let key = new_name();
+        upload(&*pool.store(), &key, &data).await.unwrap();
+        let info = pool.json(&format!("rbd info $POOL/{key}@snap")).await;
+        assert_eq!(info["object_size"], object_size);
+        assert_eq!(info["protected"], "true");
+        let prefix = info["block_name_prefix"].as_str().unwrap();
+        assert_eq!(
+            pool.run("rados -p $POOL ls").await.matches(prefix).count(),
+            objects
+        );
+        pool.run(&format!(
+            "rbd export $POOL/{key}@snap - > {:?}",
+            file.path()
+        ))
+        .await;
+        assert!(fs::read(&file).unwrap() == data);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn a_clone_keeps_an_image_and_another_snapshot_sends_it_to_the_trash() {
+    let pool = Pool::new().await;
+    let (store, data) = (pool.store(), sample(MIB, 0));
+    let url = upload(&*store, "image", &data).await.unwrap();
+    let fsid = pool.run("ceph fsid").await;
+    assert_eq!(
+        url,
+        format!("rbd://{}/{}/image/snap", fsid.trim(), pool.name)
+    );
+    fails!(
+        store.delete(&url.replace(fsid.trim(), "other")),
+        StoreError::BadLocation
+    );
+    for format in [1, 2] {
+        assert!(!store.has_clones(&url).await.unwrap());
+        let clone = "rbd clone $POOL/image@snap $POOL/disk --rbd-default-clone-format";
+        pool.run(&format!("{clone} {format}")).await;
+        assert!(store.has_clones(&url).await.unwrap());
+        fails!(store.delete(&url), StoreError::InUse);
+        assert_has(&*store, &url, &data).await;
+        // It has the mark of its parent and no snapshot, as an upload has.
+        assert_eq!(store.attempts(None).await.unwrap(), []);
+        pool.run("rbd rm $POOL/disk").await;
+    }
+    pool.run("rbd snap create $POOL/image@backup").await;
+    store.delete(&url).await.unwrap();
+    assert_eq!(pool.run("rbd ls $POOL").await, "");
+    assert_eq!(pool.json("rbd trash ls $POOL").await[0]["name"], "image");
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn an_image_without_a_snapshot_is_read_and_deleted_by_a_url_of_old() {
+    let pool = Pool::new().await;
+    pool.run("printf 'of old' | rbd import - $POOL/old").await;
+    let store = pool.store();
+    assert_has(&*store, "rbd://old", b"of old").await;
+    assert!(store.stat("rbd://old").await.unwrap().foreign);
+    assert!(!store.has_clones("rbd://old").await.unwrap());
+    assert_eq!(list(&*store).await, []);
+    assert_eq!(store.attempts(None).await.unwrap(), []);
+    store.delete("rbd://old").await.unwrap();
+    pool.assert_empty().await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn data_goes_to_an_erasure_coded_pool() {
+    let mut pool = Pool::new().await;
+    pool.config.data_pool = format!("{}-data", pool.name);
+    let (store, data) = (pool.store(), sample(9 * MIB + 1, 0));
+    let error = upload(&*store, "image", &data).await.unwrap_err();
+    assert!(error.to_string().contains("data_pool"), "{error}");
+    pool.run(ERASURE_CODED).await;
+    let url = upload(&*store, "image", &data).await.unwrap();
+    assert_has(&*store, &url, &data).await;
+    let objects = async || {
+        pool.run("rados -p $POOL-data ls")
+            .await
+            .matches("rbd_data")
+            .count()
+    };
+    assert_eq!(objects().await, 2);
+    store.delete(&url).await.unwrap();
+    assert_eq!(objects().await, 0);
+}
+
+/// Makes such a pool, by a rule that puts all three shards on the one OSD.
+const ERASURE_CODED: &str = r#"
+    folder=$(mktemp -d); cd "$folder"
+    if ! ceph osd crush rule ls | grep -q one-osd; then
+        ceph osd getcrushmap -o map; crushtool -d map -o text
+        shard='step take default step choose indep 1 type osd step emit'
+        echo "rule one-osd { id 9 type erasure min_size 1 max_size 3 $shard $shard $shard }" >> text
+        crushtool -c text -o map; ceph osd setcrushmap -i map
+        ceph osd erasure-code-profile set small k=2 m=1
+    fi
+    cd; rm -r "$folder"
+    ceph osd pool create $POOL-data 1 1 erasure small one-osd
+    ceph osd pool set $POOL-data allow_ec_overwrites true
+"#;

@@ -1,0 +1,194 @@
+//! A cluster that is full, refuses, is not there or hangs; and the same store once that is over.
+
+use std::{fs, path::Path, time::Duration};
+
+use futures_util::future::join_all;
+use glimpse_store::{
+    Store, StoreError, discard_attempts,
+    testing::{collect, sample},
+};
+use glimpse_tests::{eventually, free_port};
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+
+use crate::{
+    MIB, assert_has, env,
+    pool::{PIECE, Pool},
+    round_trip, upload,
+};
+
+/// Gives the pool a configuration of Ceph of its own, with that line after the usual ones.
+fn configure(pool: &mut Pool, folder: &TempDir, line: &str) {
+    let usual = fs::read_to_string(env("RBD_STORE_CEPH_CONF")).unwrap();
+    pool.config.ceph_conf = format!("{}/ceph.conf", folder.path().display());
+    fs::write(&pool.config.ceph_conf, format!("{usual}[client]\n{line}\n")).unwrap();
+}
+
+async fn recovers(store: &dyn Store) {
+    eventually("the store works again", || async {
+        round_trip(store).await.ok()
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn a_full_pool_takes_nothing_keeps_nothing_of_it_and_can_be_emptied() {
+    let pool = Pool::new().await;
+    let (store, data) = (pool.store(), sample(MIB, 0));
+    let url = upload(&*store, "before", &data).await.unwrap();
+    let mut write = store.put("during", None).await.unwrap();
+    write.write(sample(PIECE + MIB, 0)).await.unwrap();
+    pool.run("ceph osd pool set-quota $POOL max_bytes 1").await;
+    let is_full = || async {
+        let told = pool.run("ceph osd pool ls detail | grep $POOL").await;
+        told.contains("full").then_some(())
+    };
+    eventually("the cluster has noticed", is_full).await;
+    fails!(upload(&*store, "after", &data), StoreError::Full);
+    fails!(write.finish(), StoreError::Full);
+    assert_has(&*store, &url, &data).await;
+    store.delete(&url).await.unwrap();
+    pool.assert_empty().await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn a_reader_cannot_write_a_wrong_key_is_denied_and_a_new_one_is_taken_up() {
+    let (mut pool, folder, data) = (Pool::new().await, TempDir::new().unwrap(), sample(9, 0));
+    let url = upload(&*pool.store(), "image", &data).await.unwrap();
+    let keyring = folder.path().join("keyring").display().to_string();
+    configure(&mut pool, &folder, &format!("keyring = {keyring}"));
+    pool.config.user = pool.name.clone();
+    let user = "ceph auth get-or-create client.$POOL mon 'profile rbd' osd";
+    pool.run(&format!("{user} 'profile rbd-read-only' -o {keyring}"))
+        .await;
+    let store = pool.store();
+    assert_has(&*store, &url, &data).await;
+    fails!(store.put("other", None), StoreError::Denied(_));
+    fails!(store.delete(&url), StoreError::Denied(_));
+
+    let new = pool
+        .run(&format!("ceph auth rm client.$POOL; {user} 'profile rbd'"))
+        .await;
+    fails!(pool.store().stat(&url), StoreError::Denied(_));
+    fs::write(&keyring, new).unwrap();
+    recovers(&*store).await;
+    assert_has(&*store, &url, &data).await;
+    pool.run("ceph auth rm client.$POOL").await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn without_pool_configuration_or_monitor_no_image_is_said_to_be_missing() {
+    let (mut pool, folder) = (Pool::new().await, TempDir::new().unwrap());
+    let is_unavailable = async |store: &dyn Store| {
+        fails!(store.stat("rbd://image"), StoreError::Unavailable(_));
+        fails!(store.delete("rbd://image"), StoreError::Unavailable(_));
+    };
+    pool.config.pool = "missing".to_owned();
+    is_unavailable(&*pool.store()).await;
+    pool.config.pool = pool.name.clone();
+    pool.config.ceph_conf = "/missing".to_owned();
+    is_unavailable(&*pool.store()).await;
+
+    configure(
+        &mut pool,
+        &folder,
+        &format!("mon host = 127.0.0.1:{}", free_port()),
+    );
+    (pool.settings.timeout, pool.settings.retry.retries) = (Duration::from_secs(1), 0);
+    let store = pool.store();
+    is_unavailable(&*store).await;
+    configure(&mut pool, &folder, "");
+    eventually("the monitor is found", || async {
+        store.attempts(None).await.ok()
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn a_writer_that_the_cluster_has_given_up_fails_and_connects_anew() {
+    let pool = Pool::new().await;
+    let store = pool.store();
+    let mut write = store.put("image", None).await.unwrap();
+    write.write(sample(PIECE + 1, 0)).await.unwrap();
+    pool.evict_writer("image").await;
+    fails!(write.finish(), StoreError::Unavailable(_));
+    recovers(&*store).await;
+    pool.assert_empty().await;
+}
+
+/// The OSD stands still until this is dropped.
+struct Stopped(Pid);
+
+impl Stopped {
+    fn osd() -> Self {
+        let file = Path::new(&env("CEPH_ADMIN_CONF")).with_file_name("run/osd.pid");
+        let told = fs::read_to_string(file).unwrap();
+        let pid = Pid::from_raw(told.split(' ').next().unwrap().parse().unwrap()).unwrap();
+        kill_process(pid, Signal::STOP).unwrap();
+        Self(pid)
+    }
+}
+
+impl Drop for Stopped {
+    fn drop(&mut self) {
+        kill_process(self.0, Signal::CONT).unwrap();
+    }
+}
+
+#[test]
+#[ignore = "needs servers"]
+fn a_hung_osd_fails_every_call_and_holds_only_the_threads_of_its_store() {
+    const THREADS: usize = 4;
+    // One thread for all that is async, and one more that may block than the store is allowed.
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime
+        .enable_all()
+        .max_blocking_threads(THREADS + 1)
+        .build();
+    runtime.unwrap().block_on(async {
+        let mut pool = Pool::new().await;
+        (pool.settings.threads, pool.settings.retry.retries) = (THREADS, 0);
+        let (patient, data) = (pool.store(), sample(MIB, 0));
+        let url = upload(&*patient, "image", &data).await.unwrap();
+        let alone = pool.alone().await;
+
+        let stopped = Stopped::osd();
+        let mut waiting = Box::pin(join_all((0..3 * THREADS).map(|_| patient.stat(&url))));
+        tokio::select! {
+            biased;
+            _ = &mut waiting => panic!("it has answered"),
+            _ = async { tokio::task::spawn_blocking(|| ()).await } => drop(stopped),
+        }
+        // Had anything waited for them, they would have run out of time.
+        assert!(waiting.await.iter().all(Result::is_ok));
+
+        pool.settings.timeout = Duration::from_secs(2);
+        let store = pool.store();
+        assert_has(&*store, &url, &data).await;
+        let mut write = store.put("begun", None).await.unwrap();
+        write.write(sample(PIECE + 1, 0)).await.unwrap();
+        let stopped = Stopped::osd();
+        tokio::join!(
+            async { fails!(collect(&*store, &url, 0..9), StoreError::Unavailable(_)) },
+            async { fails!(store.stat(&url), StoreError::Unavailable(_)) },
+            async { fails!(store.list(), StoreError::Unavailable(_)) },
+            async { fails!(store.delete(&url), StoreError::Unavailable(_)) },
+            async { fails!(store.put("new", None), StoreError::Unavailable(_)) },
+            async { fails!(write.finish(), StoreError::Unavailable(_)) },
+        );
+        drop((stopped, alone));
+
+        recovers(&*store).await;
+        assert_has(&*store, &url, &data).await;
+        patient.delete(&url).await.unwrap();
+        for key in ["begun", "new"] {
+            let discard = || async { discard_attempts(&*patient, key).await.ok() };
+            eventually("what was begun is discarded", discard).await;
+        }
+        pool.assert_empty().await;
+    });
+}

@@ -1,0 +1,123 @@
+//! Where the `s3` driver finds its credentials, and listings of more than a page.
+
+use std::{fs, mem, thread};
+
+use futures_util::{StreamExt as _, stream};
+use glimpse_store::{Secret, StoreError, testing::list};
+use glimpse_tests::eventually;
+use http::Method;
+use serde_json::json;
+use tokio::process::Command;
+
+use crate::{
+    output,
+    place::{Driver, GATEWAY, Place, send},
+    round_trip,
+    web::{self, Reply, Request},
+};
+
+/// A place whose configuration has no keys, and those.
+async fn keyless() -> (Place, [String; 2]) {
+    let mut place = Place::new(GATEWAY, Driver::S3).await;
+    let take = |key: &mut Secret| mem::take(key).reveal().to_owned();
+    let keys = [&mut place.s3.access_key, &mut place.s3.secret_key].map(take);
+    (place, keys)
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn a_file_of_credentials_is_read_again_when_they_are_refused() {
+    let (mut place, [access, secret]) = keyless().await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    place.s3.credentials_file = file.path().display().to_string();
+    place.s3.profile = "images".to_owned();
+    let store = place.store();
+    let write = |profile: &str, secret: &str| {
+        let text =
+            format!("[{profile}]\naws_access_key_id={access}\naws_secret_access_key={secret}\n");
+        fs::write(&file, text).unwrap();
+    };
+    for (profile, secret) in [("default", &*secret), ("images", "of-yesterday")] {
+        write(profile, secret);
+        fails!(round_trip(&*store), StoreError::Denied(_));
+    }
+    write("images", &secret);
+    eventually("the new key is used", || async {
+        round_trip(&*store).await.ok()
+    })
+    .await;
+    place.end().await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn credentials_come_from_the_environment_or_the_profile_of_the_instance() {
+    // No process can change its environment soundly: the test runs itself again with each.
+    const AGAIN: &str = "GLIMPSE_TEST_HAS_CREDENTIALS";
+    let (place, [access, secret]) = keyless().await;
+    if std::env::var_os(AGAIN).is_some() {
+        round_trip(&*place.store()).await.unwrap();
+        return place.end().await;
+    }
+    let metadata = instance_metadata(&access, &secret).await;
+    for variables in [
+        vec![
+            ("AWS_ACCESS_KEY_ID", access),
+            ("AWS_SECRET_ACCESS_KEY", secret),
+        ],
+        vec![("AWS_EC2_METADATA_SERVICE_ENDPOINT", metadata)],
+    ] {
+        let mut again = Command::new(std::env::current_exe().unwrap());
+        let kept = std::env::vars().filter(|(name, _)| name.starts_with("RGW_") || name == "PATH");
+        again.env_clear().envs(kept).envs(variables).env(AGAIN, "1");
+        again.args(["--ignored", "--exact", thread::current().name().unwrap()]);
+        assert!(output(&mut again).await.contains(" 1 passed"));
+    }
+}
+
+/// Stands in for what only AWS has (IMDSv2), and says where.
+async fn instance_metadata(access: &str, secret: &str) -> String {
+    let role = json!({
+        "Code": "Success",
+        "AccessKeyId": access,
+        "SecretAccessKey": secret,
+        "Token": "of-the-session",
+        "Expiration": "2100-01-01T00:00:00Z",
+    });
+    let reply = |request: Request| async move {
+        let has_token = request.headers().contains_key("x-aws-ec2-metadata-token");
+        Reply::Close(Some(match request.uri().path() {
+            "/latest/api/token" if request.method() == "PUT" => web::response(200, "token"),
+            _ if !has_token => web::response(401, ""),
+            "/latest/meta-data/iam/security-credentials/" => web::response(200, "role"),
+            "/latest/meta-data/iam/security-credentials/role" => {
+                web::response(200, role.to_string())
+            }
+            _ => web::response(404, ""),
+        }))
+    };
+    web::serve(None, reply).await
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn a_listing_goes_on_after_a_page_without_any_image() {
+    let place = Place::new(GATEWAY, Driver::S3).await;
+    send(place.request(Method::PUT, "")).await;
+    let for_all = async |method: Method| {
+        let names = (0..1000).map(|number| format!("/a&b+c {number}"));
+        let requests = names.chain(["/image".to_owned()]).map(|name| {
+            send(
+                place
+                    .request(method.clone(), &name)
+                    .header("content-length", 0),
+            )
+        });
+        stream::iter(requests).buffer_unordered(16).count().await
+    };
+    for_all(Method::PUT).await;
+    let listed = list(&*place.store()).await;
+    assert_eq!(Vec::from_iter(listed.iter().map(|one| &one.key)), ["image"]);
+    for_all(Method::DELETE).await;
+    place.end().await;
+}

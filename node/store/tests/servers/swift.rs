@@ -1,0 +1,201 @@
+//! Large objects that others have made, and the logins of the `swift` driver that need no Keystone.
+
+use std::{fs, mem, time::Duration};
+
+use bytes::Bytes;
+use glimpse_store::{
+    StoreError,
+    testing::{collect, list, sample},
+};
+use glimpse_tests::eventually;
+use http::Method;
+use serde_json::{Value, json};
+
+use crate::{
+    MIB, assert_has, env,
+    place::{Driver, GATEWAY, Place, SWIFT, send},
+    proxy::{Aim, Fault, Proxy},
+    round_trip, upload,
+    web::{self, Reply, Request},
+};
+
+/// Puts `image-00001` to `image-00003`, as the reference does, and gives their data.
+async fn put_segments(place: &Place) -> Bytes {
+    send(place.request(Method::PUT, "")).await;
+    let data = sample(2 * MIB + 5, 0);
+    for (number, segment) in (1..).zip(data.chunks(MIB)) {
+        let request = place.request(Method::PUT, &format!("/image-{number:05}"));
+        send(request.body(segment.to_vec())).await;
+    }
+    data
+}
+
+async fn put_dynamic(place: &Place, name: &str, prefix: &str) {
+    let request = place.request(Method::PUT, name).header("content-length", 0);
+    send(request.header("x-object-manifest", format!("{}/{prefix}", place.name))).await;
+}
+
+async fn is_read_and_deleted_whole(place: Place, data: &Bytes) {
+    let store = place.store();
+    let [image] = &list(&*store).await[..] else {
+        panic!("segments are listed");
+    };
+    assert_eq!(image.size, data.len() as u64);
+    assert!(store.stat(&image.url).await.unwrap().foreign);
+    assert_eq!(store.attempts(None).await.unwrap(), []);
+    assert_has(&*store, &image.url, data).await;
+    for start in [1, MIB - 2, MIB, 2 * MIB + 1] {
+        let got = collect(&*store, &image.url, start as u64..start as u64 + 4).await;
+        assert_eq!(got.unwrap(), data[start..][..4]);
+    }
+    store.delete(&image.url).await.unwrap();
+    place.end().await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn a_dynamic_large_object_of_the_reference_is_read_and_deleted_whole() {
+    for server in [SWIFT, GATEWAY] {
+        let place = Place::new(server, Driver::Swift).await;
+        let data = put_segments(&place).await;
+        put_dynamic(&place, "/image", "image-").await;
+
+        // The segments of another object are not deleted with one that only points at them.
+        put_dynamic(&place, "/alias", "image-").await;
+        let store = place.store();
+        store
+            .delete(&store.urls("alias").unwrap()[0])
+            .await
+            .unwrap();
+        is_read_and_deleted_whole(place, &data).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn a_static_large_object_within_another_is_read_and_deleted_whole() {
+    let place = Place::new(SWIFT, Driver::Swift).await;
+    let data = put_segments(&place).await;
+    for (name, segments) in [
+        ("in/a folder", ["image-00001", "image-00002"]),
+        ("image", ["in/a folder", "image-00003"]),
+    ] {
+        let manifest = segments.map(|name| json!({"path": format!("/{}/{name}", place.name)}));
+        let request = place.request(Method::PUT, &format!("/{name}?multipart-manifest=put"));
+        send(request.json(&manifest)).await;
+    }
+    is_read_and_deleted_whole(place, &data).await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn an_object_that_has_lost_a_segment_is_not_read_whole_and_can_be_deleted() {
+    for server in [SWIFT, GATEWAY] {
+        for driver in [Driver::Swift, Driver::SwiftDynamic] {
+            let mut place = Place::new(server, driver).await;
+            let store = place.store();
+            let url = upload(&*store, "image", &sample(3 * MIB, 0)).await.unwrap();
+            let name = store.stat(&url).await.unwrap().parts.unwrap();
+            send(place.request(Method::DELETE, &place.held().await[2])).await;
+            // The gateway falls silent where the segment was.
+            place.settings.timeout = Duration::from_secs(1);
+            let impatient = place.store();
+            fails!(collect(&*impatient, &url, 0..3 << 20), _);
+            if driver == Driver::SwiftDynamic {
+                // The server has the third segment there now.
+                fails!(
+                    store.get_part(&url, 1 << 20..2 << 20, &name),
+                    StoreError::Damaged(_)
+                );
+            }
+            store.delete(&url).await.unwrap();
+            place.end().await;
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn later_ranges_go_straight_to_their_segment() {
+    let dynamic = Driver::SwiftDynamic;
+    for (server, driver) in [(SWIFT, Driver::Swift), (SWIFT, dynamic), (GATEWAY, dynamic)] {
+        let place = Place::new(server, driver).await;
+        let (proxy, origin) = Proxy::before(place.origin()).await;
+        let (store, data) = (place.behind(&origin).store(), sample(MIB + 9, 0));
+        let url = upload(&*store, "image", &data).await.unwrap();
+        assert_has(&*store, &url, &data).await;
+        let of_whole = |request: &Request| request.uri().to_string().ends_with("/image");
+        proxy.spoil(Fault::Status(403), Aim::Lasting(of_whole));
+        let read = || async {
+            collect(&*store, &url, MIB as u64 + 2..MIB as u64 + 9)
+                .await
+                .ok()
+        };
+        let what = format!("{server:?} {driver:?}: the manifest is not needed");
+        assert_eq!(eventually(&what, read).await, data[MIB + 2..]);
+        proxy.mend();
+        store.delete(&url).await.unwrap();
+        place.end().await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn a_new_key_in_its_file_is_taken_up_and_a_user_without_rights_is_denied() {
+    let mut place = Place::new(SWIFT, Driver::Swift).await;
+    let (file, key) = (
+        tempfile::NamedTempFile::new().unwrap(),
+        mem::take(&mut place.swift.key),
+    );
+    place.swift.key_file = file.path().display().to_string();
+    let store = place.store();
+    fs::write(&file, "of-yesterday").unwrap();
+    fails!(round_trip(&*store), StoreError::Denied(_));
+    fs::write(&file, format!("{}\n", key.reveal())).unwrap();
+    eventually("the new key is used", || async {
+        round_trip(&*store).await.ok()
+    })
+    .await;
+
+    place.swift.user = env("SWIFT_GUEST");
+    fails!(round_trip(&*place.store()), StoreError::Denied(_));
+    place.end().await;
+}
+
+/// No Keystone speaks it any more: what stands in for one gives out a token of the real Swift.
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn a_login_of_version_2_finds_its_endpoint_by_service_region_and_interface() {
+    let mut place = Place::new(SWIFT, Driver::Swift).await;
+    let (project, user) = place.swift.user.split_once(':').unwrap();
+    let credentials = json!({"username": user, "password": place.swift.key.reveal()});
+    let expected = json!({"auth": {"tenantName": project, "passwordCredentials": credentials}});
+    let (right, wrong) = (place.account.as_str(), "http://127.0.0.1:1");
+    let access = json!({"access": {
+        "token": {"id": place.token, "expires": "2100-01-01T00:00:00Z"},
+        "serviceCatalog": [
+            {"type": "image", "endpoints": [{"region": "here", "internalURL": wrong}]},
+            {"type": "object-store", "endpoints": [
+                {"region": "here", "publicURL": wrong, "internalURL": right},
+                {"region": "there", "internalURL": wrong},
+            ]},
+        ],
+    }});
+    let login = |request: Request| async move {
+        let told: Value = serde_json::from_slice(request.body()).unwrap();
+        Reply::Close(Some(
+            match request.uri() == "/v2.0/tokens" && told == expected {
+                true => web::response(200, access.to_string()),
+                false => web::response(401, ""),
+            },
+        ))
+    };
+    place.swift.auth_url = web::serve(None, login).await + "/v2.0/";
+    place.swift.auth_version = 2;
+    place.swift.interface = "internal".to_owned();
+    let error = round_trip(&*place.store()).await.unwrap_err();
+    assert!(error.to_string().contains("2 endpoints"), "{error}");
+    place.swift.region = "here".to_owned();
+    round_trip(&*place.store()).await.unwrap();
+    place.end().await;
+}

@@ -1,0 +1,124 @@
+//! HTTP by hand, one request to a connection: a library would refuse to send what is wrong.
+
+use std::{io, sync::Arc};
+
+use bytes::Bytes;
+use glimpse_tests::TestCertificate;
+use reqwest::Client;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
+use tokio::{
+    io::{
+        AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _,
+        BufReader,
+    },
+    net::TcpListener,
+};
+use tokio_rustls::TlsAcceptor;
+
+pub(crate) type Request = http::Request<Bytes>;
+pub(crate) type Response = http::Response<Bytes>;
+
+/// What is sent, as it is, and what then becomes of the connection.
+pub(crate) enum Reply {
+    Close(Option<Response>),
+    Stall(Option<Response>),
+}
+
+pub(crate) fn client() -> Client {
+    // An error says that there is one already.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let client = Client::builder().no_proxy().pool_max_idle_per_host(0);
+    client.tls_certs_only([]).build().unwrap()
+}
+
+pub(crate) fn response(status: u16, body: impl Into<Bytes>) -> Response {
+    let (head, body) = (http::Response::builder().status(status), body.into());
+    head.header("content-length", body.len())
+        .body(body)
+        .unwrap()
+}
+
+/// What the server at `origin` answers, if it does. `Host` stays as it was signed.
+pub(crate) async fn forward(origin: &str, request: Request) -> Option<Response> {
+    let (head, body) = request.into_parts();
+    let request = client().request(head.method, format!("{origin}{}", head.uri));
+    let answer = request.headers(head.headers).body(body).send().await.ok()?;
+    let (status, headers) = (answer.status(), answer.headers().clone());
+    let mut whole = response(status.as_u16(), answer.bytes().await.ok()?);
+    whole.headers_mut().extend(headers);
+    whole.headers_mut().remove("transfer-encoding");
+    whole.headers_mut().remove("connection");
+    Some(whole)
+}
+
+/// Serves until the test ends, and says where.
+pub(crate) async fn serve<F: Future<Output = Reply> + Send + 'static>(
+    certificate: Option<&TestCertificate>,
+    reply: impl FnOnce(Request) -> F + Clone + Send + 'static,
+) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (address, tls) = (listener.local_addr().unwrap(), certificate.map(acceptor));
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let (reply, tls) = (reply.clone(), tls.clone());
+            tokio::spawn(async move {
+                stream.set_nodelay(true)?;
+                match tls {
+                    Some(tls) => exchange(tls.accept(stream).await?, reply).await,
+                    None => exchange(stream, reply).await,
+                }
+            });
+        }
+    });
+    format!("{}://{address}", certificate.map_or("http", |_| "https"))
+}
+
+fn acceptor(TestCertificate { cert, key }: &TestCertificate) -> TlsAcceptor {
+    let chain = vec![CertificateDer::from_pem_slice(cert.as_bytes()).unwrap()];
+    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap();
+    let config = rustls::ServerConfig::builder().with_no_client_auth();
+    Arc::new(config.with_single_cert(chain, key).unwrap()).into()
+}
+
+async fn exchange<F: Future<Output = Reply>>(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    reply: impl FnOnce(Request) -> F,
+) -> io::Result<()> {
+    let mut stream = BufReader::new(stream);
+    let reply = reply(read(&mut stream).await?).await;
+    if let Reply::Close(Some(response)) | Reply::Stall(Some(response)) = &reply {
+        let mut head = format!("HTTP/1.1 {}\r\n", response.status());
+        for (name, value) in response.headers() {
+            head += &format!("{name}: {}\r\n", value.to_str().unwrap());
+        }
+        head += "connection: close\r\n\r\n";
+        stream.write_all(head.as_bytes()).await?;
+        stream.write_all(response.body()).await?;
+    }
+    match reply {
+        Reply::Close(_) => stream.shutdown().await,
+        Reply::Stall(_) => stream.read_u8().await.map(drop),
+    }
+}
+
+async fn read(stream: &mut BufReader<impl AsyncRead + Unpin>) -> io::Result<Request> {
+    let mut lines = (&mut *stream).lines();
+    let first = lines.next_line().await?.unwrap_or_default();
+    let [method, target, _] = first.split(' ').collect::<Vec<_>>()[..] else {
+        return Err(io::ErrorKind::InvalidData.into());
+    };
+    let (mut head, mut body) = (
+        http::Request::builder().method(method).uri(target),
+        Vec::new(),
+    );
+    while let Some(line) = lines.next_line().await?
+        && let Some((name, value)) = line.split_once(": ")
+    {
+        if name == "content-length" {
+            body = vec![0; value.parse().unwrap()];
+        }
+        head = head.header(name, value);
+    }
+    stream.read_exact(&mut body).await?;
+    head.body(body.into()).map_err(io::Error::other)
+}
