@@ -320,7 +320,7 @@ impl Cache {
         self.no_pool.as_ref()
     }
 
-    /// The files that its bytes are mapped from and may be sent from; none where the file system is
+    /// The files that bytes of the disk tier are mapped from. None may be sent from where the file system is
     /// not fit for it or [`Config::sendfile`] is off.
     pub fn mappings(&self) -> &Mappings {
         self.pool.mappings()

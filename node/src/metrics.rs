@@ -334,7 +334,7 @@ metrics! {
     cache_audit_walk: Gauge = "cache_audit_walk_seconds",
         "How long it takes to audit all that the cache has in memory: the last time, or this time if that is longer already; more than cache.audit_interval if cache.audit_rate is too low";
     cache_corrupt_slots: Counter = "cache_corrupt_slots_total",
-        "Slots whose bytes did not match their name; refilled, never served";
+        "Slots whose bytes did not match their name; refilled, and not served once found";
     cache_stale_slots: Counter = "cache_stale_slots_total",
         "Slots that after a crash did not hold what the index said; refilled, never served";
     cache_corrupt_sources: Counter = "cache_corrupt_sources_total",
@@ -348,7 +348,7 @@ metrics! {
     cache_failed_writes: Counter = "cache_failed_writes_total",
         "Writes that the disk of the pool refused: of chunks, which are served all the same, and of its index";
     cache_pool_lost: Gauge = "cache_pool_lost",
-        "1: the pool is lost or its disk takes nothing, see the warnings of /status; what is read is kept in memory alone, or in what is still open of the pool";
+        "1: the pool is lost or its disk takes nothing, see the warnings of /status; what is read is kept in memory alone, or in what is still open of the pool; one that was lost at the start needs a restart";
     cache_refused_unpooled: Counter = "cache_refused_unpooled_total",
         "Chunks for which there was neither a slot nor room in cache.unpooled_memory";
     cache_refused_growth: Counter = "cache_refused_growth_total",

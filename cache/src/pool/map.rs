@@ -58,7 +58,7 @@ pub(super) struct Shared {
     pub(super) _lock: Arc<File>,
     /// Their bytes may be sent from the files.
     pub(super) sendfile: bool,
-    /// Those of the segments, if they may.
+    /// Those of the segments.
     pub(super) mappings: Mappings,
 }
 
@@ -109,10 +109,10 @@ pub(super) fn open_segment(
             options.write(true).custom_flags(libc::O_DIRECT).open(path)
         });
         let segment = map_segment(file, direct.and_then(Result::ok), slots, shared)?;
-        if shared.sendfile {
-            let file = Arc::clone(&segment.file);
-            shared.mappings.insert(segment.memory(), file);
-        }
+        let file = Arc::clone(&segment.file);
+        shared
+            .mappings
+            .insert(segment.memory(), file, shared.sendfile);
         Ok(places(&segment, first, slots))
     };
     open().inspect_err(|_| {

@@ -12,6 +12,7 @@ pub struct Mappings(Arc<RwLock<BTreeMap<usize, Mapping>>>);
 struct Mapping {
     len: usize,
     file: Arc<File>,
+    sendfile: bool,
 }
 
 impl Mappings {
@@ -21,6 +22,16 @@ impl Mappings {
     /// What is sent from the file is what the slice holds: its slot is not filled anew while the
     /// kernel still has bytes of it on their way.
     pub fn file_of(&self, slice: &[u8]) -> Option<(Arc<File>, u64)> {
+        self.find(slice, |mapping| mapping.sendfile)
+    }
+
+    /// The same for who reads the file, which any may be: where its disk fails that is an error, and reading the slice
+    /// would end the process.
+    pub fn file_to_read(&self, slice: &[u8]) -> Option<(Arc<File>, u64)> {
+        self.find(slice, |_| true)
+    }
+
+    fn find(&self, slice: &[u8], counts: impl Fn(&Mapping) -> bool) -> Option<(Arc<File>, u64)> {
         // Who has the slice keeps its mapping, which is taken out of here before its memory goes. So
         // an address found here is no other memory that came later.
         let address = slice.as_ptr().addr();
@@ -28,7 +39,7 @@ impl Mappings {
         let (start, mapping) = mappings.range(..=address).next_back()?;
         let offset = address - start;
         let inside = slice.len() <= mapping.len.checked_sub(offset)?;
-        inside.then(|| (Arc::clone(&mapping.file), offset as u64))
+        (inside && counts(mapping)).then(|| (Arc::clone(&mapping.file), offset as u64))
     }
 
     #[cfg(test)]
@@ -37,10 +48,17 @@ impl Mappings {
     }
 
     /// Notes a mapping, which must be removed before its memory goes.
-    pub(super) fn insert(&self, memory: *const [u8], file: Arc<File>) {
+    pub(super) fn insert(&self, memory: *const [u8], file: Arc<File>, sendfile: bool) {
         let start = memory.cast::<u8>().addr();
         let len = memory.len();
-        self.0.write().insert(start, Mapping { len, file });
+        self.0.write().insert(
+            start,
+            Mapping {
+                len,
+                file,
+                sendfile,
+            },
+        );
     }
 
     /// Forgets a mapping, if it was noted.
@@ -60,8 +78,8 @@ mod tests {
         let mappings = Mappings::default();
         assert!(mappings.file_of(&memory).is_none());
         // In this order: the later address first.
-        mappings.insert(&raw const memory[50..80], Arc::clone(&files[1]));
-        mappings.insert(&raw const memory[10..50], Arc::clone(&files[0]));
+        mappings.insert(&raw const memory[50..80], Arc::clone(&files[1]), true);
+        mappings.insert(&raw const memory[10..50], Arc::clone(&files[0]), true);
         let found = |from: usize, to: usize| {
             let (file, offset) = mappings.file_of(&memory[from..to])?;
             let which = files.iter().position(|known| Arc::ptr_eq(known, &file));

@@ -60,7 +60,7 @@ const MOST_BUSY: usize = 8;
 pub(crate) struct Pool {
     /// `None`: there are no slots.
     disk: Option<Disk>,
-    /// Those of its segments that may be sent from.
+    /// Those of its segments.
     mappings: Mappings,
     shelf: Shelf,
     growth: Mutex<Growth>,
@@ -160,7 +160,7 @@ impl Pool {
         }
     }
 
-    /// Those of its segments that may be sent from.
+    /// Those of its segments.
     pub(crate) fn mappings(&self) -> &Mappings {
         &self.mappings
     }

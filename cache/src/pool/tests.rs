@@ -452,25 +452,20 @@ fn a_slot_is_not_filled_anew_while_the_kernel_sends_from_it() {
 }
 
 #[test]
-fn a_slot_in_memory_is_filled_anew_beside_what_the_kernel_still_sends_of_it() {
-    let mappings = Mappings::default();
-    let checks = Checks::new(Duration::MAX, Duration::MAX);
-    let memory = Memory::open(2 * u64::from(CHUNK_SIZE), checks, Some(&mappings));
-    let store = |byte: u8| {
-        let data = Bytes::from(vec![byte; 100_000]);
-        let (_, bytes) = memory
-            .store(ChunkName::of([&data]), std::slice::from_ref(&data))
-            .unwrap();
-        assert!(bytes == data);
-        bytes
-    };
-    let sent: Vec<_> = (0..8).map(|byte| send(&mappings, &store(byte))).collect();
-    for (byte, mut receiver) in sent.into_iter().enumerate() {
-        let mut received = Vec::new();
-        io::Read::read_to_end(&mut receiver, &mut received).unwrap();
-        assert_eq!(received.len(), 9000);
-        assert!(received.iter().all(|found| usize::from(*found) == byte));
-    }
+fn the_memory_tier_is_locked() {
+    // Within what every user may lock.
+    let memory = Memory::open(CHUNK_SIZE.into(), Checks::new(Duration::MAX, Duration::MAX));
+    let data = Bytes::from_static(b"stays");
+    let (_, bytes) = memory.store(ChunkName::of([&data]), &[data]).unwrap();
+    let all = fs::read_to_string("/proc/self/smaps").unwrap();
+    let (_, own) = all
+        .split_once(&format!("\n{:x}-", bytes.as_ptr().addr()))
+        .unwrap();
+    let flags = own
+        .lines()
+        .find(|line| line.starts_with("VmFlags:"))
+        .unwrap();
+    assert!(flags.contains(" lo "), "{flags}");
 }
 
 #[test]
@@ -496,6 +491,7 @@ fn without_sendfile_nothing_may_be_sent_from_the_files() {
     let places = open_segment_of(&layout, 0, true, 4).unwrap();
     let mappings = &layout.shared().mappings;
     assert!(mappings.file_of(places[0].bytes(10)).is_none());
+    assert!(mappings.file_to_read(places[0].bytes(10)).is_some());
     assert!(places[0].let_go().unwrap());
 }
 

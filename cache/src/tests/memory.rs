@@ -148,6 +148,25 @@ async fn a_hot_chunk_whose_pages_leave_memory_comes_back_to_stay() {
     for _ in 0..100 {
         assert_eq!(from(), Some(Whereabouts::Memory));
     }
+    until("nothing is under way", || Arc::strong_count(&cache) == 1).await;
+    assert_eq!(from(), Some(Whereabouts::Memory));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_a_running_pool_cannot_read_comes_from_its_source_and_is_counted() {
+    let dir = dir_on_disk();
+    let cache = Cache::open(with_memory(dir.path(), 1, 4)).unwrap();
+    for number in 0..2 {
+        fill(&cache, number).await;
+        until("it is written", || Arc::strong_count(&cache) == 1).await;
+    }
+    assert_eq!(cache.whereabouts(whole(0).0), Whereabouts::Disk);
+    // To a mapping that is what a disk with errors is: who touches it gets SIGBUS.
+    for segment in fs::read_dir(dir.path().join("pool/segments")).unwrap() {
+        fs::File::create(segment.unwrap().path()).unwrap();
+    }
+    assert!(fill(&cache, 0).await == whole(0).1);
+    assert_eq!(cache.stats().corrupt_slots, 1);
 }
 
 /// What files really take of the disk, or of memory, whatever their length.

@@ -45,7 +45,7 @@ pub(super) fn poll_copy(
     context: &mut Context<'_>,
     slices: &[IoSlice<'_>],
 ) -> Poll<io::Result<usize>> {
-    let mapped = |slice: &IoSlice<'_>| mappings.file_of(slice);
+    let mapped = |slice: &IoSlice<'_>| mappings.file_to_read(slice);
     let from = slices.iter().position(|slice| !slice.is_empty());
     let slices = &slices[from.unwrap_or(0)..];
     let Some((file, offset)) = slices.first().and_then(mapped) else {

@@ -353,11 +353,16 @@ async fn a_manifest_is_not_made_of_data_that_is_not_the_images() {
 #[tokio::test]
 async fn bytes_on_their_way_to_a_client_stay_as_they_are_whatever_the_cache_needs_their_slots_for()
 {
+    slots_are_needed_while_bytes_are_on_their_way("0B").await;
+    slots_are_needed_while_bytes_are_on_their_way("4MiB").await;
+}
+
+async fn slots_are_needed_while_bytes_are_on_their_way(memory: &str) {
     const RANGE: usize = 64 << 10;
     // Four slots, which the second image needs as soon as they are free.
     let node = Setup::on_disk()
         .set("cache.size", "4MiB")
-        .set("cache.memory", 0)
+        .set("cache.memory", memory)
         .start()
         .await;
     let client = node.client();
@@ -385,12 +390,16 @@ async fn bytes_on_their_way_to_a_client_stay_as_they_are_whatever_the_cache_need
     })
     .await;
     assert!(client.download(&other).await.expect(200).body == others);
-    assert!(node.metric("cache_busy_slots_total").await >= 4.0);
     for (from, mut connection) in standing {
         let head = connection.head().await.expect("an answer");
         assert!(head.starts_with("HTTP/1.1 206"), "{head}");
         assert!(connection.rest().await == data[from..from + RANGE]);
     }
+    if memory != "0B" {
+        // From there they were copied.
+        return;
+    }
+    assert!(node.metric("cache_busy_slots_total").await >= 4.0);
     // A slot can be used again once the kernel has let go of its pages, which may be a moment later.
     eventually("all slots in use", async || {
         assert!(client.download(&other).await.expect(200).body == others);

@@ -267,7 +267,10 @@ fn documented() -> BTreeSet<String> {
 
 #[tokio::test]
 async fn every_metric_that_is_shown_is_documented_and_the_other_way_round() {
-    let node = Node::start().await;
+    // Some are told only of a store on a server, which need not be there.
+    let away = Setup::new().more_stores("away").last_store("type", "rbd");
+    let rbd = toml::toml! { ceph_conf = "/nonexistent" };
+    let node = away.last_store("rbd", rbd).start().await;
     // What has a route as label is shown once it was asked for.
     node.client().created(json!({})).await;
     let text = node.admin().get("/metrics").await.expect(200).text();
@@ -512,7 +515,8 @@ async fn a_folder_of_someone_else_is_not_taken_as_data_directory() {
 }
 
 #[tokio::test]
-async fn cached_bytes_are_sent_by_the_kernel_from_where_they_lie_unless_that_is_switched_off() {
+async fn bytes_of_the_pool_are_sent_by_the_kernel_from_where_they_lie_unless_that_is_switched_off()
+{
     for (sendfile, memory) in [
         (true, "0B"),
         (true, "16MiB"),
@@ -543,6 +547,10 @@ async fn cached_bytes_are_sent_by_the_kernel_from_where_they_lie_unless_that_is_
         }
         // Not none: where the socket takes a piece in part, a short rest of it is copied.
         let by_the_kernel = least <= data.len() as u64 / 2;
-        assert_eq!(by_the_kernel, sendfile, "{least} bytes written");
+        assert_eq!(
+            by_the_kernel,
+            sendfile && memory == "0B",
+            "{least} bytes written"
+        );
     }
 }

@@ -36,7 +36,7 @@ pub struct CacheConfig {
     /// Bytes of its file system that the disk tier leaves free.
     #[serde(with = "values::size")]
     pub keep_free: u64,
-    /// Send cached bytes from the files, where their file system is fit for it.
+    /// Send bytes of the disk tier from its files, where their file system is fit for it.
     pub sendfile: bool,
     /// Bytes of the memory tier; 0: none.
     #[serde(with = "values::size")]
