@@ -121,6 +121,11 @@ impl View {
         self.some(tables::PENDING_DELETES, span, Direction::Ascending, limit)
     }
 
+    /// Whether data of the image is still to be removed from that store.
+    pub fn is_leaving(&self, id: ImageId, store: &str) -> Result<bool> {
+        Ok(crate::writer::is_leaving(&self.0, id, store)?)
+    }
+
     /// Uploads in progress, by image id, those of deleted images included.
     pub fn uploads(&self, after: Option<ImageId>, limit: usize) -> Result<Vec<UploadRow>> {
         const WHAT: &str = "reading uploads";

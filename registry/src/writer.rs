@@ -107,6 +107,17 @@ fn pending_delete(state: &State, sequence: u64) -> Result<Option<PendingDelete>,
     state.get(tables::PENDING_DELETES, &sequence.to_be_bytes())
 }
 
+/// Whether data of the image is still to be removed from that store.
+pub(crate) fn is_leaving(state: &State, id: ImageId, store: &str) -> Result<bool, Fault> {
+    for sequence in tables::deletes_of(state, id)? {
+        let pending = pending_delete(state, sequence)?;
+        if pending.is_some_and(|pending| pending.location.store == store) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 fn remove_member(state: &mut State, row: u32, member: &Member) {
     let posting = Posting::member(&member.member_id, member.status);
     state.changes_mut().post(&posting, row, false);
@@ -159,13 +170,7 @@ impl StateView for Present<'_> {
     }
 
     fn is_leaving(&self, id: ImageId, store: &str) -> Result<bool, Fault> {
-        for sequence in tables::deletes_of(self.state, id)? {
-            let pending = pending_delete(self.state, sequence)?;
-            if pending.is_some_and(|pending| pending.location.store == store) {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+        is_leaving(self.state, id, store)
     }
 
     fn task(&self, id: TaskId) -> Result<Option<Task>, Fault> {

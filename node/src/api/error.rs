@@ -364,7 +364,9 @@ impl From<BadLocation> for ApiError {
             | BadLocation::Duplicate
             | BadLocation::NotTheSame => StatusCode::BAD_REQUEST,
             BadLocation::Hidden | BadLocation::Empty | BadLocation::Last => StatusCode::FORBIDDEN,
-            BadLocation::Status { .. } | BadLocation::Validation(_) => StatusCode::CONFLICT,
+            BadLocation::InUse | BadLocation::Status { .. } | BadLocation::Validation(_) => {
+                StatusCode::CONFLICT
+            }
         };
         Self::new(status, bad.to_string())
     }

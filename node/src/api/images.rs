@@ -25,9 +25,10 @@ use crate::{
         layers::Api,
         list_query::{self, BadQuery, Listing},
         memory::{self, Room},
+        namer::Namer,
         new_image,
         patch::{self, Change},
-        placement::{LocationChange, Namer, Placement},
+        placement::{LocationChange, Placement},
         precondition::{self, Read},
         protection, staleness,
     },
@@ -501,7 +502,7 @@ async fn changed(
             let now = data.locations.len();
             attribute::check_locations(now, change.count(now), &app.config.limits)?;
             placement
-                .apply(app, Namer::new(context, image.id), change, &mut data)
+                .apply(app, Namer::new(context, image), change, &mut data)
                 .await?;
             continue;
         }

@@ -18,7 +18,8 @@ use crate::{
         error::ApiError,
         image_view::{self, separated},
         images, import,
-        placement::{self, BadLocation, Namer},
+        namer::Namer,
+        placement::BadLocation,
         precondition,
     },
     app::App,
@@ -62,8 +63,9 @@ pub(super) async fn add(
         )));
     }
     authorize::check(&app.policy, "add_image_location", context, &image)?;
-    let found = Namer::new(context, image.id).find(app, &url, None);
-    if !placement::is_service(context) && found.is_none() {
+    let namer = Namer::new(context, &image);
+    let found = namer.find(app, &url, None);
+    if !namer.is_service() && found.is_none() {
         return Err(ApiError::forbidden(
             "http store must be enabled to use location API by normal user.",
         ));

@@ -27,6 +27,7 @@ mod locations;
 mod members;
 pub mod memory;
 mod metadefs;
+mod namer;
 mod new_image;
 mod openapi;
 mod patch;

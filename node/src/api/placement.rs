@@ -6,24 +6,15 @@
 //! OSSA-2015-002). A URL is asked for its size before it is taken, through the filter of outbound
 //! fetches, and every failure of that has one text (OSSN-0078).
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
-use glimpse_registry::{
-    command::ImageData,
-    image::{ImageId, Location},
-    status::Status,
-};
-use glimpse_store::Located;
+use glimpse_registry::{command::ImageData, image::Location, status::Status};
 use serde_json::{Map, Value};
 
 use crate::{
-    api::attribute,
-    app::{App, NamedStore},
-    auth::Context,
-    data::{hashes::Algorithm, learn},
+    api::{attribute, namer::Namer},
+    app::App,
+    data::{hashes::Algorithm, learn, objects},
     stores::elsewhere::HOLDER,
 };
 
@@ -51,6 +42,9 @@ pub enum BadLocation {
     /// A replacement by nothing.
     #[error("Cannot set locations to empty list.")]
     Empty,
+    /// It has clones.
+    #[error("The data at the location is in use.")]
+    InUse,
     /// The only one.
     #[error("Cannot remove last location in the image.")]
     Last,
@@ -198,7 +192,7 @@ impl Placement {
     pub(super) async fn apply(
         &mut self,
         app: &App,
-        namer: Namer,
+        namer: Namer<'_>,
         change: &LocationChange,
         data: &mut ImageData,
     ) -> Result<(), BadLocation> {
@@ -227,7 +221,10 @@ impl Placement {
                 if at > last {
                     return Err(BadLocation::Position);
                 }
-                data.locations.remove(at);
+                let removed = [data.locations.remove(at)];
+                objects::refuse_cloned(app, &removed)
+                    .await
+                    .map_err(|_| BadLocation::InUse)?;
             }
             LocationChange::Add(at, wanted) => {
                 validate(data, std::slice::from_ref(wanted), algorithm)?;
@@ -256,7 +253,7 @@ impl Placement {
     async fn admit(
         &mut self,
         app: &App,
-        namer: Namer,
+        namer: Namer<'_>,
         wanted: &Wanted,
         data: &mut ImageData,
     ) -> Result<Location, BadLocation> {
@@ -294,57 +291,6 @@ impl Placement {
             metadata,
         })
     }
-}
-
-/// Who names a location, and for which image.
-#[derive(Clone, Copy)]
-pub(super) struct Namer {
-    image: ImageId,
-    /// Who names an object on the node's servers can read and delete it with the node's rights (OSSN-0065).
-    is_trusted: bool,
-}
-
-impl Namer {
-    pub(super) fn new(context: &Context, image: ImageId) -> Self {
-        let is_trusted = context.is_admin || is_service(context);
-        Self { image, is_trusted }
-    }
-
-    /// The store that takes the URL, the one that is named or the first of the heaviest, and the URL as it is kept.
-    pub(super) fn find<'a>(
-        self,
-        app: &'a App,
-        url: &str,
-        named: Option<&String>,
-    ) -> Option<(&'a NamedStore, String)> {
-        let stores = app.stores.by_name.values();
-        let fit = stores.filter(|store| named.is_none_or(|name| *name == store.name));
-        let fit = fit.filter_map(|store| {
-            let Located { url, name } = store.store.locate(url)?;
-            name.is_none_or(|name| self.may_name(app, &name))
-                .then_some((store, url))
-        });
-        // Stable: the first of equal ones.
-        fit.min_by_key(|(store, _)| Reverse(store.weight))
-    }
-
-    /// Nobody names the object of another image: it would go with either of them.
-    fn may_name(self, app: &App, name: &str) -> bool {
-        let is_known = |id| {
-            let view = app.registry.read_local();
-            !matches!((view.image(id), view.id_taken(id)), (Ok(None), Ok(false)))
-        };
-        self.is_trusted
-            && !name
-                .parse()
-                .is_ok_and(|id| id != self.image && is_known(id))
-    }
-}
-
-/// Whether a service calls, for itself or for a user.
-pub(super) fn is_service(context: &Context) -> bool {
-    let mut roles = context.roles.iter().chain(&context.service_roles);
-    roles.any(|role| role == "service")
 }
 
 /// The same URLs, in another order or with other metadata. The store of each one stays.

@@ -414,7 +414,11 @@ impl<V: StateView> Draft<'_, V> {
                 if let Some(staged) = &staged {
                     describe_as_before(staged, &mut changed.attributes);
                 }
-                // A location that was added stays, as in the reference, until other data comes.
+                // A location that was added stays, as in the reference, until other data comes; but not where the data
+                // that was refused, which is somebody else's, would be deleted with the image.
+                changed
+                    .locations
+                    .retain(|location| !is_on_server(&location.url));
                 changed = Image {
                     status: Status::Queued,
                     size: None,
@@ -575,4 +579,9 @@ pub(super) fn staged_charge(image: &Image) -> u64 {
         }) => staged.manifest.length,
         Some(_) | None => 0,
     }
+}
+
+/// Whether it names an object that a client may have named and a node can delete (image-api 7.3).
+fn is_on_server(url: &str) -> bool {
+    matches!(url.split([':', '+']).next(), Some("rbd" | "s3" | "swift"))
 }

@@ -261,6 +261,35 @@ fn an_import_to_two_stores_becomes_active_at_its_end_where_all_must_succeed() {
 }
 
 #[test]
+fn an_object_on_a_server_whose_data_is_refused_is_neither_kept_nor_deleted() {
+    let mut node = Node::new();
+    node.create(1, attributes());
+    let mut location = location("ceph");
+    location.url = "rbd://fsid/images/of-another/snap".to_owned();
+    let data = Box::new(ImageData {
+        status: Status::Importing,
+        size: Some(40),
+        locations: vec![location.clone()],
+        ..ImageData::of(&node.image(1))
+    });
+    task(node.import(
+        1,
+        1,
+        Source::Location {
+            location,
+            hash: None,
+        },
+        &[],
+    ));
+    task(node.claim(1, 1, PROCESS));
+    task(node.step(1, Step::Located { data, quota: None }));
+    assert_eq!(stores(&node.image(1)), ["ceph"]);
+    task(node.end(1, false));
+    assert_eq!(stores(&node.image(1)), [""; 0]);
+    assert!(!node.view().is_leaving(node.image(1).id, "ceph").unwrap());
+}
+
+#[test]
 fn an_import_that_fails_leaves_the_image_queued_and_says_why() {
     let mut node = Node::new();
     node.stage(1, 40);
