@@ -3,9 +3,10 @@
 
 use glimpse_registry::{Error as RegistryError, task::Task};
 use glimpse_store::StoreError;
+use tokio::time::{Instant, timeout_at};
 
 use super::{Job, RETRY_FIRST};
-use crate::data::objects;
+use crate::{app::NamedStore, data::objects};
 
 impl Job {
     /// Removes what the task put and the image does not have, and ends the task.
@@ -52,13 +53,41 @@ impl Job {
                 continue;
             }
             // A store that is gone has taken its data with it.
-            if let Some(named) = self.app.stores.get(store) {
-                objects::remove_key_everywhere(named, &key).await?;
+            match self.app.stores.get(store) {
+                Some(named) if named.store.capabilities().one_server => {
+                    self.remove_on_server(named, &key).await.map_err(away)?;
+                }
+                Some(named) => drop(objects::remove_key_everywhere(named, &key).await?),
+                None => {}
             }
         }
         for number in 0..=self.app.config.import.plugins.len() {
             let key = super::work::staged_key(self.image, number);
             objects::remove_key(&self.app.staging.named, &key).await?;
+        }
+        Ok(())
+    }
+
+    /// Every node writes there, and this one may have been cut off: nothing is removed but within a new lease on the task.
+    /// What cannot be removed so is an orphan, for the reaper or the next import: the image does not wait for a server.
+    async fn remove_on_server(&self, named: &NamedStore, key: &str) -> Result<(), RegistryError> {
+        let until = Instant::now() + self.app.config.limits.upload_lease / 2;
+        match self.app.registry.claim_task(self.id).await {
+            Err(RegistryError::Rejected(_)) => return Ok(()),
+            claimed => drop(claimed?),
+        }
+        let image = self.app.registry.read_local().image(self.image)?;
+        if image.is_some_and(|image| holds(&image, &named.name)) {
+            return Ok(());
+        }
+        let removed = timeout_at(until, objects::remove_key(named, key)).await;
+        if !matches!(removed, Ok(Ok(_))) {
+            tracing::warn!(
+                image.id = key,
+                store = named.name,
+                ?removed,
+                "data of a failed import may stay for now"
+            );
         }
         Ok(())
     }

@@ -3,11 +3,11 @@
 //! Who wants it from another one has to see that lease stand still for as long as it lasts, by a clock that does not
 //! jump. That the owner is gone, no clock of the day can tell.
 
-use std::time::Duration;
+use std::{pin::pin, time::Duration};
 
 use glimpse_registry::{Error, Registry, cluster, outcome::Rejection};
 use glimpse_replication::planted::is_planted;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::StepError;
 
@@ -41,6 +41,25 @@ impl Duty {
     /// Until when it is; `None`: as long as this node likes.
     pub(crate) fn until(&self) -> Option<Instant> {
         self.until
+    }
+
+    /// Does what may outlast the lease, which is renewed meanwhile. `None`: it ran out, and the work was broken off.
+    pub(crate) async fn during<T>(
+        &mut self,
+        registry: &Registry,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
+        let Some(lease) = self.lease else {
+            return Some(work.await);
+        };
+        let mut work = pin!(work);
+        loop {
+            let until = self.until.filter(|_| self.is_held())?;
+            if let Ok(done) = timeout_at(until - lease / 4, &mut work).await {
+                return Some(done);
+            }
+            timeout_at(until, self.take(registry)).await.ok()?.ok()?;
+        }
     }
 
     /// Takes it if it is nobody's, and renews the lease in time. Whether it is this node's.

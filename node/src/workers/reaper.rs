@@ -291,7 +291,12 @@ impl Reaper {
                 if waiting || down.contains(&place) {
                     continue;
                 }
-                match self.remove(pending).await {
+                // Once another node has the duty and has done this, what lies there may be a new copy.
+                let removing = Self::remove(&self.app, pending);
+                let Some(removed) = self.duty.during(&self.app.registry, removing).await else {
+                    return self.reaped(&mut done).await;
+                };
+                match removed {
                     Ok(()) => done.push(pending.sequence),
                     Err(error) => {
                         if matches!(error, StoreError::Unavailable(_) | StoreError::Denied(_)) {
@@ -313,23 +318,19 @@ impl Reaper {
         Ok(())
     }
 
-    async fn remove(&self, pending: &PendingDelete) -> Result<(), StoreError> {
+    async fn remove(app: &App, pending: &PendingDelete) -> Result<(), StoreError> {
         let location = &pending.location;
-        let named = self.app.place(&location.store).ok_or_else(|| {
+        let named = app.place(&location.store).ok_or_else(|| {
             StoreError::Unavailable(format!("store {:?} is not configured", location.store))
         })?;
         named.health.check()?;
         match objects::remove(named.of(location).as_ref(), &location.url).await {
             Ok(removed) => {
-                self.app
-                    .data
-                    .counters
-                    .objects_reaped
-                    .add(u64::from(removed));
+                app.data.counters.objects_reaped.add(u64::from(removed));
                 Ok(())
             }
             // A store that cannot remove (http): the data is not ours (image-api 7.3).
-            Err(StoreError::Unsupported(_)) => Ok(()),
+            Err(StoreError::Unsupported(_)) if !named.store.capabilities().writable => Ok(()),
             Err(error) => Err(error),
         }
     }

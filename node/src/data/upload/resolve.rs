@@ -98,7 +98,13 @@ pub(crate) async fn end(
     if until.is_some_and(|until| Instant::now() >= until) {
         return Ok(false);
     }
-    remove.await?;
+    match until {
+        None => remove.await?,
+        Some(until) => match tokio::time::timeout_at(until, remove).await {
+            Ok(removed) => removed?,
+            Err(_) => return Ok(false),
+        },
+    }
     match registry.abort_upload(id, upload).await {
         Ok(()) | Err(RegistryError::Rejected(_)) => Ok(true),
         Err(error) => Err(error.into()),
