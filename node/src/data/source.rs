@@ -146,7 +146,7 @@ impl ChunkSource {
             Some(places) => Some(places.take(&self.locations.reader).await),
             None => None,
         };
-        let (mut order, mut asked) = (self.order().into_iter(), Vec::<&Place>::new());
+        let (mut order, mut asked) = (self.order().into_iter().peekable(), Vec::<&Place>::new());
         let mut reads = FuturesUnordered::new();
         let mut failure = "no configured store holds the image".to_owned();
         loop {
@@ -154,7 +154,11 @@ impl ChunkSource {
             if let Some((index, place)) = order.next() {
                 reads.push(async move { (index, place, self.read_at(index, place, len).await) });
                 asked.push(place);
-                patience = place.health.hedge_after.filter(|_| order.len() > 0);
+                // A damaged copy would only be quicker.
+                let has_other = order
+                    .peek()
+                    .is_some_and(|(next, _)| !self.damaged.lock().contains(next));
+                patience = place.health.hedge_after.filter(|_| has_other);
             }
             match timeout(patience.unwrap_or(Duration::MAX), reads.next()).await {
                 Ok(Some((index, place, Ok(bytes)))) => {
@@ -164,7 +168,8 @@ impl ChunkSource {
                     return Ok(bytes);
                 }
                 Ok(Some((_, place, Err(cause)))) => {
-                    failure = format!("store {}: {cause}", place.name)
+                    asked.retain(|other| other.name != place.name);
+                    failure = format!("store {}: {cause}", place.name);
                 }
                 Ok(None) => return Err(failure),
                 Err(_late) => {}
@@ -209,6 +214,9 @@ impl ChunkSource {
         // Of a store of ours that says how much it bears; of others' servers it says that one of them is away.
         let is_strained =
             store.capabilities().writable && matches!(read, Err(StoreError::Unavailable(_)));
+        if is_strained {
+            place.health.note_late();
+        }
         let places = self.locations.places.as_ref().map(|(here, _)| here);
         // The places are those of the first, and times of whole chunks can be compared.
         if let Some(places) = places.filter(|_| index == 0)

@@ -18,7 +18,7 @@ const PROBE_KEY: &str = "00000000-glimpse-probe";
 pub struct Health {
     /// Why the last probe failed.
     failure: Mutex<Option<StoreError>>,
-    /// When another copy was last quicker than its own.
+    /// When it was last late with a chunk.
     late: Mutex<Option<Instant>>,
     probe_interval: Duration,
     timeout: Duration,
@@ -51,7 +51,7 @@ impl Health {
         was_late || self.failure.lock().is_some()
     }
 
-    /// Another copy gave a chunk that it was asked for first.
+    /// It did not give a chunk in time, or another copy was quicker.
     pub fn note_late(&self) {
         *self.late.lock() = Some(Instant::now());
     }

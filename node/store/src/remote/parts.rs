@@ -22,8 +22,8 @@ use crate::{
 /// Parts of one object at most: what S3 allows, and what Swift lists at once.
 const MOST_PARTS: u64 = 10_000;
 
-/// Where no size is declared, a part is this share of all before it once that is more than the configured size:
-/// [`MOST_PARTS`] then hold more than a million times that.
+/// A part is this share of all before it once that is more than the configured size: [`MOST_PARTS`] then hold more than a
+/// million times that. The declared size is not looked at, or a client could have large parts held for him by a header.
 const GROWTH: u64 = MOST_PARTS / 8;
 
 /// The requests of an upload, in a driver's protocol.
@@ -143,8 +143,8 @@ impl Uploads {
 }
 
 /// Bytes of the part that comes after so many.
-fn part_size(least: u64, declared: Option<u64>, before: u64) -> u64 {
-    let needed = declared.map_or(before / GROWTH, |size| size.div_ceil(MOST_PARTS));
+fn part_size(least: u64, before: u64) -> u64 {
+    let needed = before / GROWTH;
     // No chunk lies in two of them.
     needed.max(least).max(1).next_multiple_of(BLOCK as u64)
 }
@@ -331,7 +331,7 @@ impl<S: Server> Write for PartWrite<S> {
         let least = self.target.uploads.settings.part_size;
         while !data.is_empty() {
             // Only once more has come: the last part is never empty.
-            if self.filled == part_size(least, self.count.declared, self.before) {
+            if self.filled == part_size(least, self.before) {
                 self.send().await?;
             }
             // A copy: the caller has few buffers, and needs this one back.
@@ -373,17 +373,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_largest_object_of_s3_fits_into_its_parts_whether_its_size_is_declared_or_not() {
+    fn the_largest_object_of_s3_fits_into_its_parts() {
         let (least, largest) = (5 << 20, 5 << 40);
-        for declared in [None, Some(largest)] {
-            let (mut bytes, mut parts) = (0, 0);
-            while bytes < largest {
-                let part = part_size(least, declared, bytes);
-                assert!((least..=5 << 30).contains(&part));
-                (bytes, parts) = (bytes + part, parts + 1);
-            }
-            assert!(parts <= MOST_PARTS, "{parts}");
+        let (mut bytes, mut parts) = (0, 0);
+        while bytes < largest {
+            let part = part_size(least, bytes);
+            assert!((least..=5 << 30).contains(&part));
+            (bytes, parts) = (bytes + part, parts + 1);
         }
-        assert_eq!(part_size(least, None, 5 << 30), least);
+        assert!(parts <= MOST_PARTS, "{parts}");
+        assert_eq!(part_size(least, 5 << 30), least);
     }
 }

@@ -64,6 +64,10 @@ impl Client {
             return Ok(answer);
         }
         let body = self.web.document(answer).await.unwrap_or_default();
+        // A session that has ended is a 400, and an answer to HEAD cannot say which.
+        if status == StatusCode::BAD_REQUEST && body.is_empty() {
+            self.auth.renew();
+        }
         Err(refusal(status, &body).unwrap_or_else(|| web::refusal(status, None)))
     }
 
