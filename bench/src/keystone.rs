@@ -4,7 +4,7 @@
 use std::{path::Path, process::Command, time::Duration};
 
 use anyhow::{Context, Result};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     api::Api,
@@ -116,6 +116,23 @@ impl Keystone {
     /// The endpoint, asked with a new token.
     pub(crate) fn asked(&self, api: Api) -> Result<Api> {
         Ok(api.with(format!("X-Auth-Token: {}\r\n", self.token()?)))
+    }
+
+    /// Puts a service of a `kind` into the catalog.
+    pub(crate) fn announce(&self, kind: &str, url: &str) -> Result<()> {
+        let api = self.asked(self.api)?;
+        let post = |path, body: Value| {
+            api.exchange(
+                "POST",
+                path,
+                "application/json",
+                body.to_string().as_bytes(),
+            )
+        };
+        let (_, made) = post("/v3/services", json!({"service": {"type": kind}}))?;
+        let id = &serde_json::from_slice::<Value>(&made)?["service"]["id"];
+        let endpoint = json!({"service_id": id, "interface": "public", "url": url});
+        post("/v3/endpoints", json!({"endpoint": endpoint})).map(drop)
     }
 
     /// Our settings for it.

@@ -53,8 +53,9 @@ impl Servers {
         let project = projects["projects"][0]["id"]
             .as_str()
             .context("no project")?;
-        let prefix = self.get("SWIFT_KEYSTONE_STORAGE_PREFIX")?;
-        self.set("OS_STORAGE_URL", format!("{prefix}{project}"));
+        let account = self.get("SWIFT_KEYSTONE_STORAGE_PREFIX")? + project;
+        keystone.announce("object-store", &account)?;
+        self.set("OS_STORAGE_URL", account);
         self.set("OS_AUTH_TOKEN", keystone.token()?);
         self.keystone = Some(keystone);
         Ok(())

@@ -50,14 +50,13 @@ impl Store {
         let (ours, theirs) = match self {
             Self::Swift => {
                 let login = servers.get("SWIFT_KEYSTONE_URL")?;
-                let account = servers.get("OS_STORAGE_URL")?;
                 (
                     format!(
-                        "[stores.swift]\nauth_url = {login:?}\nendpoint = {account:?}\ncontainer = {place:?}
+                        "[stores.swift]\nauth_url = {login:?}\ncontainer = {place:?}
 user = \"admin:admin\"\nkey = {PASSWORD:?}"
                     ),
                     format!(
-                        "swift_store_auth_address = {login}\nswift_store_endpoint = {account}\nswift_store_container = {place}
+                        "swift_store_auth_address = {login}\nswift_store_container = {place}
 swift_store_user = admin:admin\nswift_store_key = {PASSWORD}"
                     ),
                 )
