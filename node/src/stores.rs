@@ -129,7 +129,7 @@ fn read_shares(store: &StoreConfig) -> Result<Shares, String> {
 }
 
 /// Opens a store of other servers' objects. Nothing is fetched yet.
-fn open_http(config: &Config, store: &StoreConfig) -> HttpStore {
+pub(crate) fn open_http(config: &Config, store: &StoreConfig) -> HttpStore {
     let tls = Tls {
         insecure: store.https_insecure,
         ca_file: store.https_ca_certificates_file.clone(),
@@ -226,7 +226,22 @@ fn open_directory(
             tracing::error!(store = store.name, %problem, "a store is closed: its uploads are answered 503");
         }
     }
-    let keep_free = match same_file_system(path, data_dir.root()) {
+    FileStore::open(file::Config {
+        owner: Some(owner),
+        ..file_config(config, store, path, roots, data_dir.root())
+    })
+    .map_err(|cause| cause.to_string())
+}
+
+/// The settings of that directory, but for whose it is.
+pub(crate) fn file_config(
+    config: &Config,
+    store: &StoreConfig,
+    path: &Path,
+    roots: &[PathBuf],
+    data_dir: &Path,
+) -> file::Config {
+    let keep_free = match same_file_system(path, data_dir) {
         true => config.node.keep_free,
         false => 0,
     };
@@ -237,17 +252,16 @@ fn open_directory(
         .flatten()
         .collect();
     let earlier = roots.iter().filter(|root| !others.contains(root));
-    FileStore::open(file::Config {
+    file::Config {
         path: path.to_owned(),
-        owner: Some(owner),
+        owner: None,
         earlier_roots: earlier.cloned().collect(),
         thin_provisioning: store.thin_provisioning,
         file_mode: store.file_mode,
         keep_free,
         threads: store.threads,
         timeout: store.timeout,
-    })
-    .map_err(|cause| cause.to_string())
+    }
 }
 
 /// Why [`open`] would refuse a store of files for one of its directories or open that closed, but only

@@ -23,7 +23,7 @@ const EXIT_STATUS: Section = (
         (
             "1",
             "It failed at run time: it could not start or stop in order; for status: the node is \
-             not ready or does not answer.",
+             not ready or does not answer; for store check: a step failed.",
         ),
         ("2", "The configuration or the command is wrong."),
         (
@@ -132,7 +132,9 @@ fn page(command: &Command, out: &mut impl io::Write) -> io::Result<()> {
     let sections: &[Section] = match command.get_name() {
         _ if asks_a_cloud => &[EXIT_STATUS, CLOUD],
         "glimpse" | "serve" => &[EXIT_STATUS, ENVIRONMENT, FILES, SIGNALS],
-        "check" | "status" | "reload" | "list" | "explain" => &[EXIT_STATUS, ENVIRONMENT, FILES],
+        "check" | "status" | "reload" | "list" | "explain" | "store" | "stat" => {
+            &[EXIT_STATUS, ENVIRONMENT, FILES]
+        }
         _ => &[EXIT_STATUS],
     };
     let mut text = Roff::new();

@@ -15,6 +15,7 @@ mod policy;
 mod progress;
 mod reload;
 pub(crate) mod status;
+mod store;
 pub(crate) mod surroundings;
 mod task;
 #[cfg(test)]
@@ -82,6 +83,8 @@ enum Command {
     Image(image::ImageCommand),
     /// Show what a node's cache has, have it fetch images or drop them
     Cache(cache::CacheCommand),
+    /// List the stores of a configuration, prove that they work, or look at a location; no node has to run
+    Store(store::StoreCommand),
     /// List, show and cancel tasks
     Task(task::TaskCommand),
     /// Load metadata definitions from files into a running node, or write them to files
@@ -152,6 +155,7 @@ pub fn run(cli: &Cli) -> ExitCode {
         Command::Policy(command) => policy::run(command),
         Command::Image(command) => image::run(command),
         Command::Cache(command) => cache::run(command),
+        Command::Store(command) => store::run(command),
         Command::Task(command) => task::run(command),
         Command::Metadefs(command) => metadefs::run(command),
         Command::Config(ConfigCommand::FromGlance { files }) => from_glance::run(files),

@@ -48,6 +48,7 @@ fn manual_pages_are_written_for_every_command() {
         "glimpse-policy-explain.1",
         "glimpse-image-upload.1",
         "glimpse-task-cancel.1",
+        "glimpse-store-check.1",
         "glimpse-completions.1",
         "glimpse-man.1",
     ] {
@@ -57,7 +58,7 @@ fn manual_pages_are_written_for_every_command() {
         let mut wanted = Vec::new();
         if matches!(
             page,
-            "glimpse-serve.1" | "glimpse-check.1" | "glimpse-status.1"
+            "glimpse-serve.1" | "glimpse-check.1" | "glimpse-status.1" | "glimpse-store-check.1"
         ) {
             wanted.extend([".SH ENVIRONMENT", ".SH FILES", "[\\-c|\\-\\-config FILE]"]);
         }

@@ -53,6 +53,7 @@ mod security_table;
 mod show;
 mod signatures;
 mod stage;
+mod store_command;
 mod stores;
 mod storms;
 mod tags;

@@ -1,0 +1,221 @@
+//! `glimpse store check`: the steps in their order, and what came of them. One that fails keeps only those from being
+//! tried that need it, so that one run names all that is missing.
+
+use std::{io, process::ExitCode};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use glimpse_store::{Result, Store, StoreError, buffer::BLOCK};
+use serde::Serialize;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::sync::CancellationToken;
+
+use super::{place::Place, probe::Probe, step::Step};
+use crate::{
+    cli::output::{Output, fail, plain, print, print_json, say},
+    config::StoreConfig,
+};
+
+/// Bytes of the small object, and of the last part of the large one.
+const SMALL: usize = 1000;
+
+/// What came of one step.
+#[derive(Serialize)]
+struct Outcome {
+    step: &'static str,
+    ok: bool,
+    error: Option<String>,
+    /// The permission, where it was denied.
+    needs: Option<String>,
+}
+
+/// What may still be in the store.
+#[derive(Serialize)]
+struct Left {
+    key: String,
+    error: String,
+}
+
+/// The check of one place.
+#[derive(Serialize)]
+struct Check<'a> {
+    name: &'a str,
+    r#where: &'a str,
+    ok: bool,
+    steps: Vec<Outcome>,
+    left: Vec<Left>,
+    #[serde(skip)]
+    config: &'a StoreConfig,
+    #[serde(skip)]
+    stop: &'a CancellationToken,
+}
+
+pub(super) async fn run(places: &[Place], output: Output) -> ExitCode {
+    let stop = CancellationToken::new();
+    let checks = tokio::select! {
+        // Signals are listened to before anything is written.
+        biased;
+        told = told_twice(&stop) => return match told {
+            Ok(()) => fail(1, &"broken off: objects with \"-check-\" in their names may be left"),
+            Err(cause) => fail(1, &cause),
+        },
+        checks = join_all(places.iter().map(|place| Check::of(place, &stop))) => checks,
+    };
+    let code = u8::from(checks.iter().any(|check| !check.ok));
+    match output {
+        Output::Json => print_json(&checks, code),
+        Output::Table => print(
+            String::from_iter(checks.iter().map(Check::text)).as_bytes(),
+            code,
+        ),
+    }
+}
+
+/// The first signal lets no more steps begin; this ends with the second.
+async fn told_twice(stop: &CancellationToken) -> io::Result<()> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    loop {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+        if stop.is_cancelled() {
+            return Ok(());
+        }
+        stop.cancel();
+        say("stopping after this step, to clean up; told again, at once");
+    }
+}
+
+impl<'a> Check<'a> {
+    async fn of(place: &'a Place, stop: &'a CancellationToken) -> Self {
+        let mut check = Self {
+            name: &place.config.name,
+            r#where: &place.shown,
+            ok: true,
+            steps: Vec::new(),
+            left: Vec::new(),
+            config: &place.config,
+            stop,
+        };
+        if let Some(reached) = place.reach().await
+            && check.note(Step::Reach, reached)
+            && let Ok(store) = &place.store
+        {
+            check.prove(store.as_ref()).await;
+        }
+        check
+    }
+
+    async fn prove(&mut self, store: &dyn Store) {
+        // A part of the configured size: a proxy on the way may take only smaller ones.
+        let settings = self.config.settings("");
+        let data = noise((settings.part_size as usize).next_multiple_of(BLOCK) + SMALL);
+        let mut probes =
+            [data.slice(..SMALL), data.clone(), data].map(|data| Probe::new(store, data));
+        let [small, large, unfinished] = &mut probes;
+        if self.step(Step::Write, small.write()).await {
+            let has_parts = self.step(Step::WriteParts, large.write()).await;
+            let probe = if has_parts { &*large } else { &*small };
+            let size = probe.size();
+            self.step(Step::Stat, probe.stat()).await;
+            self.step(Step::Read, probe.read(0..size)).await;
+            if store.capabilities().random_access {
+                // Across the end of the first part.
+                self.step(Step::Range, probe.read(size / 8 * 7..size - 1))
+                    .await;
+            }
+            self.step(Step::List, probe.find(settings.timeout)).await;
+            if has_parts && !self.stop.is_cancelled() {
+                self.prove_unfinished(store, unfinished).await;
+            }
+            let delete = async {
+                small.delete().await?;
+                if has_parts {
+                    large.delete().await
+                } else {
+                    Ok(())
+                }
+            };
+            self.step(Step::Delete, delete).await;
+        }
+        for probe in probes {
+            if let Err(error) = probe.clean_up().await {
+                let (key, error) = (probe.key, error.to_string());
+                self.left.push(Left { key, error });
+            }
+        }
+    }
+
+    /// What it takes for a failed upload to leave nothing.
+    async fn prove_unfinished(&mut self, store: &dyn Store, probe: &mut Probe<'_>) {
+        let aborted = async {
+            let write = probe.begin().await?;
+            // Others know their unfinished uploads without a listing of their own.
+            if store.capabilities().one_server {
+                let patience = self.config.timeout.unwrap_or_default();
+                self.step(Step::ListUnfinished, probe.find_unfinished(patience))
+                    .await;
+            }
+            probe.abort(write).await
+        };
+        let aborted = aborted.await;
+        self.note(Step::Abort, aborted);
+    }
+
+    /// Whether it was tried and went well.
+    async fn step(&mut self, step: Step, work: impl Future<Output = Result<()>>) -> bool {
+        if self.stop.is_cancelled() {
+            self.ok = false;
+            return false;
+        }
+        self.note(step, work.await)
+    }
+
+    fn note(&mut self, step: Step, result: Result<()>) -> bool {
+        let (ok, is_denied) = (result.is_ok(), matches!(result, Err(StoreError::Denied(_))));
+        self.ok &= ok;
+        self.steps.push(Outcome {
+            step: step.name(),
+            ok,
+            error: result.err().map(|error| error.to_string()),
+            needs: is_denied.then(|| step.needs(self.config)),
+        });
+        ok
+    }
+
+    fn text(&self) -> String {
+        let mut text = format!("{} ({})\n", self.name, plain(self.r#where));
+        let mut line = |word: &str, rest: &str| text += &format!("  {word:7} {}\n", plain(rest));
+        if self.steps.is_empty() {
+            line(
+                "note",
+                "read-only: `glimpse store stat URL` tries a location",
+            );
+        }
+        for outcome in &self.steps {
+            match &outcome.error {
+                None => line("ok", outcome.step),
+                Some(error) => line("failed", &format!("{}: {error}", outcome.step)),
+            }
+            if let Some(needs) = &outcome.needs {
+                line("", &format!("it needs {needs}"));
+            }
+        }
+        for Left { key, error } in &self.left {
+            line(
+                "left",
+                &format!("{key}, or parts of it, may still be there: {error}"),
+            );
+        }
+        text
+    }
+}
+
+/// Bytes of which no range is like another.
+fn noise(size: usize) -> Bytes {
+    let mut data = vec![0; size];
+    blake3::Hasher::new().finalize_xof().fill(&mut data);
+    data.into()
+}

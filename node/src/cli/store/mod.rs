@@ -1,0 +1,186 @@
+//! `glimpse store`: the stores of a configuration, asked by this process itself and with its rights.
+
+mod check;
+mod place;
+mod probe;
+mod step;
+
+use std::{cmp::Reverse, process::ExitCode};
+
+use clap::{Args, Subcommand};
+use futures_util::future::join_all;
+use glimpse_store::{Capabilities, Store, StoreError};
+use serde::Serialize;
+use serde_json::json;
+
+use self::place::Place;
+use super::{
+    ConfigFile, OutputFormat, USAGE,
+    output::{Output, columns, fail, print, print_json, show},
+};
+
+#[derive(Debug, Args)]
+pub(super) struct StoreCommand {
+    #[command(subcommand)]
+    action: Action,
+    #[command(flatten)]
+    config: ConfigFile,
+    #[command(flatten)]
+    output: OutputFormat,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// List the stores, the heaviest first: what each can do, where it is, and whether it answers
+    List,
+    /// Prove that stores do all that the node asks of them; exit code 1 if one does not
+    ///
+    /// Objects are written, read, listed and deleted, under keys that no image can have. A step that is
+    /// denied names the permission that it needs, and what could not be removed is named too. Run it as
+    /// the user of the node, in its working directory.
+    Check {
+        /// Only the store of this name
+        name: Option<String>,
+    },
+    /// Say which store a location belongs to, the size of its object, and whether that has clones
+    Stat {
+        /// The location, as an image has it
+        url: String,
+    },
+}
+
+pub(super) fn run(command: &StoreCommand) -> ExitCode {
+    let config = match command.config.load() {
+        Ok(config) => config,
+        Err(error) => return fail(USAGE, &error),
+    };
+    let mut stores = Vec::from_iter(&config.stores);
+    stores.sort_by_key(|store| Reverse(store.weight));
+    if let Action::Check { name: Some(name) } = &command.action {
+        let all = Vec::from_iter(stores.iter().map(|store| &*store.name)).join(", ");
+        stores.retain(|store| store.name == *name);
+        if stores.is_empty() {
+            return fail(USAGE, &format!("there is no store {name:?}, only {all}"));
+        }
+    }
+    let runtime = match tokio::runtime::Runtime::new() {
+        Ok(runtime) => runtime,
+        Err(cause) => return fail(1, &format!("cannot start threads: {cause}")),
+    };
+    let code = runtime.block_on(async {
+        let places = Vec::from_iter(stores.iter().flat_map(|store| Place::of(&config, store)));
+        let output = command.output.output;
+        match &command.action {
+            Action::List => list(&places, output).await,
+            Action::Check { .. } => check::run(&places, output).await,
+            Action::Stat { url } => stat(&places, url, output).await,
+        }
+    });
+    // A call to a disk or a cluster that hangs may never end.
+    runtime.shutdown_background();
+    code
+}
+
+/// One line of the list.
+#[derive(Serialize)]
+struct Listed<'a> {
+    name: &'a str,
+    r#type: &'a str,
+    weight: i64,
+    default: bool,
+    capabilities: Vec<&'static str>,
+    r#where: &'a str,
+    /// `None`: there is nobody to ask.
+    answers: Option<bool>,
+    error: Option<String>,
+}
+
+impl<'a> Listed<'a> {
+    async fn of(place: &'a Place) -> Self {
+        let reached = place.reach().await;
+        Self {
+            name: &place.config.name,
+            r#type: &place.config.kind,
+            weight: place.config.weight,
+            default: place.config.default,
+            capabilities: place
+                .store
+                .iter()
+                .flat_map(|store| words(store.capabilities()))
+                .collect(),
+            r#where: &place.shown,
+            answers: reached.as_ref().map(Result::is_ok),
+            error: reached.and_then(Result::err).map(|error| error.to_string()),
+        }
+    }
+
+    fn row(&self) -> Vec<String> {
+        let yes_or_not = |yes| if yes { "yes" } else { "-" }.to_owned();
+        vec![
+            self.name.to_owned(),
+            self.r#type.to_owned(),
+            self.weight.to_string(),
+            yes_or_not(self.default),
+            self.capabilities.join(","),
+            self.r#where.to_owned(),
+            match &self.error {
+                Some(error) => format!("no: {error}"),
+                None => yes_or_not(self.answers.is_some()),
+            },
+        ]
+    }
+}
+
+fn words(can: Capabilities) -> impl Iterator<Item = &'static str> {
+    let all = [
+        (true, "read"),
+        (can.random_access, "range"),
+        (can.writable, "write"),
+        (can.thin, "thin"),
+        (can.clones, "clones"),
+    ];
+    all.into_iter()
+        .filter_map(|(has, word)| has.then_some(word))
+}
+
+async fn list(places: &[Place], output: Output) -> ExitCode {
+    let listed = join_all(places.iter().map(Listed::of)).await;
+    if output == Output::Json {
+        return print_json(&listed, 0);
+    }
+    let head = "NAME TYPE WEIGHT DEFAULT CAPABILITIES WHERE ANSWERS".split(' ');
+    let mut rows = vec![head.map(str::to_owned).collect()];
+    rows.extend(listed.iter().map(Listed::row));
+    print(columns(&rows).as_bytes(), 0)
+}
+
+/// The URL is never said again: credentials can be anywhere in it.
+async fn stat(places: &[Place], url: &str, output: Output) -> ExitCode {
+    let look =
+        async |store: &dyn Store| Ok((store.stat(url).await?.size, store.has_clones(url).await?));
+    let (mut failed, mut unasked) = (Vec::new(), String::new());
+    for Place {
+        config,
+        shown,
+        store,
+    } in places
+    {
+        let (name, kind) = (&config.name, &config.kind);
+        match store {
+            Err(error) => unasked += &format!("\nstore {name:?} was not asked: {error}"),
+            Ok(store) => match look(store.as_ref()).await {
+                Ok((size, clones)) => {
+                    let found = json!({"store": name, "type": kind, "where": shown, "size": size, "clones": clones});
+                    return show(&found, output);
+                }
+                Err(StoreError::BadLocation) => {}
+                // Another may have it all the same: pools of two clusters can have one name.
+                Err(error) => failed.push(format!("store {name:?}: {error}")),
+            },
+        }
+    }
+    match failed.is_empty() {
+        true => fail(1, &format!("no store takes this location{unasked}")),
+        false => fail(1, &failed.join("\n")),
+    }
+}

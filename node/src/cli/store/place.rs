@@ -1,0 +1,94 @@
+//! The stores of a configuration, opened beside a node or without one: nothing is made, locked or marked.
+
+use std::{path::Path, sync::Arc};
+
+use glimpse_store::{Store, StoreError, file::FileStore};
+
+use crate::{
+    config::{Config, StoreConfig},
+    data_dir::DataDir,
+    stores::{self, health, server},
+};
+
+/// In place of a cluster's id: no node takes what is put here for its own.
+const OWNER: &str = "check";
+
+/// A store; of one with several directories one of these, since each can fail by itself.
+pub(super) struct Place {
+    pub(super) config: StoreConfig,
+    /// Where it is, without credentials.
+    pub(super) shown: String,
+    /// Or why it cannot be opened.
+    pub(super) store: Result<Arc<dyn Store>, StoreError>,
+}
+
+impl Place {
+    /// Those of a store. Blocks.
+    pub(super) fn of(config: &Config, store: &StoreConfig) -> Vec<Self> {
+        let store = &StoreConfig {
+            // Somebody waits for the answer, also for that of a disk.
+            timeout: Some(store.settings(OWNER).timeout),
+            // A part that is refused fails the call that wrote it, and not a later one.
+            parallel_parts: 1,
+            ..store.clone()
+        };
+        let place = |shown, opened| Self {
+            config: store.clone(),
+            shown,
+            store: opened,
+        };
+        let on_server = |shown| vec![place(shown, server::open(store, OWNER))];
+        let StoreConfig { rbd, s3, swift, .. } = store;
+        match store.kind.as_str() {
+            "rbd" if rbd.ceph_conf.is_empty() => on_server(format!("pool {}", rbd.pool)),
+            "rbd" => on_server(format!("pool {} of {}", rbd.pool, rbd.ceph_conf)),
+            "s3" => on_server(format!("bucket {} at {}", s3.bucket, s3.endpoint)),
+            "swift" => on_server(format!(
+                "container {} by {}",
+                swift.container, swift.auth_url
+            )),
+            "http" => vec![place(
+                "any server".to_owned(),
+                Ok(Arc::new(stores::open_http(config, store))),
+            )],
+            _ => store
+                .places()
+                .map(|(path, _)| place(path.display().to_string(), directory(config, store, path)))
+                .collect(),
+        }
+    }
+
+    /// Whether it answers; `None` where it has no place of its own that could.
+    pub(super) async fn reach(&self) -> Option<Result<(), StoreError>> {
+        let patience = self.config.timeout.unwrap_or_default();
+        match &self.store {
+            Ok(store) if !store.capabilities().writable => None,
+            Ok(store) => Some(health::probe(store.as_ref(), patience).await),
+            Err(error) => Some(Err(error.clone())),
+        }
+    }
+}
+
+/// Opens a directory that is there, and that the node has or would take.
+fn directory(
+    config: &Config,
+    store: &StoreConfig,
+    path: &Path,
+) -> Result<Arc<dyn Store>, StoreError> {
+    let data_dir = &config.node.data_dir;
+    let data =
+        DataDir::look(data_dir).map_err(|error| StoreError::Unavailable(error.to_string()))?;
+    let (identity, roots) = data.unzip();
+    let cluster = identity.map(|identity| identity.cluster_id);
+    let roots = roots.and_then(|mut all| all.remove(&store.name));
+    if let Some(problem) = stores::problem(config, store, path, roots.is_some(), cluster.as_deref())
+    {
+        return Err(StoreError::Unavailable(problem));
+    }
+    if !path.is_dir() {
+        let why = "its directory is not there yet: the node makes it at its first start";
+        return Err(StoreError::Unavailable(why.to_owned()));
+    }
+    let settings = stores::file_config(config, store, path, &roots.unwrap_or_default(), data_dir);
+    Ok(Arc::new(FileStore::open(settings)?))
+}

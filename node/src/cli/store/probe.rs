@@ -1,0 +1,144 @@
+//! An object that is put into a store to prove it, and what is done with it.
+
+use std::{future::ready, ops::Range, time::Duration};
+
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use glimpse_store::{Result, Store, StoreError, Write, buffer::BLOCK, discard_attempts};
+use tokio::time::{Instant, sleep};
+use uuid::Uuid;
+
+/// Between two looks at a listing that is behind, as those of Swift can be.
+const PAUSE: Duration = Duration::from_millis(250);
+
+pub(super) struct Probe<'a> {
+    store: &'a dyn Store,
+    pub(super) key: String,
+    data: Bytes,
+    /// Once it is written.
+    url: String,
+    /// Something of it may be in the store.
+    begun: bool,
+}
+
+fn wrong(what: &str) -> StoreError {
+    StoreError::Damaged(what.to_owned())
+}
+
+impl<'a> Probe<'a> {
+    pub(super) fn new(store: &'a dyn Store, data: Bytes) -> Self {
+        // No id, but it begins as the least one: it is first in listings, and in one of the containers of images.
+        let key = format!("{}-check-{:016x}", Uuid::nil(), rand::random::<u64>());
+        Self {
+            store,
+            key,
+            data,
+            url: String::new(),
+            begun: false,
+        }
+    }
+
+    /// Sends all of it, and leaves the upload unfinished.
+    pub(super) async fn begin(&mut self) -> Result<Box<dyn Write>> {
+        self.begun = true;
+        let mut write = self.store.put(&self.key, Some(self.size())).await?;
+        for block in self.data.chunks(BLOCK) {
+            if let Err(error) = write.write(self.data.slice_ref(block)).await {
+                // What stays is told by `clean_up`.
+                drop(write.abort().await);
+                return Err(error);
+            }
+        }
+        Ok(write)
+    }
+
+    pub(super) async fn write(&mut self) -> Result<()> {
+        self.url = self.begin().await?.finish().await?.url;
+        Ok(())
+    }
+
+    pub(super) fn size(&self) -> u64 {
+        self.data.len() as u64
+    }
+
+    pub(super) async fn stat(&self) -> Result<()> {
+        if self.store.stat(&self.url).await?.size != self.size() {
+            return Err(wrong("it has another size than was written"));
+        }
+        self.store.has_clones(&self.url).await.map(drop)
+    }
+
+    pub(super) async fn read(&self, range: Range<u64>) -> Result<()> {
+        let differs = || wrong("other bytes are read than were written");
+        let mut rest = &self.data[range.start as usize..range.end as usize];
+        let mut pieces = self.store.get(&self.url, range).await?;
+        while let Some(piece) = pieces.try_next().await? {
+            rest = rest.strip_prefix(&*piece).ok_or_else(differs)?;
+        }
+        rest.is_empty().then_some(()).ok_or_else(differs)
+    }
+
+    pub(super) async fn find(&self, patience: Duration) -> Result<()> {
+        until_listed(patience, async || {
+            let all = self.store.list().await?;
+            all.try_any(|one| ready(one.key == self.key)).await
+        })
+        .await
+    }
+
+    pub(super) async fn find_unfinished(&self, patience: Duration) -> Result<()> {
+        until_listed(patience, async || {
+            Ok(!self.store.attempts(Some(&self.key)).await?.is_empty())
+        })
+        .await
+    }
+
+    pub(super) async fn abort(&mut self, write: Box<dyn Write>) -> Result<()> {
+        write.abort().await?;
+        self.begun = false;
+        Ok(())
+    }
+
+    pub(super) async fn delete(&mut self) -> Result<()> {
+        self.store.delete(&self.url).await?;
+        if self.is_at(&self.url).await? {
+            return Err(wrong("it is still there after it was deleted"));
+        }
+        self.begun = false;
+        Ok(())
+    }
+
+    /// Removes what the steps have not, wherever they ended.
+    pub(super) async fn clean_up(&self) -> Result<()> {
+        if !self.begun {
+            return Ok(());
+        }
+        for url in self.store.urls(&self.key)? {
+            // Asked first: who was denied writing has left nothing, and would be denied deleting it.
+            if self.is_at(&url).await? {
+                self.store.delete(&url).await?;
+            }
+        }
+        discard_attempts(self.store, &self.key).await
+    }
+
+    async fn is_at(&self, url: &str) -> Result<bool> {
+        match self.store.stat(url).await {
+            Err(StoreError::NotFound) => Ok(false),
+            found => found.map(|_| true),
+        }
+    }
+}
+
+async fn until_listed(patience: Duration, is_listed: impl AsyncFn() -> Result<bool>) -> Result<()> {
+    let since = Instant::now();
+    while !is_listed().await? {
+        if since.elapsed() >= patience {
+            return Err(StoreError::Unavailable(format!(
+                "it does not list what was written {patience:?} ago"
+            )));
+        }
+        sleep(PAUSE).await;
+    }
+    Ok(())
+}

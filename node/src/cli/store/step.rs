@@ -1,0 +1,92 @@
+//! The steps of a check, and what each must be permitted, in the words of who permits it.
+
+use crate::config::StoreConfig;
+
+/// Something that the node asks of a store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    Reach,
+    Write,
+    WriteParts,
+    Stat,
+    Read,
+    Range,
+    List,
+    ListUnfinished,
+    Abort,
+    Delete,
+}
+
+use Step::{Abort, Delete, List, ListUnfinished, Range, Reach, Read, Stat, Write, WriteParts};
+
+impl Step {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Reach => "reach",
+            Write => "write",
+            WriteParts => "write-parts",
+            Stat => "stat",
+            Read => "read",
+            Range => "range",
+            List => "list",
+            ListUnfinished => "list-unfinished",
+            Abort => "abort",
+            Delete => "delete",
+        }
+    }
+
+    /// What is missing where a store denies it.
+    pub(super) fn needs(self, store: &StoreConfig) -> String {
+        let access = match self {
+            Write | WriteParts | Abort | Delete => "write",
+            Reach | Stat | Read | Range | List | ListUnfinished => "read",
+        };
+        let permission = match store.kind.as_str() {
+            "rbd" => caps(store),
+            "s3" => format!("{} on bucket {}", self.actions(store), store.s3.bucket),
+            "swift" => {
+                // An upload asks for its container and its object too.
+                let acl = match access {
+                    "write" => "X-Container-Write and X-Container-Read",
+                    _ => "X-Container-Read",
+                };
+                let container = &store.swift.container;
+                format!(
+                    "one of the account's operator_roles, or the ACL {acl} of container {container}"
+                )
+            }
+            _ => return format!("{access} and search permission on the directory for this user"),
+        };
+        match self == Reach {
+            true => format!("valid credentials, and {permission}"),
+            false => permission,
+        }
+    }
+
+    /// As policies of S3 name them.
+    fn actions(self, store: &StoreConfig) -> &'static str {
+        match self {
+            // Who may not list is not told that an object is missing.
+            Reach => "s3:GetObject and s3:ListBucket",
+            Write if store.s3.create_bucket => {
+                "s3:PutObject, s3:GetObject and at first s3:CreateBucket"
+            }
+            // An upload ends by asking what the server has kept.
+            Write | WriteParts => "s3:PutObject and s3:GetObject",
+            Stat | Read | Range => "s3:GetObject",
+            List => "s3:ListBucket",
+            ListUnfinished => "s3:ListBucketMultipartUploads",
+            Abort => "s3:AbortMultipartUpload",
+            Delete => "s3:DeleteObject",
+        }
+    }
+}
+
+/// As `ceph auth caps` takes them. One profile has all that is needed.
+fn caps(StoreConfig { rbd, .. }: &StoreConfig) -> String {
+    let pools = [&rbd.pool, &rbd.data_pool]
+        .into_iter()
+        .filter(|pool| !pool.is_empty());
+    let osd = Vec::from_iter(pools.map(|pool| format!("profile rbd pool={pool}"))).join(", ");
+    format!("the caps mon 'profile rbd' osd '{osd}'")
+}

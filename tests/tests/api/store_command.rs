@@ -1,0 +1,189 @@
+//! `glimpse store`, on stores of files and on servers that are not there.
+
+use std::{fs, path::Path};
+
+use glimpse_tests::{Node, Origin, Output, Setup, glimpse};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+/// Nothing listens at port 1.
+const AWAY: &str = r#"
+[[stores]]
+name = "bucket"
+type = "s3"
+retries = 0
+weight = 5
+s3 = { endpoint = "http://127.0.0.1:1", bucket = "b", access_key = "hunter2", secret_key = "hunter2" }
+[[stores]]
+name = "container"
+type = "swift"
+retries = 0
+swift = { auth_url = "http://127.0.0.1:1/v3", user = "p:u", key = "hunter2" }
+[[stores]]
+name = "pool"
+type = "rbd"
+retries = 0
+rbd = { ceph_conf = "/nonexistent" }
+[[stores]]
+name = "web"
+type = "http"
+"#;
+
+/// The folder of a node that never ran, with an empty directory `images`. `local`: keys of its default store.
+fn folder_with(local: &str) -> TempDir {
+    let folder = tempfile::tempdir().unwrap();
+    fs::create_dir(folder.path().join("images")).unwrap();
+    let text = format!("[[stores]]\ndefault = true\n{local}{AWAY}");
+    fs::write(folder.path().join("glimpse.toml"), text).unwrap();
+    folder
+}
+
+/// Runs it there, and holds it to the exit code and to telling no secret.
+async fn store(folder: &TempDir, words: &[&str], code: i32) -> Output {
+    let words = [&["store"], words, &["--config", "glimpse.toml"]].concat();
+    let output = glimpse(folder.path(), &words, &[]).await;
+    let all = format!("{}{}", output.stdout, output.stderr);
+    assert_eq!(output.code, Some(code), "{all}");
+    assert!(!all.contains("hunter2"), "{all}");
+    output
+}
+
+fn parsed(output: &Output) -> Value {
+    serde_json::from_str(&output.stdout).expect(&output.stderr)
+}
+
+/// One field of each of a list.
+fn each(list: &Value, field: &str) -> Value {
+    list.as_array()
+        .unwrap()
+        .iter()
+        .map(|one| one[field].clone())
+        .collect()
+}
+
+fn entries(directory: &Path) -> usize {
+    fs::read_dir(directory).unwrap().count()
+}
+
+#[tokio::test]
+async fn the_list_has_the_heaviest_first_and_says_who_answers() {
+    let folder = folder_with("path = 'images'");
+    let list = parsed(&store(&folder, &["list", "-o", "json"], 0).await);
+    assert_eq!(
+        each(&list, "name"),
+        json!(["bucket", "local", "container", "pool", "web"])
+    );
+    assert_eq!(
+        each(&list, "answers"),
+        json!([false, true, false, false, null])
+    );
+    assert_eq!(
+        each(&list, "default"),
+        json!([false, true, false, false, false])
+    );
+    assert_eq!(list[0]["where"], "bucket b at http://127.0.0.1:1");
+    assert_eq!(list[4]["capabilities"], json!(["read", "range"]));
+    let table = store(&folder, &["list"], 0).await.stdout;
+    assert!(table.contains("no: the store is unavailable"), "{table}");
+}
+
+#[tokio::test]
+async fn a_check_without_a_node_proves_every_step_and_makes_no_marker_and_no_data_directory() {
+    let folder = folder_with("path = 'images'");
+    let checks = parsed(&store(&folder, &["check", "local", "-o", "json"], 0).await);
+    let steps = "reach write write-parts stat read range list abort delete";
+    assert_eq!(
+        each(&checks[0]["steps"], "step"),
+        Value::from_iter(steps.split(' '))
+    );
+    assert_eq!(entries(&folder.path().join("images")), 0);
+    assert_eq!(entries(folder.path()), 2);
+}
+
+#[tokio::test]
+async fn a_check_beside_a_running_node_leaves_its_store_as_it_was() {
+    let node = Node::start().await;
+    node.client().active(json!({}), "data").await;
+    let state = || {
+        (
+            entries(&node.images()),
+            fs::read(node.images().join(".glimpse-store")).unwrap(),
+        )
+    };
+    let before = state();
+    let output = node.command(&["store", "check"]).await;
+    assert_eq!(output.code, Some(0), "{}{}", output.stdout, output.stderr);
+    assert!(output.stdout.ends_with("ok      delete\n"));
+    assert_eq!(state(), before);
+}
+
+#[tokio::test]
+async fn a_server_that_is_away_fails_the_check_and_the_others_are_checked_all_the_same() {
+    let folder = folder_with("path = 'images'");
+    let checks = parsed(&store(&folder, &["check", "-o", "json"], 1).await);
+    assert_eq!(
+        each(&checks, "ok"),
+        json!([false, true, false, false, true])
+    );
+    assert_eq!(each(&checks[0]["steps"], "step"), json!(["reach"]));
+    assert_eq!(checks[0]["steps"][0]["needs"], Value::Null);
+    assert_eq!(checks[4]["steps"], json!([]));
+    store(&folder, &["check", "no-such-store"], 2).await;
+}
+
+#[tokio::test]
+async fn each_directory_is_checked_and_none_that_is_missing_or_another_nodes_is_written() {
+    let other = Node::start().await;
+    let folder = folder_with(&format!(
+        "directories = [{{ path = 'images' }}, {{ path = 'absent' }}, {{ path = {:?} }}]",
+        other.images()
+    ));
+    let checks = parsed(&store(&folder, &["check", "local", "-o", "json"], 1).await);
+    assert_eq!(each(&checks, "ok"), json!([true, false, false]));
+    assert!(!folder.path().join("absent").exists());
+    let first = checks[2]["steps"][0].to_string();
+    assert!(first.contains("belongs to store"), "{first}");
+}
+
+#[tokio::test]
+async fn a_store_without_room_for_uploads_fails_at_writing() {
+    let folder = folder_with("path = 'images'\n[node]\nkeep_free = '9999TiB'");
+    let told = store(&folder, &["check", "local"], 1).await.stdout;
+    assert!(told.contains("failed  write: the store is full"), "{told}");
+    assert_eq!(entries(&folder.path().join("images")), 0);
+}
+
+#[tokio::test]
+async fn stat_finds_the_store_of_a_location_and_its_size() {
+    let origin = Origin::start().await;
+    origin.put("disk", "remote");
+    let node = Setup::new().http_store("web").start().await;
+    let id = node.client().active(json!({}), "data").await;
+    let file = format!("file://{}/{id}", node.images().display());
+    for (url, name, size) in [(file, "local", 4), (origin.url("disk"), "web", 6)] {
+        let found = parsed(&node.command(&["store", "stat", &url, "-o", "json"]).await);
+        assert_eq!(
+            json!([found["store"], found["size"], found["clones"]]),
+            json!([name, size, false])
+        );
+    }
+}
+
+#[tokio::test]
+async fn stat_says_why_it_finds_nothing_and_repeats_no_credentials() {
+    let folder = folder_with("path = 'images'");
+    let missing = format!("file://{}/images/x", folder.path().display());
+    for (url, words) in [
+        (missing.as_str(), "\"local\": the store has no such object"),
+        ("s3://a:hunter2@127.0.0.1:1/b/x", "\"bucket\""),
+        (
+            "swift://p%3Au:hunter2@127.0.0.1:1/v3/glance/x",
+            "\"container\"",
+        ),
+        ("s3://a:hunter2@elsewhere/b/x", "no store takes"),
+        ("file:///etc/passwd", "no store takes"),
+    ] {
+        let told = store(&folder, &["stat", url], 1).await.stderr;
+        assert!(told.contains(words), "{url}: {told}");
+    }
+}
