@@ -1,5 +1,6 @@
 //! The contract: defaults, names, environment, refusals, secrets.
 
+mod stores;
 mod values;
 mod variables;
 
@@ -260,8 +261,6 @@ fn what_is_not_built_yet_is_refused_by_name() {
         ("[registry]\ntype = \"mysql\"", "registry.type"),
         ("[registry]\nurl = \"sqlite:///x\"", "registry.url"),
         ("[cache]\nenabled = false", "cache.enabled"),
-        ("[[stores]]\ntype = \"s3\"", "stores[0].type"),
-        ("[[stores]]\ntype = \"rbd\"", "stores[0].type"),
     ] {
         refused(load(text), key, "not built yet");
     }

@@ -1,0 +1,91 @@
+//! Stores on servers: what each needs, and what is refused.
+
+use super::{load, refused, schema};
+
+const RBD: &str = "[[stores]]\ntype = 'rbd'\n";
+const S3: &str = "[[stores]]\ntype = 's3'\ns3.endpoint = 'http://host'\ns3.bucket = 'b'\n";
+const SWIFT: &str = "[[stores]]\ntype = 'swift'\nswift.auth_url = 'http://host/v3'\n\
+                     swift.user = 'p:u'\nswift.key = 'hunter2'\n";
+
+#[test]
+fn the_least_of_each_type_loads_and_so_do_the_bounds_of_its_parts() {
+    for (store, sizes) in [
+        (RBD, ["4KiB", "32MiB"]),
+        (S3, ["5MiB", "5GiB"]),
+        (SWIFT, ["1MiB", "5GiB"]),
+    ] {
+        load(store).unwrap();
+        for size in sizes {
+            load(&format!("{store}part_size = '{size}'")).unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_wrong_value_is_refused_by_its_key() {
+    for (store, key, value, words) in [
+        (RBD, "part_size", "'3MiB'", "power of two"),
+        (RBD, "part_size", "'64MiB'", "32MiB"),
+        (RBD, "rbd.pool", "''", "name"),
+        (RBD, "rbd.data_pool", "'a/b'", "name"),
+        (RBD, "rbd.user", "'client.glance'", "without"),
+        (RBD, "rbd.pol", "'a'", "did you mean"),
+        (RBD, "s3", "{ bucket = 'b' }", "of type \"rbd\""),
+        (RBD, "cache", "'trust'", "files"),
+        (RBD, "concurrent_calls", "0", "at least 1"),
+        (RBD, "probe_interval", "'0s'", "longer than 0"),
+        (S3, "parallel_parts", "0", "at least 1"),
+        (S3, "part_size", "'4MiB'", "at least 5MiB"),
+        (S3, "s3.endpoint", "'host'", "http(s)://"),
+        (S3, "s3.endpoint", "'http://a:b@host'", "http(s)://"),
+        (S3, "s3.bucket", "'..'", "letters"),
+        (S3, "s3.region", "''", "letters"),
+        (S3, "s3.addressing", "'dns'", "virtual"),
+        (S3, "s3.secret_key", "'s'", "together"),
+        (S3, "s3.credentials_file", "'/absent'", "cannot be read"),
+        (S3, "https_ca_certificates_file", "'/absent'", "/absent"),
+        (SWIFT, "part_size", "'6GiB'", "at most 5GiB"),
+        (SWIFT, "swift.auth_url", "''", "http(s)://"),
+        (SWIFT, "swift.endpoint", "'host'", "http(s)://"),
+        (SWIFT, "swift.auth_version", "4", "1, 2 or 3"),
+        (SWIFT, "swift.user", "'u'", "project:user"),
+        (SWIFT, "swift.key", "''", "key_file"),
+        (SWIFT, "swift.reference", "''", "name"),
+        (SWIFT, "swift.container", "'a/b'", "name"),
+        (SWIFT, "swift.interface", "'publicURL'", "internal"),
+        (SWIFT, "swift.multiple_containers_seed", "33", "32"),
+    ] {
+        let others = store.replace(&format!("\n{key} ="), "\n#");
+        refused(
+            load(&format!("{others}{key} = {value}")),
+            &format!("stores[0].{key}"),
+            words,
+        );
+    }
+}
+
+#[test]
+fn two_stores_cannot_have_one_place() {
+    for (kind, store, elsewhere) in [
+        ("rbd", RBD, format!("{RBD}rbd.pool = 'other'")),
+        ("s3", S3, S3.replace("'b'", "'other'")),
+        ("swift", SWIFT, format!("{SWIFT}swift.container = 'other'")),
+    ] {
+        let beside =
+            |second: &str| load(&format!("{store}name = 'first'\ndefault = true\n{second}"));
+        refused(beside(store), &format!("stores[1].{kind}"), "another store");
+        beside(&elsewhere).unwrap();
+    }
+}
+
+#[test]
+fn a_key_is_never_shown_and_a_new_one_is_a_change_all_the_same() {
+    let s3 = format!("{S3}s3.access_key = 'hunter2'\ns3.secret_key = 'hunter2'");
+    for text in [&s3, SWIFT] {
+        let old = load(text).unwrap();
+        let shown = format!("{old:?}{}", serde_json::to_string(&old).unwrap());
+        assert!(!shown.contains("hunter2"), "{shown}");
+        let new = load(&text.replace("hunter2", "hunter3")).unwrap();
+        assert_eq!(schema::changed_keys(&old, &new), ["stores"]);
+    }
+}
