@@ -291,10 +291,15 @@ impl Keystone {
 
     /// Puts a service of this type into the catalog.
     pub async fn offer(&self, kind: &str, url: &str) {
+        self.offer_as(kind, "public", "RegionOne", url).await;
+    }
+
+    /// The same for one interface in one region.
+    pub async fn offer_as(&self, kind: &str, interface: &str, region: &str, url: &str) {
         let admin = self.admin().await;
         let typed = json!({"type": kind});
         let service = self.thing(&admin, "services", kind, typed).await;
-        self.endpoint(&service, "public", "RegionOne", url).await;
+        self.endpoint(&service, interface, region, url).await;
     }
 
     /// Puts a URL of the Image API into the catalog.

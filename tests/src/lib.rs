@@ -19,6 +19,8 @@ mod origin;
 mod persona;
 mod raw;
 pub mod samples;
+mod script;
+mod swift;
 mod tls;
 mod web;
 
@@ -36,5 +38,7 @@ pub use origin::Origin;
 pub use persona::Persona;
 pub use raw::{Raw, exchange};
 pub use rustix::process::Signal;
+pub use script::Script;
+pub use swift::Swift;
 pub use tls::{TestAuthority, TestCertificate, TlsVersion};
 pub use web::{Page, Web};

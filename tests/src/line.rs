@@ -8,6 +8,7 @@ use std::{
     },
 };
 
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -39,6 +40,8 @@ struct State {
     after: u64,
     left: AtomicUsize,
     moved: AtomicU64,
+    /// How all connections fail once so many bytes have been moved.
+    outage: Mutex<Option<(Fault, u64)>>,
 }
 
 impl Line {
@@ -52,6 +55,7 @@ impl Line {
             after,
             left: AtomicUsize::new(times),
             moved: AtomicU64::new(0),
+            outage: Mutex::default(),
         });
         let shared = Arc::clone(&state);
         let task = tokio::spawn(async move {
@@ -83,6 +87,16 @@ impl Line {
     /// Bytes that came through, in both directions.
     pub fn moved(&self) -> u64 {
         self.state.moved.load(Ordering::SeqCst)
+    }
+
+    /// Lets so many more bytes through; then every connection fails, until [`Line::mend`].
+    pub fn fail_after(&self, fault: Fault, bytes: u64) {
+        *self.state.outage.lock() = Some((fault, self.moved() + bytes));
+    }
+
+    /// Ends that, for the connections that have not failed.
+    pub fn mend(&self) {
+        *self.state.outage.lock() = None;
     }
 
     /// Faults that are still to come.
@@ -121,7 +135,11 @@ impl State {
                         left.checked_sub(1)
                     })
                     .is_ok();
-            match (fails, self.fault) {
+            let fate = match *self.outage.lock() {
+                Some((fault, from)) => (self.moved.load(Ordering::SeqCst) >= from, fault),
+                None => (fails, self.fault),
+            };
+            match fate {
                 (true, Fault::Cut) => return Err(Error::from(ErrorKind::ConnectionAborted)),
                 (true, Fault::Stand) => std::future::pending().await,
                 (true, Fault::Flip) => buffer[0] ^= 1,

@@ -150,12 +150,17 @@ impl Setup {
     }
 
     /// Adds a file store of that name.
-    pub fn more_stores(mut self, name: &str) -> Self {
+    pub fn more_stores(self, name: &str) -> Self {
         let mut store = Table::new();
         store.insert("name".into(), name.into());
         store.insert("type".into(), "file".into());
         store.insert("path".into(), path_value(&self.dir.path().join(name)));
         store.insert("cache".into(), "pool".into());
+        self.with_store(store)
+    }
+
+    /// Adds a store with these keys.
+    pub fn with_store(mut self, store: Table) -> Self {
         let stores = self.config.get_mut("stores").and_then(Value::as_array_mut);
         stores.expect("stores").push(Value::Table(store));
         self
@@ -163,15 +168,13 @@ impl Setup {
 
     /// Adds an http store of that name, and lets URLs of loopback pass the filter.
     pub fn http_store(self, name: &str) -> Self {
-        let mut setup = self
+        let setup = self
             .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
             .set("import.uri_filter.allowed_ports", Vec::<Value>::new());
         let mut store = Table::new();
         store.insert("name".into(), name.into());
         store.insert("type".into(), "http".into());
-        let stores = setup.config.get_mut("stores").and_then(Value::as_array_mut);
-        stores.expect("stores").push(Value::Table(store));
-        setup
+        setup.with_store(store)
     }
 
     /// Sets a key of the store that was added last.
@@ -326,13 +329,19 @@ impl Node {
 
     /// The sum of a metric over its labels; 0 when it is not there.
     pub async fn metric(&self, name: &str) -> f64 {
+        self.metric_of(name, &[]).await
+    }
+
+    /// The same over the series that have all these values among those of their labels.
+    pub async fn metric_of(&self, name: &str, labels: &[&str]) -> f64 {
         let text = self.admin().get("/metrics").await.expect(200).text();
         let mut sum = 0.0;
         for line in text.lines().filter(|line| !line.starts_with('#')) {
             let Some((series, value)) = line.rsplit_once(' ') else {
                 continue;
             };
-            if series.split('{').next() == Some(name) {
+            let has = |label| series.contains(&format!("\"{label}\""));
+            if series.split('{').next() == Some(name) && labels.iter().all(has) {
                 sum += value.parse::<f64>().unwrap_or(0.0);
             }
         }
@@ -678,14 +687,19 @@ fn write_config(path: &Path, config: &Table, api: u16, admin: u16) {
 
 /// A port that nobody listens on, outside the range from which outgoing connections take theirs.
 pub fn free_port() -> u16 {
+    free_ports(1)
+}
+
+/// The first of so many in a row.
+pub(crate) fn free_ports(count: u16) -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     const FIRST: u16 = 11_000;
     const COUNT: u16 = 20_000;
     let start = u16::try_from(std::process::id() * 61 % u32::from(COUNT)).unwrap_or(0);
     for _ in 0..COUNT {
-        let step = NEXT.fetch_add(1, Ordering::Relaxed) % COUNT;
+        let step = NEXT.fetch_add(count, Ordering::Relaxed) % COUNT;
         let port = FIRST + (start + step) % COUNT;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+        if (port..port + count).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok()) {
             return port;
         }
     }
