@@ -153,16 +153,16 @@ def defined_properties(service):
             for name, one in properties.items() if one.get("is_base") is False}
 
 
-def reference(folder, venv, properties, anonymous=False):
+def reference(folder, venv, properties, anonymous=False, more=""):
     """The reference on SQLite, one process with one thread. It believes identity headers, or takes everybody for an
-    admin, as clients without a token need it."""
+    admin, as clients without a token need it. `more` ends its configuration."""
     folder = fresh(folder, "etc", "store1", "store2", "staging", "tasks", "cache")
     service = Service("reference", folder, free_port())
     config = os.path.join(folder, "etc", "glance-api.conf")
     python = os.path.join(venv, "bin", "python")
     with open(config, "w") as file:
         file.write(REFERENCE.format(d=folder, url=service.url, python=python,
-                                    methods=",".join(METHODS), disk_formats=",".join(DISK_FORMATS)))
+                                    methods=",".join(METHODS), disk_formats=",".join(DISK_FORMATS)) + more)
     with open(os.path.join(folder, "etc", "policy.yaml"), "w") as file:
         file.write('{"context_is_admin": "@"}\n' if anonymous else "{}\n")
     with open(os.path.join(folder, "etc", "schema-image.json"), "w") as file:

@@ -1,0 +1,78 @@
+//! `glimpse store check`, with all rights and with too few.
+
+use glimpse_tests::Output;
+use tempfile::NamedTempFile;
+
+use crate::{
+    place::{Place, Server, run, tool, variable},
+    rig::setup,
+};
+
+async fn check(place: &Place) -> Output {
+    let node = setup([place]).prepare();
+    node.command(&["store", "check", place.kind]).await
+}
+
+/// Has the store log in as somebody who may only read, by that file where one is needed.
+async fn restrict(place: &mut Place, file: &str) {
+    let name = place.name.clone();
+    match &place.server {
+        Server::Rbd => {
+            let user = format!("client.{name}");
+            let words = [
+                "auth",
+                "get-or-create",
+                &user,
+                "mon",
+                "profile rbd",
+                "osd",
+                "profile rbd-read-only",
+            ];
+            let key = run("ceph", &words).await;
+            let usual = std::fs::read_to_string(place.key("ceph_conf")).unwrap();
+            std::fs::write(file, format!("{usual}{key}\n")).unwrap();
+            place.set_key("ceph_conf", file);
+            place.set_key("user", &name);
+        }
+        Server::S3 => {
+            let keys = format!(
+                "--key-type=s3 --access-key={name} --secret-key={}",
+                place.key("secret_key")
+            );
+            let user = format!("--uid=image --subuser={name} --access=read");
+            tool(&format!("radosgw-admin subuser create {user} {keys}")).await;
+            place.set_key("access_key", &name);
+        }
+        Server::Swift(account) => {
+            let guest = variable("SWIFT_GUEST");
+            let allow = account.call("POST", &format!("/{name}"));
+            allow
+                .header("x-container-read", &guest)
+                .send()
+                .await
+                .expect(204);
+            place.set_key("user", &guest);
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn a_check_leaves_nothing_and_names_the_permission_that_is_missing() {
+    let file = NamedTempFile::new().unwrap();
+    let needed = [
+        "osd 'profile rbd pool=",
+        "s3:PutObject",
+        "X-Container-Write",
+    ];
+    for (mut place, needed) in Place::all().await.into_iter().zip(needed) {
+        let output = check(&place).await;
+        assert_eq!(output.code, Some(0), "{output:?}");
+        place.empties().await;
+
+        restrict(&mut place, file.path().to_str().unwrap()).await;
+        let output = check(&place).await;
+        assert_eq!(output.code, Some(1), "{output:?}");
+        assert!(output.stdout.contains(needed), "{output:?}");
+    }
+}

@@ -1,0 +1,95 @@
+//! An image in several stores: how copies come and go, and which one is read.
+
+use glimpse_tests::{Client, Fault};
+use serde_json::json;
+
+use crate::{
+    place::Place,
+    rig::{chill, everywhere, import, large, read_from, serves, setup, small},
+};
+
+async fn stores_of(client: &Client, id: &str) -> Vec<String> {
+    let all = client.show(id).await.field("stores");
+    let mut all: Vec<_> = all.split(',').map(str::to_owned).collect();
+    all.sort();
+    all
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn an_import_fills_all_stores_and_the_preferred_or_heaviest_one_is_read() {
+    let [rbd, s3, swift] = Place::all().await;
+    let places = [
+        rbd.with("weight", 1),
+        s3.with("weight", 3),
+        swift.with("weight", 2),
+    ];
+    let (mut node, data) = (setup(&places).start().await, large());
+    let id = everywhere(&node.client(), &data).await;
+    for (query, store) in [
+        ("", "s3"),
+        ("?prefer=rbd,s3", "rbd"),
+        ("?prefer=swift", "swift"),
+    ] {
+        let client = chill(&mut node).await;
+        let answer = client.get(&format!("/v2/images/{id}/file{query}")).await;
+        assert!(answer.expect(200).body == data, "{store}");
+        assert_eq!(read_from(&node, store).await, data.len(), "{store}");
+    }
+    node.client().remove(&id).await.expect(204);
+    for place in &places {
+        place.empties().await;
+    }
+    node.keeps(0).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn an_image_moves_through_all_stores_by_copying_and_removing() {
+    let places = Place::all().await;
+    let (mut node, data) = (setup(&places).start().await, large());
+    let id = node.client().active(json!({}), data.clone()).await;
+    for (from, into) in [
+        ("local", "rbd"),
+        ("rbd", "s3"),
+        ("s3", "swift"),
+        ("swift", "local"),
+    ] {
+        let client = chill(&mut node).await;
+        let copy = json!({"method": {"name": "copy-image"}, "stores": [into]});
+        client.import(&id, copy).await.expect(202);
+        let task = client.task_ends(&id).await;
+        assert_eq!(task["status"], "success", "{task}");
+        let old = format!("/v2/stores/{from}/{id}");
+        client.delete(&old).await.expect(204);
+        assert_eq!(stores_of(&client, &id).await, [into]);
+    }
+    for place in &places {
+        place.empties().await;
+    }
+    serves(&chill(&mut node).await, &id, &data).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn a_store_that_fails_undoes_an_import_only_where_all_must_succeed() {
+    let places = Place::all().await;
+    let [rbd, s3, swift] = &places;
+    let (node, data) = (setup(&places).start().await, small());
+    let client = node.client();
+    swift.line().fail_after(Fault::Cut, 0);
+
+    let (id, task) = import(&client, &data, true).await;
+    assert_eq!(task["status"], "failure");
+    assert_ne!(client.show(&id).await.field("status"), "active");
+    rbd.empties().await;
+    s3.empties().await;
+    node.keeps(0).await;
+
+    let (id, task) = import(&client, &data, false).await;
+    assert_eq!(task["status"], "success", "{task}");
+    assert_eq!(stores_of(&client, &id).await, ["local", "rbd", "s3"]);
+    let failed = client.show(&id).await.field("os_glance_failed_import");
+    assert_eq!(failed, "swift");
+    serves(&client, &id, &data).await;
+}

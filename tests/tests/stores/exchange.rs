@@ -1,0 +1,115 @@
+//! The node and the reference service on the same pool, bucket and container: each serves and deletes what the other
+//! has written. Stage `exchange` installs the reference, and names its Python environment in `GLIMPSE_REFERENCE`.
+
+use std::{path::Path, process::Command};
+
+use bytes::Bytes;
+use futures_util::{future::join_all, stream};
+use glimpse_tests::{Client, Persona, Script};
+use serde_json::json;
+
+use crate::{
+    keystone::{Tenant, shared},
+    place::{Place, variable},
+    rig::{MIB, add, large, location, serves, setup, small, to},
+};
+
+/// The reference with stores of the same names, in which what is [`large`] has several parts too.
+async fn reference(folder: &Path, [rbd, s3, swift]: &[Place; 3]) -> (Script, Client) {
+    let [url, user, key, container] =
+        ["auth_url", "user", "key", "container"].map(|key| swift.key(key));
+    let login = format!("[ref1]\nauth_address = {url}\nuser = {user}\nkey = {key}\n");
+    let logins = folder.join("swift.conf").display().to_string();
+    std::fs::write(&logins, login).unwrap();
+    let [ceph_conf, user, pool] = ["ceph_conf", "user", "pool"].map(|key| rbd.key(key));
+    let [host, access, secret, bucket] =
+        ["endpoint", "access_key", "secret_key", "bucket"].map(|key| s3.key(key));
+    let stores = format!(
+        "
+[DEFAULT]
+enabled_backends = store1:file,rbd:rbd,s3:s3,swift:swift
+[rbd]
+rbd_store_ceph_conf = {ceph_conf}
+rbd_store_user = {user}
+rbd_store_pool = {pool}
+[s3]
+s3_store_host = {host}
+s3_store_access_key = {access}
+s3_store_secret_key = {secret}
+s3_store_bucket = {bucket}
+s3_store_bucket_url_format = path
+s3_store_large_object_size = 5
+s3_store_large_object_chunk_size = 5
+[swift]
+default_swift_reference = ref1
+swift_store_config_file = {logins}
+swift_store_container = {container}
+swift_store_large_object_size = 5
+swift_store_large_object_chunk_size = 5
+"
+    );
+    let mut serve = Command::new("python3");
+    serve
+        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("differential/serve.py"))
+        .arg(variable("GLIMPSE_REFERENCE"))
+        .arg(folder)
+        .arg(stores);
+    let (script, url) = Script::start(&mut serve).await;
+    (script, Client::new(&url).as_persona(&Persona::admin()))
+}
+
+/// The server of the reference takes no large ones.
+fn pieces(data: &Bytes) -> Vec<Bytes> {
+    data.chunks(64 << 10).map(Bytes::copy_from_slice).collect()
+}
+
+/// An image that one has written and the other knows by its location, under the same id.
+async fn hand_over(writer: &Client, reader: &Client, place: &Place, data: &Bytes) -> String {
+    let (writer, id) = (to(writer, place.kind), writer.created(json!({})).await);
+    // Where it knows the size, the reference announces a last segment to Swift as a whole one, however short it is.
+    let answer = match place.kind == "swift" && data.len() > MIB {
+        true => writer.upload_chunked(&id, stream::iter(pieces(data))).await,
+        false => writer.upload(&id, data.clone()).await,
+    };
+    answer.expect(204);
+    place.has(&id, true).await;
+    let url = match place.kind {
+        // Neither takes `swift+config` from a client.
+        "swift" => place.url(&id).await,
+        _ => location(&writer, &id).await,
+    };
+    reader.created(json!({"id": id})).await;
+    let image = add(reader, &id, place.kind, &url).await.expect(200);
+    assert_eq!(image.json()["size"], data.len(), "{url}");
+    id
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph, Swift and the reference: cargo xtask test --stage exchange"]
+async fn each_serves_and_deletes_what_the_other_has_written() {
+    // The reference logs in to Swift by Keystone only.
+    let swift = async { Tenant::new(shared().await, "exchange").await.place().await };
+    let places: [Place; 3] = tokio::join!(Place::rbd(), Place::s3(), swift).into();
+    let node = setup(&places).start().await;
+    let (_script, theirs) = reference(node.folder(), &places).await;
+    let ours = node.client();
+    let both_ways = async |place| {
+        for make in [small, large] {
+            let data = make();
+            let id = hand_over(&theirs, &ours, place, &data).await;
+            let spelling = location(&theirs, &id).await;
+            assert_eq!(location(&ours, &id).await, spelling);
+            serves(&ours, &id, &data).await;
+            ours.remove(&id).await.expect(204);
+            place.empties().await;
+
+            let next = hand_over(&ours, &theirs, place, &data).await;
+            assert_eq!(location(&ours, &next).await, spelling.replace(&id, &next));
+            // It has no ranges in these stores.
+            assert!(theirs.download(&next).await.expect(200).body == data);
+            theirs.remove(&next).await.expect(204);
+            place.empties().await;
+        }
+    };
+    join_all(places.iter().map(both_ways)).await;
+}

@@ -1,0 +1,163 @@
+//! A Swift store that logs in to a real Keystone.
+
+use glimpse_tests::{Client, Keystone, PASSWORD, Swift, eventually};
+use reqwest::Method;
+use serde_json::json;
+use tokio::sync::OnceCell;
+
+use crate::{
+    place::Place,
+    rig::{MIB, begin, chill, finish, is_up, large, serves, setup, small, to},
+};
+
+/// That of tests which leave it as it is: starting one takes seconds. It ends with this process.
+pub async fn shared() -> &'static Swift {
+    static SHARED: OnceCell<Swift> = OnceCell::const_new();
+    SHARED
+        .get_or_init(async || Swift::behind(Keystone::start().await).await)
+        .await
+}
+
+/// A member of a project of his own name.
+pub struct Tenant<'a> {
+    swift: &'a Swift,
+    name: &'a str,
+    user: String,
+    project: String,
+}
+
+impl<'a> Tenant<'a> {
+    pub async fn new(swift: &'a Swift, name: &'a str) -> Self {
+        let (user, project) = swift.keystone.user(name, name, &["member"]).await;
+        Self {
+            swift,
+            name,
+            user,
+            project,
+        }
+    }
+
+    /// A new container of his, which the node reaches by his password.
+    pub async fn place(&self) -> Place {
+        let (url, user) = (self.swift.keystone.url(), format!("{0}:{0}", self.name));
+        let keys = json!({"auth_url": url, "user": user, "key": PASSWORD});
+        Place::container(self.login().await, keys).await
+    }
+
+    /// A client of his account with a new token.
+    async fn login(&self) -> Client {
+        let token = self.swift.keystone.token(self.name, self.name).await;
+        self.swift.account(&self.project, &token)
+    }
+}
+
+async fn is_refused(account: &Client) -> bool {
+    account.get("").await.status == 401
+}
+
+async fn keeps_an_image(place: &Place) {
+    let (mut node, data) = (setup([place]).start().await, small());
+    let id = to(&node.client(), "swift")
+        .active(json!({}), data.clone())
+        .await;
+    place.has(&id, true).await;
+    serves(&chill(&mut node).await, &id, &data).await;
+    node.client().remove(&id).await.expect(204);
+    place.empties().await;
+}
+
+/// What a node says of a store that it cannot use.
+async fn complaint(place: &Place) -> String {
+    let node = setup([place]).start().await;
+    is_up(&node, "swift", false).await;
+    node.admin().get("/ready").await.text()
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn the_node_logs_in_by_password_or_application_credential() {
+    let tenant = Tenant::new(shared().await, "logins").await;
+    let mut place = tenant.place().await;
+    keeps_an_image(&place).await;
+    place.set_key("key", "a secret");
+    assert!(complaint(&place).await.contains("401"));
+
+    let keystone = &tenant.swift.keystone;
+    let token = keystone.token("logins", "logins").await;
+    let path = format!("/users/{}/application_credentials", tenant.user);
+    let body = json!({"application_credential": {"name": "node", "secret": "a secret"}});
+    let (_, made) = keystone.call(&token, Method::POST, &path, &[], body).await;
+    let id = made["application_credential"]["id"].as_str().unwrap();
+    place.set_key("user", "");
+    place.set_key("application_credential_id", id);
+    keeps_an_image(&place).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn the_account_is_that_of_one_service_region_and_interface_of_the_catalog() {
+    let swift = shared().await;
+    let tenant = Tenant::new(swift, "regions").await;
+    for (interface, region, project) in [
+        ("internal", "RegionOne", "wrong"),
+        ("public", "RegionTwo", "wrong"),
+        ("internal", "RegionTwo", tenant.project.as_str()),
+    ] {
+        let url = swift.url(project);
+        swift
+            .keystone
+            .offer_as("archive", interface, region, &url)
+            .await;
+    }
+    let mut place = tenant.place().await;
+    place.set_key("service_type", "archive");
+    place.set_key("interface", "internal");
+    assert!(complaint(&place).await.contains("2 endpoints"));
+    place.set_key("region", "RegionTwo");
+    keeps_an_image(&place).await;
+}
+
+/// An upload of which one segment is stored before `meanwhile`, and two after it.
+async fn upload_across(tenant: &Tenant<'_>, meanwhile: impl AsyncFnOnce()) {
+    let (place, data) = (tenant.place().await, large());
+    let mut node = setup([&place]).start().await;
+    let (id, upload) = begin(&node, "swift", &data, 8 * MIB).await;
+    eventually("a segment", async || {
+        let listing = tenant.login().await.get(&format!("/{}", place.name)).await;
+        listing.text().contains(&id).then_some(())
+    })
+    .await;
+    // Younger than that of the node, so it does not end sooner.
+    let witness = tenant.login().await;
+    meanwhile().await;
+    // What is given out in the second of a revocation is revoked too.
+    eventually("old tokens are refused and new ones are not", async || {
+        (is_refused(&witness).await && !is_refused(&tenant.login().await).await).then_some(())
+    })
+    .await;
+    finish(upload, &data[8 * MIB..], 204).await;
+    serves(&chill(&mut node).await, &id, &data).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn an_upload_outlasts_the_revocation_of_its_token() {
+    let tenant = Tenant::new(shared().await, "revoked").await;
+    // Setting a password revokes all tokens of its user.
+    upload_across(&tenant, async || {
+        let (keystone, path) = (&tenant.swift.keystone, format!("/users/{}", tenant.user));
+        let (admin, body) = (
+            keystone.admin().await,
+            json!({"user": {"password": PASSWORD}}),
+        );
+        keystone.call(&admin, Method::PATCH, &path, &[], body).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn an_upload_outlasts_the_time_of_its_token() {
+    let swift = Swift::behind(Keystone::with_tokens_of(10).await).await;
+    upload_across(&Tenant::new(&swift, "expired").await, async || {}).await;
+}

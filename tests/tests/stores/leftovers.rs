@@ -1,0 +1,122 @@
+//! Of an upload that did not end well nothing stays on the server, and nothing of others goes with it.
+
+use futures_util::future::{join_all, select_all};
+use glimpse_tests::{Fault, Node, eventually};
+use serde_json::json;
+
+use crate::{
+    place::Place,
+    rig::{MIB, begin, chill, finish, large, serves, setup, small, to},
+};
+
+/// Bytes after which each store has been sent a part.
+const A_PART: usize = 8 * MIB;
+
+/// A node that searches its stores all the time, and spares no orphan.
+async fn sweeping(places: &[Place]) -> Node {
+    let setup = setup(places).set("workers.reaper.sweep_interval", "1s");
+    setup
+        .set("workers.reaper.orphan_grace", "1ms")
+        .start()
+        .await
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn an_upload_whose_client_goes_away_leaves_nothing() {
+    let places = Place::all().await;
+    let node = setup(&places).start().await;
+    for place in &places {
+        let (id, upload) = begin(&node, place.kind, &large(), A_PART).await;
+        place.has(&id, true).await;
+        drop(upload);
+        node.client().reaches(&id, "queued").await;
+        place.empties().await;
+        let client = to(&node.client(), place.kind);
+        client.upload(&id, small()).await.expect(204);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn an_upload_whose_server_goes_away_leaves_nothing_once_that_is_back() {
+    let places = [Place::s3().await, Place::swift().await];
+    let (node, data) = (sweeping(&places).await, large());
+    for place in &places {
+        let (id, upload) = begin(&node, place.kind, &data, A_PART).await;
+        place.has(&id, true).await;
+        place.line().fail_after(Fault::Cut, 0);
+        finish(upload, &data[A_PART..], 503).await;
+        place.line().mend();
+        node.client().reaches(&id, "queued").await;
+        place.empties().await;
+    }
+}
+
+/// Kills a node with uploads that have just begun, have stored a part, and are being finished.
+async fn kill_within_uploads(place: &Place) {
+    let (mut node, data) = (sweeping(std::slice::from_ref(place)).await, large());
+    let last = data.len() - 1;
+    let points = [3, A_PART, last, last, last];
+    let mut uploads = join_all(points.map(|sent| begin(&node, place.kind, &data, sent))).await;
+    place.has(&uploads[1].0, true).await;
+    for (_, upload) in &mut uploads[2..] {
+        upload.send(&data[last..]).await;
+    }
+    // When the first of them is through, the others are anywhere in their last steps.
+    let answers = uploads
+        .iter_mut()
+        .map(|(_, upload)| Box::pin(upload.head()));
+    let through = select_all(answers).await.1;
+    node.kill();
+
+    node.restart().await;
+    for (number, (id, _)) in uploads.iter().enumerate() {
+        let status = eventually("the upload is settled", async || {
+            let status = node.client().show(id).await.field("status");
+            (status != "saving").then_some(status)
+        });
+        if status.await == "active" || number == through {
+            serves(&chill(&mut node).await, id, &data).await;
+            node.client().remove(id).await.expect(204);
+        }
+    }
+    place.empties().await;
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn a_node_that_is_killed_within_uploads_leaves_whole_images_or_nothing() {
+    join_all(Place::all().await.iter().map(kill_within_uploads)).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn what_another_service_has_put_under_the_id_of_an_image_is_never_removed() {
+    let places = Place::all().await;
+    let node = sweeping(&places).await;
+    let stays = async |place: &Place| {
+        let client = to(&node.client(), place.kind);
+        let id = client.created(json!({})).await;
+        place.put(&id, &small()).await;
+        let before = place.held().await;
+        client.upload(&id, "data").await.expect(409);
+        searched(&node, place.kind).await;
+        client.remove(&id).await.expect(204);
+        searched(&node, place.kind).await;
+        assert_eq!(place.held().await, before, "{}", place.kind);
+    };
+    join_all(places.iter().map(stays)).await;
+}
+
+/// Waits for the search that suspects an object and the one that would remove it.
+async fn searched(node: &Node, store: &str) {
+    /// More calls than two searches of a store with one object make.
+    const CALLS: f64 = 12.0;
+    let lists = async || node.metric_of("store_calls_total", &[store, "list"]).await;
+    let enough = lists().await + CALLS;
+    eventually("two searches", async || {
+        (lists().await > enough).then_some(())
+    })
+    .await;
+}

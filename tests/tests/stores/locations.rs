@@ -1,0 +1,89 @@
+//! What Nova and Cinder do past the node: they clone its images, and name objects of theirs as locations.
+
+use glimpse_tests::{Persona, random_bytes, sha512_hex};
+use serde_json::json;
+
+use crate::{
+    place::{Place, tool},
+    rig::{MIB, add, chill, everywhere, location, post, serves, setup, small, to},
+};
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn a_clone_keeps_its_image_from_being_deleted_and_becomes_an_image_itself() {
+    let rbd = Place::rbd().await;
+    let (mut node, data) = (setup([&rbd]).start().await, random_bytes(5 * MIB, 1));
+    let (client, pool) = (node.client(), &rbd.name);
+    let base = everywhere(&client, &data).await;
+    let snapshot = client.created(json!({})).await;
+    tool(&format!("rbd clone {pool}/{base}@snap {pool}/{snapshot}")).await;
+    client.remove(&base).await.expect(409);
+    let copy = format!("/v2/stores/rbd/{base}");
+    client.delete(&copy).await.expect(409);
+    serves(&client, &base, &data).await;
+
+    tool(&format!("rbd flatten {pool}/{snapshot}")).await;
+    rbd.seal(&snapshot).await;
+    let url = rbd.url(&snapshot).await;
+    add(&client, &snapshot, "rbd", &url).await.expect(200);
+    client.remove(&base).await.expect(204);
+    rbd.has(&base, false).await;
+    let client = chill(&mut node).await;
+    serves(&client, &snapshot, &data).await;
+    client.remove(&snapshot).await.expect(204);
+    rbd.empties().await;
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn a_service_names_an_object_on_a_server_and_a_member_does_not() {
+    let places = Place::all().await;
+    let node = setup(&places)
+        .set("auth.mode", "trusted-headers")
+        .start()
+        .await;
+    let member = node.client_of(&Persona::member("alpha"));
+    let service = node.client_of(&Persona::new("alpha", &["service", "member", "reader"]));
+    for place in &places {
+        let (id, data) = (member.created(json!({})).await, small());
+        place.put(&id, &data).await;
+        let url = place.url(&id).await;
+        post(&member, &id, &url).await.expect(403);
+        add(&member, &id, place.kind, &url).await.expect(400);
+
+        post(&service, &id, &url).await.expect(202);
+        let task = member.task_ends(&id).await;
+        assert_eq!(task["status"], "success", "{task}");
+        let image = member.show(&id).await;
+        assert_eq!(image.field("stores"), place.kind);
+        assert_eq!(image.field("os_hash_value"), sha512_hex(&data));
+        serves(&member, &id, &data).await;
+        member.remove(&id).await.expect(204);
+        place.empties().await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn not_even_an_admin_names_the_object_of_another_image_or_the_login_of_the_node() {
+    let places = Place::all().await;
+    let node = setup(&places).start().await;
+    let client = node.client();
+    let id = client.created(json!({})).await;
+    for place in &places {
+        let other = to(&client, place.kind).active(json!({}), small()).await;
+        let url = place.url(&other).await;
+        add(&client, &id, place.kind, &url).await.expect(400);
+        post(&client, &id, &url).await.expect(403);
+    }
+    let [.., swift] = &places;
+    swift.put(&id, &small()).await;
+    let by_reference = format!("swift+config://ref1/{}/{id}", swift.name);
+    add(&client, &id, "swift", &by_reference).await.expect(400);
+    post(&client, &id, &by_reference).await.expect(403);
+    // It was the spelling, not the object.
+    add(&client, &id, "swift", &swift.url(&id).await)
+        .await
+        .expect(200);
+    assert_eq!(location(&client, &id).await, by_reference);
+}

@@ -1,0 +1,16 @@
+//! A real node whose stores are RBD, S3, Swift and a directory at once, on real servers (image-api 7). What each driver
+//! does by itself is in `node/store/tests`.
+//!
+//! Stages `stores` and `exchange` start the servers. By hand: `up` and `env` of the scripts in `tests/servers`.
+
+mod check;
+mod copies;
+mod exchange;
+mod keystone;
+mod leftovers;
+mod life;
+mod locations;
+mod outages;
+mod place;
+mod rig;
+mod secrets;

@@ -1,0 +1,117 @@
+//! Servers that go away, hang, and come back.
+
+use glimpse_tests::{Fault, eventually};
+use serde_json::json;
+use tempfile::NamedTempFile;
+
+use crate::{
+    place::{Place, tool, variable},
+    rig::{MIB, chill, everywhere, is_up, large, read_from, serves, setup, small, to},
+};
+
+/// The line to the first of them fails in the middle of a download; how many calls to it the node saw fail.
+async fn fail_over(first: Place, second: Place, fault: Fault) -> f64 {
+    let (first, second) = (first.with("weight", 2), second.with("weight", 1));
+    // One chunk at a time, so that some are whole before it fails.
+    let setup = setup([&first, &second]).set("cache.max_fills", 1);
+    let (mut node, data) = (setup.start().await, large());
+    let id = everywhere(&node.client(), &data).await;
+    let client = chill(&mut node).await;
+    first.line().fail_after(fault, 7 * MIB as u64 / 2);
+    assert!(client.download(&id).await.expect(200).body == data);
+    for store in [first.kind, second.kind] {
+        assert!(read_from(&node, store).await > 0, "{store}");
+    }
+    node.metric_of("store_failures_total", &[first.kind]).await
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn a_download_goes_on_from_the_next_copy_when_its_store_is_cut_off() {
+    assert!(fail_over(Place::s3().await, Place::swift().await, Fault::Cut).await > 0.0);
+    assert!(fail_over(Place::swift().await, Place::rbd().await, Fault::Cut).await > 0.0);
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn a_download_does_not_wait_until_a_store_that_hangs_has_failed() {
+    let first = Place::s3().await.with("hedge_after", "3s");
+    let failures = fail_over(first, Place::swift().await, Fault::Stand).await;
+    assert_eq!(failures, 0.0);
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn a_pool_that_hangs_holds_up_neither_downloads_nor_the_end_of_the_node() {
+    let rbd = Place::rbd()
+        .await
+        .with("weight", 1)
+        .with("hedge_after", "100ms");
+    let (mut node, data) = (setup([&rbd]).start().await, large());
+    let id = everywhere(&node.client(), &data).await;
+    let client = chill(&mut node).await;
+    // It waits for a second copy that the one OSD cannot make.
+    for key in ["size", "min_size"] {
+        tool(&format!("ceph osd pool set {} {key} 2", rbd.name)).await;
+    }
+    serves(&client, &id, &data).await;
+    assert!(read_from(&node, "rbd").await < data.len());
+    assert_eq!(node.metric("store_failures_total").await, 0.0);
+    assert_eq!(node.stop().await.code(), Some(0));
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn a_node_starts_without_its_servers_and_takes_each_up_when_it_is_back() {
+    let mut places = Place::all()
+        .await
+        .map(|place| place.with("probe_interval", "300ms"));
+    let ceph_conf = NamedTempFile::new().unwrap();
+    let real = std::fs::read_to_string(variable("RBD_STORE_CEPH_CONF")).unwrap();
+    std::fs::write(&ceph_conf, real.replace("127.0.0.1", "127.0.0.2")).unwrap();
+    let [rbd, s3, swift] = &mut places;
+    rbd.set_key("ceph_conf", ceph_conf.path().to_str().unwrap());
+    rbd.store["timeout"] = json!("2s");
+    rbd.store["retries"] = json!(0);
+    s3.line().fail_after(Fault::Cut, 0);
+    swift.line().fail_after(Fault::Cut, 0);
+
+    let node = setup(&places).start().await;
+    node.client().active(json!({}), small()).await;
+    for place in &places {
+        is_up(&node, place.kind, false).await;
+        let client = to(&node.client(), place.kind);
+        let id = client.created(json!({})).await;
+        client.upload(&id, "data").await.expect(503);
+        match place.kind {
+            "rbd" => std::fs::write(&ceph_conf, &real).unwrap(),
+            _ => place.line().mend(),
+        }
+        is_up(&node, place.kind, true).await;
+        // So short a timeout may also pass on a busy machine.
+        eventually("the upload is taken", async || {
+            (client.upload(&id, "data").await.status == 204).then_some(())
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn what_a_store_could_not_serve_or_delete_while_it_was_away_it_does_afterwards() {
+    let s3 = Place::s3().await.with("probe_interval", "100ms");
+    let (mut node, data) = (setup([&s3]).start().await, small());
+    let client = to(&node.client(), "s3");
+    let kept = client.active(json!({}), data.clone()).await;
+    let deleted = client.active(json!({}), small()).await;
+    let client = chill(&mut node).await;
+
+    s3.line().fail_after(Fault::Cut, 0);
+    is_up(&node, "s3", false).await;
+    client.download(&kept).await.expect(503);
+    client.remove(&deleted).await.expect(204);
+    s3.line().mend();
+    is_up(&node, "s3", true).await;
+    s3.has(&deleted, false).await;
+    serves(&client, &kept, &data).await;
+}

@@ -1,0 +1,265 @@
+//! A pool, bucket or container of one test, and what other clients than the node see and do there.
+
+use std::{io::Write as _, process::Stdio};
+
+use bytes::Bytes;
+use glimpse_tests::{Client, Fault, Line, eventually};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::{Value, json};
+use tempfile::NamedTempFile;
+use tokio::process::Command;
+
+/// One that the scripts of `tests/servers` print.
+pub fn variable(name: &str) -> String {
+    let missing =
+        |_| panic!("{name} is not set: run `cargo xtask test --stage stores --stage exchange`");
+    std::env::var(name).unwrap_or_else(missing)
+}
+
+/// What a program prints; it must succeed.
+pub async fn run(program: &str, words: &[&str]) -> String {
+    let mut command = Command::new(program);
+    command
+        .args(words)
+        .env("CEPH_CONF", variable("CEPH_ADMIN_CONF"));
+    let output = command.output().await.expect(program);
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{program} {words:?}: {said}");
+    String::from_utf8_lossy(&output.stdout).trim().to_owned()
+}
+
+/// The same for a line without spaces in its words.
+pub async fn tool(line: &str) -> String {
+    let words: Vec<_> = line.split(' ').collect();
+    run(words[0], &words[1..]).await
+}
+
+/// A request to S3 that curl signs.
+async fn ask_s3(words: &str, path: &str) -> String {
+    let [url, user, key] =
+        ["ENDPOINT", "ACCESS_KEY", "SECRET_KEY"].map(|name| variable(&format!("RGW_S3_{name}")));
+    let signed = "--aws-sigv4 aws:amz:us-east-1:s3 -H x-amz-content-sha256:UNSIGNED-PAYLOAD";
+    tool(&format!(
+        "curl -fsS {signed} -u {user}:{key} {words} {url}/{path}"
+    ))
+    .await
+}
+
+fn new_name() -> String {
+    format!("node-{:016x}", rand::random::<u64>())
+}
+
+/// A sound line to the server of a URL.
+async fn line_to(url: &str) -> Line {
+    let address = url.split('/').nth(2).unwrap();
+    Line::start(address.to_owned(), Fault::Cut, 0, 0).await
+}
+
+pub enum Server {
+    Rbd,
+    S3,
+    /// With a client of the account.
+    Swift(Client),
+}
+
+pub struct Place {
+    pub server: Server,
+    /// The type of its store, which is that one's name too.
+    pub kind: &'static str,
+    /// On the server.
+    pub name: String,
+    /// The keys of its store.
+    pub store: Value,
+    /// Ceph's clients go where its monitors send them, so they have none.
+    line: Option<Line>,
+}
+
+impl Place {
+    fn new(server: Server, name: String, keys: Value, line: Option<Line>) -> Self {
+        let (kind, part_size) = match server {
+            Server::Rbd => ("rbd", "4MiB"),
+            Server::S3 => ("s3", "5MiB"),
+            Server::Swift(_) => ("swift", "5MiB"),
+        };
+        // Which copy is read must not depend on how busy the machine is.
+        let store = json!({
+            "name": kind, "type": kind, kind: keys,
+            "part_size": part_size, "retry_pause": "10ms", "hedge_after": "", "probe_interval": "1h",
+        });
+        Self {
+            server,
+            kind,
+            name,
+            store,
+            line,
+        }
+    }
+
+    /// One of each kind.
+    pub async fn all() -> [Self; 3] {
+        tokio::join!(Self::rbd(), Self::s3(), Self::swift()).into()
+    }
+
+    pub async fn rbd() -> Self {
+        let name = new_name();
+        tool(&format!("ceph osd pool create {name} 1")).await;
+        tool(&format!("rbd pool init {name}")).await;
+        let keys = json!({
+            "ceph_conf": variable("RBD_STORE_CEPH_CONF"), "user": variable("RBD_STORE_USER"), "pool": name,
+        });
+        Self::new(Server::Rbd, name, keys, None)
+    }
+
+    pub async fn s3() -> Self {
+        let (name, line) = (new_name(), line_to(&variable("RGW_S3_ENDPOINT")).await);
+        ask_s3("-X PUT", &name).await;
+        let keys = json!({
+            "endpoint": line.url(), "bucket": name,
+            "access_key": variable("RGW_S3_ACCESS_KEY"), "secret_key": variable("RGW_S3_SECRET_KEY"),
+        });
+        Self::new(Server::S3, name, keys, Some(line))
+    }
+
+    pub async fn swift() -> Self {
+        let [url, user, key] = ["SWIFT_AUTH_URL", "SWIFT_USER", "SWIFT_KEY"].map(variable);
+        let login = Client::new(&url).with("x-auth-user", &user);
+        let login = login.with("x-auth-key", &key).get("").await.expect(200);
+        let told = |name| login.header(name).unwrap();
+        let account = Client::new(told("x-storage-url")).with("x-auth-token", told("x-auth-token"));
+        let line = line_to(&url).await;
+        let keys = json!({"auth_url": line.url() + "/auth/v1.0", "auth_version": 1, "user": user, "key": key});
+        let mut place = Self::container(account, keys).await;
+        place.line = Some(line);
+        place
+    }
+
+    /// In any account of a Swift, to which the node logs in by these keys.
+    pub async fn container(account: Client, mut keys: Value) -> Self {
+        let name = new_name();
+        let make = account.call("PUT", &format!("/{name}"));
+        make.send().await.expect(201);
+        keys["container"] = json!(name);
+        Self::new(Server::Swift(account), name, keys, None)
+    }
+
+    /// Sets a key of its store.
+    pub fn with(mut self, key: &str, value: impl Into<Value>) -> Self {
+        self.store[key] = value.into();
+        self
+    }
+
+    /// A key of its driver.
+    pub fn key(&self, name: &str) -> &str {
+        self.store[self.kind][name].as_str().unwrap()
+    }
+
+    /// Sets one.
+    pub fn set_key(&mut self, name: &str, value: &str) {
+        self.store[self.kind][name] = json!(value);
+    }
+
+    /// Between the node and the server.
+    pub fn line(&self) -> &Line {
+        self.line.as_ref().unwrap()
+    }
+
+    /// The location of an object as clients may spell it: with credentials, where its kind ever had them.
+    pub async fn url(&self, object: &str) -> String {
+        let bare = |key| self.key(key).trim_start_matches("http://");
+        let quoted = |key| utf8_percent_encode(self.key(key), NON_ALPHANUMERIC);
+        let path = format!("{}/{object}", self.name);
+        let (scheme, user, key, host) = match self.server {
+            Server::Rbd => return format!("rbd://{}/{path}/snap", tool("ceph-conf fsid").await),
+            Server::S3 => ("s3", "access_key", "secret_key", "endpoint"),
+            Server::Swift(_) => ("swift+http", "user", "key", "auth_url"),
+        };
+        format!(
+            "{scheme}://{}:{}@{}/{path}",
+            quoted(user),
+            quoted(key),
+            bare(host)
+        )
+    }
+
+    /// Puts an object as another service would.
+    pub async fn put(&self, object: &str, data: &Bytes) {
+        let mut file = NamedTempFile::new().unwrap();
+        file.write_all(data).unwrap();
+        let (source, path) = (file.path().display(), format!("{}/{object}", self.name));
+        match &self.server {
+            Server::Rbd => {
+                tool(&format!("rbd import {source} {path}")).await;
+                self.seal(object).await;
+            }
+            Server::S3 => drop(ask_s3(&format!("-T {source}"), &path).await),
+            Server::Swift(account) => {
+                let put = account.call("PUT", &format!("/{path}"));
+                put.body(data.clone()).send().await.expect(201);
+            }
+        }
+    }
+
+    /// Gives an RBD image the snapshot that its location names.
+    pub async fn seal(&self, image: &str) {
+        for step in ["create", "protect"] {
+            tool(&format!("rbd snap {step} {}/{image}@snap", self.name)).await;
+        }
+    }
+
+    /// The names of all that takes room: objects, segments, unfinished multipart uploads, the objects of RBD images.
+    pub async fn held(&self) -> Vec<String> {
+        let name = &self.name;
+        let mut names: Vec<String> = match &self.server {
+            Server::Rbd => {
+                let all = tool(&format!("rados -p {name} ls")).await;
+                // The others are the pool's own tables.
+                let of_images = all.lines().filter(|object| object.contains('.'));
+                of_images.map(str::to_owned).collect()
+            }
+            Server::S3 => {
+                let uploads = ask_s3("-G", &format!("{name}?uploads=")).await;
+                let all = uploads + &ask_s3("-G", name).await;
+                let keys = all.split('<').filter_map(|tag| tag.strip_prefix("Key>"));
+                keys.map(str::to_owned).collect()
+            }
+            Server::Swift(account) => {
+                let all = account.get(&format!("/{name}")).await.expect(200).json();
+                let named = |entry: &Value| entry["name"].as_str().unwrap().to_owned();
+                all.as_array().unwrap().iter().map(named).collect()
+            }
+        };
+        names.sort();
+        names
+    }
+
+    /// Waits until there is something of an image, or nothing.
+    pub async fn has(&self, id: &str, something: bool) {
+        let what = format!("{} has something of {id}: {something}", self.kind);
+        eventually(&what, async || {
+            let found = self.held().await.iter().any(|name| name.contains(id));
+            (found == something).then_some(())
+        })
+        .await;
+    }
+
+    /// Waits until nothing at all is left.
+    pub async fn empties(&self) {
+        let what = format!("nothing is left in {} {}", self.kind, self.name);
+        eventually(&what, async || self.held().await.is_empty().then_some(())).await;
+    }
+}
+
+/// Each pool burdens the cluster; buckets and containers go with their servers.
+impl Drop for Place {
+    fn drop(&mut self) {
+        if matches!(self.server, Server::Rbd) {
+            let removed = std::process::Command::new("ceph")
+                .args(["osd", "pool", "rm", &self.name, &self.name])
+                .arg("--yes-i-really-really-mean-it")
+                .env("CEPH_CONF", variable("CEPH_ADMIN_CONF"))
+                .stderr(Stdio::null())
+                .status();
+            removed.ok();
+        }
+    }
+}

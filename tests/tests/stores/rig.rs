@@ -1,0 +1,125 @@
+//! A node before some places, and what most tests do with it.
+
+use bytes::Bytes;
+use glimpse_tests::{Answer, Client, Node, Raw, Setup, eventually, random_bytes};
+use serde_json::{Value, json};
+
+use crate::place::Place;
+
+pub const MIB: usize = 1 << 20;
+
+/// Data that is one object everywhere, and that no cache has seen.
+pub fn small() -> Bytes {
+    random_bytes(70_001, rand::random())
+}
+
+/// The same of three parts.
+pub fn large() -> Bytes {
+    random_bytes(11 * MIB + 7, rand::random())
+}
+
+/// A node with a store for each of them beside `local`.
+pub fn setup<'a>(places: impl IntoIterator<Item = &'a Place>) -> Setup {
+    let setup = Setup::new()
+        .set("api.show_multiple_locations", true)
+        .set("workers.max_backoff", "1s")
+        .set("workers.reaper.max_backoff", "1s");
+    let keys = |place: &Place| toml::Table::try_from(&place.store).unwrap();
+    places.into_iter().map(keys).fold(setup, Setup::with_store)
+}
+
+/// Starts it again without anything in its cache. Ceph's threads must not keep it from ending well.
+pub async fn chill(node: &mut Node) -> Client {
+    assert_eq!(node.stop().await.code(), Some(0));
+    std::fs::remove_dir_all(node.data().join("cache")).unwrap();
+    node.restart().await;
+    node.client()
+}
+
+/// The same client, whose uploads go to that store.
+pub fn to(client: &Client, store: &str) -> Client {
+    client.with("x-image-meta-store", store)
+}
+
+/// A new image whose upload stands after so many bytes of the data.
+pub async fn begin(node: &Node, store: &str, data: &[u8], sent: usize) -> (String, Raw) {
+    let id = node.client().created(json!({})).await;
+    let mut upload = Raw::connect(&node.address()).await;
+    let head = format!(
+        "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\nx-image-meta-store: {store}\r\n\
+         content-type: application/octet-stream\r\ncontent-length: {}\r\n\r\n",
+        data.len()
+    );
+    assert!(upload.send(head).await && upload.send(&data[..sent]).await);
+    node.client().reaches(&id, "saving").await;
+    (id, upload)
+}
+
+/// Sends the rest of it, which is to be answered with that status.
+pub async fn finish(mut upload: Raw, rest: &[u8], status: u16) {
+    upload.send(rest).await;
+    let head = upload.head().await.unwrap();
+    assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{head}");
+}
+
+/// Imports a new image into all stores; its id and its ended task.
+pub async fn import(client: &Client, data: &Bytes, all_must_succeed: bool) -> (String, Value) {
+    let id = client.created(json!({})).await;
+    client.stage(&id, data.clone()).await.expect(204);
+    let request = json!({
+        "method": {"name": "glance-direct"}, "all_stores": true, "all_stores_must_succeed": all_must_succeed,
+    });
+    client.import(&id, request).await.expect(202);
+    let task = client.task_ends(&id).await;
+    (id, task)
+}
+
+/// A new image with a copy in each store.
+pub async fn everywhere(client: &Client, data: &Bytes) -> String {
+    let (id, task) = import(client, data, true).await;
+    assert_eq!(task["status"], "success", "{task}");
+    id
+}
+
+/// Adds a location by PATCH.
+pub async fn add(client: &Client, id: &str, store: &str, url: &str) -> Answer {
+    let value = json!({"url": url, "metadata": {"store": store}});
+    let operation = json!([{"op": "add", "path": "/locations/-", "value": value}]);
+    client.patch(id, operation).await
+}
+
+/// Asks for a task that adds one.
+pub async fn post(client: &Client, id: &str, url: &str) -> Answer {
+    let path = format!("/v2/images/{id}/locations");
+    client.post(&path, json!({"url": url})).await
+}
+
+/// The first location of an image.
+pub async fn location(client: &Client, id: &str) -> String {
+    let image = client.show(id).await.expect(200).json();
+    image["locations"][0]["url"].as_str().unwrap().to_owned()
+}
+
+/// The image is this data: in a range, which crosses the end of a part of [`large`], and whole.
+pub async fn serves(client: &Client, id: &str, data: &Bytes) {
+    let (first, last) = (data.len() / 3, data.len() / 2);
+    let range = client.range(id, &format!("bytes={first}-{last}")).await;
+    assert!(range.expect(206).body == data[first..=last]);
+    assert!(client.download(id).await.expect(200).body == data);
+}
+
+/// Bytes that the node has read from a store since it started.
+pub async fn read_from(node: &Node, store: &str) -> usize {
+    node.metric_of("store_bytes_total", &[store, "read"]).await as usize
+}
+
+/// Waits until `/ready` and the metrics say that a store is up, or that it is not. The node is ready either way.
+pub async fn is_up(node: &Node, store: &str, up: bool) {
+    eventually(&format!("{store} is up: {up}"), async || {
+        let ready = node.admin().get("/ready").await.expect(200).json();
+        let is_degraded = ready["degraded"].to_string().contains(store);
+        let gauge = node.metric_of("store_up", &[store]).await;
+        (is_degraded != up && gauge == f64::from(up)).then_some(())
+    })
+    .await;
+}

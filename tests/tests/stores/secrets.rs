@@ -1,0 +1,81 @@
+//! No key and no token of a store leaves the node, whether things go well or not.
+
+use glimpse_tests::Fault;
+use serde_json::json;
+
+use crate::{
+    place::{Place, tool},
+    rig::{add, chill, everywhere, import, is_up, post, setup, small, to},
+};
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
+    let places = Place::all()
+        .await
+        .map(|place| place.with("probe_interval", "300ms"));
+    let [rbd, s3, swift] = &places;
+    let setup = setup(&places).set("api.show_image_direct_url", true);
+    let mut node = setup.set("log.level", "trace").start().await;
+    let (client, mut answers) = (node.client(), Vec::new());
+    everywhere(&client, &small()).await;
+
+    // URLs of old have credentials. By both ways, of objects that are there and that are not.
+    let mut located = Vec::new();
+    for (place, is_there) in [(s3, true), (s3, false), (swift, true), (swift, false)] {
+        let (patched, posted) = (
+            client.created(json!({})).await,
+            client.created(json!({})).await,
+        );
+        if is_there {
+            place.put(&patched, &small()).await;
+            place.put(&posted, &small()).await;
+            located.push(posted.clone());
+        }
+        let answer = add(&client, &patched, place.kind, &place.url(&patched).await).await;
+        answers.push(answer.expect(if is_there { 200 } else { 400 }));
+        post(&client, &posted, &place.url(&posted).await)
+            .await
+            .expect(202);
+        let task = client.task_ends(&posted).await;
+        assert_eq!(task["status"] == "success", is_there, "{task}");
+    }
+
+    let client = chill(&mut node).await;
+    for (place, id) in [s3, swift].into_iter().zip(&located) {
+        place.line().fail_after(Fault::Cut, 0);
+        is_up(&node, place.kind, false).await;
+        answers.push(client.download(id).await.expect(503));
+        let (client, id) = (to(&client, place.kind), client.created(json!({})).await);
+        answers.push(client.upload(&id, "data").await.expect(503));
+    }
+    assert_eq!(import(&client, &small(), true).await.1["status"], "failure");
+
+    let ids = client.list_all("").await;
+    let tasks = ids.iter().map(|id| format!("images/{id}/tasks"));
+    for path in tasks.chain(["images", "info/stores/detail"].map(str::to_owned)) {
+        answers.push(client.get(&format!("/v2/{path}")).await.expect(200));
+    }
+    for path in ["/metrics", "/ready", "/status"] {
+        answers.push(node.admin().get(path).await.expect(200));
+    }
+    let mut told = Vec::from_iter(
+        answers
+            .iter()
+            .map(|one| format!("{:?}\n{}", one.headers, one.text())),
+    );
+    node.stop().await;
+    told.push(node.log());
+
+    let cephx = tool(&format!("ceph auth get-key client.{}", rbd.key("user"))).await;
+    // Swift's tokens begin so.
+    for secret in [
+        cephx.as_str(),
+        s3.key("secret_key"),
+        swift.key("key"),
+        "AUTH_tk",
+    ] {
+        let mut lines = told.iter().flat_map(|text| text.lines());
+        assert_eq!(lines.find(|line| line.contains(secret)), None);
+    }
+}
