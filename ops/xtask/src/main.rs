@@ -10,6 +10,7 @@ mod rust_tests;
 mod servers;
 mod simulation;
 mod stage;
+mod stores;
 mod tempest;
 mod tools;
 mod upgrade;

@@ -1,7 +1,9 @@
-//! Stages that need root, Debian and what they start or mount. The servers that later features
-//! talk to (object stores, databases) get their stages here with them.
+//! Stages that need root, Debian and what they start or mount. Those with Ceph and Swift are in `stores.rs`.
 
-use std::process::Command;
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use crate::{
     command,
@@ -75,23 +77,30 @@ pub(crate) fn soak(workspace: &Workspace, budget: Budget) -> Result<Outcome, Str
 
 /// `cargo test` over black-box tests that start a Keystone themselves, each a copy of a folder made here, on
 /// a port that is free; it ends with them.
-fn beside_keystone(workspace: &Workspace) -> Result<Command, String> {
+pub(crate) fn beside_keystone(workspace: &Workspace) -> Result<Command, String> {
     workspace.build()?;
     let python = tools::keystone(workspace)?;
+    let folder = workspace
+        .keystone
+        .get_or_init(|| prepare_keystone(workspace, &python));
+    let mut tests = black_box(workspace);
+    tests
+        .env("GLIMPSE_KEYSTONE", python)
+        .env("GLIMPSE_KEYSTONE_FOLDER", folder.clone()?);
+    Ok(tests)
+}
+
+fn prepare_keystone(workspace: &Workspace, python: &Path) -> Result<PathBuf, String> {
     let folder = workspace.target.join("keystone-folder");
     // Left by an earlier run.
     std::fs::remove_dir_all(&folder).ok();
     std::fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
-    let mut prepare = Command::new(&python);
+    let mut prepare = Command::new(python);
     prepare
         .arg(workspace.path("tests/keystone/serve_keystone.py"))
         .arg("prepare")
         .arg(&folder)
         .env("PYTHONWARNINGS", "ignore");
     command::run(&mut prepare)?;
-    let mut tests = black_box(workspace);
-    tests
-        .env("GLIMPSE_KEYSTONE", python)
-        .env("GLIMPSE_KEYSTONE_FOLDER", &folder);
-    Ok(tests)
+    Ok(folder)
 }

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use crate::{
-    clients, differential, lint, openapi, rust_tests, servers, simulation, tempest, upgrade,
-    workspace::Workspace,
+    clients, differential, lint, openapi, rust_tests, servers, simulation, stores, tempest,
+    upgrade, workspace::Workspace,
 };
 
 /// How much a stage may spend.
@@ -157,6 +157,21 @@ const STAGES: &[Stage] = &[
         servers: true,
         minutes: 4,
         run: servers::soak,
+    },
+    // Last, since their servers stay until the end.
+    Stage {
+        name: "stores",
+        what: "the drivers, and a node with all of them, on a real Ceph and Swift",
+        servers: true,
+        minutes: 6,
+        run: stores::run,
+    },
+    Stage {
+        name: "exchange",
+        what: "the reference service and the node serve and delete what the other has stored",
+        servers: true,
+        minutes: 3,
+        run: stores::exchange,
     },
     Stage {
         name: "tempest",

@@ -49,12 +49,14 @@ pub(crate) fn cargo_deny(workspace: &Workspace) -> Result<PathBuf, String> {
     Ok(tool)
 }
 
-/// The reference service that answers are compared with, and the program that serves it.
+/// The reference service that answers are compared with, the program that serves it, and its clients of S3 and Swift.
 const REFERENCE: &[&str] = &[
     "glance==33.0.0",
     "glance_store==5.7.0",
     "uwsgi",
     "setuptools",
+    "boto3",
+    "python-swiftclient",
 ];
 
 /// What reads and what tries the description of the API.

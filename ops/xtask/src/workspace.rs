@@ -1,11 +1,12 @@
 //! Where things are: the workspace, its target directory, the node's release binary.
 
 use std::{
+    cell::OnceCell,
     path::{Path, PathBuf},
     process::Command,
 };
 
-use crate::command;
+use crate::{command, stores::Servers};
 
 /// The checked-out workspace.
 pub(crate) struct Workspace {
@@ -15,6 +16,10 @@ pub(crate) struct Workspace {
     pub(crate) target: PathBuf,
     /// Names of the crates' tests that are programs of their own, without those of [`BLACK_BOX`].
     pub(crate) tests: Vec<String>,
+    /// The folder that each Keystone begins as a copy of, once a stage has needed it.
+    pub(crate) keystone: OnceCell<Result<PathBuf, String>>,
+    /// Ceph and Swift, once a stage has needed them.
+    pub(crate) servers: OnceCell<Result<Servers, String>>,
 }
 
 /// What cargo is to build for the node. With any test among it, it chooses the dependencies' features as for all tests, for
@@ -43,6 +48,8 @@ impl Workspace {
             root: path("workspace_root")?,
             target: path("target_directory")?,
             tests: tests(&metadata),
+            keystone: OnceCell::new(),
+            servers: OnceCell::new(),
         })
     }
 
@@ -119,5 +126,14 @@ fn tests(metadata: &serde_json::Value) -> Vec<String> {
 
 /// The cargo that runs this program, so that a chosen toolchain stays chosen.
 fn cargo() -> Command {
-    Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    // What `cargo run` has said of this package. The build of ring looks at it, so that ring and all above it would be
+    // built anew after each cargo that was run by hand.
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            cargo.env_remove(name);
+        }
+    }
+    cargo
 }
