@@ -14,11 +14,14 @@ import identities
 # The exit code of a conversion that left something out that changes what the node does.
 LOST = 3
 
+# The store that takes the uploads of each suite; every node has all of them.
+DEFAULT_STORE = {"tempest": "rbd", "tempest-lax": "swift", "tempest-formats": "s3"}
+
 GLANCE = """
 [DEFAULT]
 bind_host = 127.0.0.1
 bind_port = {port}
-enabled_backends = store1:file,store2:file,web:http
+enabled_backends = store1:file,rbd:rbd,s3:s3,swift:swift,web:http
 enabled_import_methods = [glance-direct,web-download,copy-image,glance-download]
 show_multiple_locations = true
 show_image_direct_url = true
@@ -32,13 +35,30 @@ image_member_quota = 128
 [database]
 connection = sqlite:///{folder}/glance.db
 [glance_store]
-default_backend = store1
+default_backend = {default}
 [store1]
 filesystem_store_datadir = {folder}/store1
 weight = 100
-[store2]
-filesystem_store_datadir = {folder}/store2
-weight = 50
+[rbd]
+rbd_store_ceph_conf = {servers[RBD_STORE_CEPH_CONF]}
+rbd_store_user = {servers[RBD_STORE_USER]}
+rbd_store_pool = {servers[RBD_STORE_POOL]}
+weight = 400
+[s3]
+s3_store_host = {servers[RGW_S3_ENDPOINT]}
+s3_store_access_key = {servers[RGW_S3_ACCESS_KEY]}
+s3_store_secret_key = {servers[RGW_S3_SECRET_KEY]}
+s3_store_bucket = tempest
+s3_store_create_bucket_on_put = true
+weight = 300
+[swift]
+swift_store_auth_version = 1
+swift_store_auth_address = {servers[SWIFT_AUTH_URL]}
+swift_store_user = {servers[SWIFT_USER]}
+swift_store_key = {servers[SWIFT_KEY]}
+swift_store_container = tempest
+swift_store_create_container_on_put = true
+weight = 200
 [web]
 [os_glance_staging_store]
 filesystem_store_datadir = {folder}/staging-{number}
@@ -86,6 +106,7 @@ def configure(work, suite, binary, keystone, url, port, admin, number, internal)
     glance = os.path.join(folder, f"glance-api-{number}.conf")
     with open(glance, "w") as file:
         file.write(GLANCE.format(folder=folder, url=url, port=port, number=number,
+                                 servers=os.environ, default=DEFAULT_STORE[suite],
                                  strict=str(suite != "tempest-lax").lower(), keystone=keystone,
                                  plugins="'image_conversion'" if suite == "tempest-formats" else "'no_op'",
                                  password=identities.SERVICE_PASSWORD))

@@ -3,6 +3,7 @@
     run.py --node BINARY --keystone PYTHON --work FOLDER [--suite NAME]...
 
 Run it with the Python of an environment that has tempest; PYTHON is one that has keystone and waitress.
+Images go to the Ceph and the Swift of `tests/servers`, whose variables must be set.
 Suites: `tempest` (settings like the reference's own), `tempest-lax` (neither hashing of locations nor a
 match of formats asked for), `tempest-formats` (images of every format, and their conversion). The first two ask three
 nodes, each request the next one, and with `--alone` one as well; the last asks one.

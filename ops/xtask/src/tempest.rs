@@ -6,7 +6,7 @@ use std::process::Command;
 use crate::{
     command,
     stage::{Budget, Outcome},
-    tools,
+    stores, tools,
     workspace::Workspace,
 };
 
@@ -29,6 +29,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
         .arg(keystone)
         .arg("--work")
         .arg(workspace.folder("tempest")?)
+        .envs(stores::variables(workspace)?)
         .env("PATH", path);
     if budget == Budget::Full {
         script.arg("--alone");
