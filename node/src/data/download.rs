@@ -20,7 +20,7 @@ use http_body::{Body, Frame, SizeHint};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    chunk_use::ChunkUse, locations::Locations, reading::Names, recents::Recent, slots::Slot,
+    chunk_use::ChunkUse, locations::Locations, reading::Names, recents::Recent, runs, slots::Slot,
     source::ChunkSource, trails::Trail,
 };
 use crate::app::App;
@@ -222,7 +222,7 @@ impl ChunkBody {
         let (names, chunks) = (self.names.clone(), Arc::clone(&self.chunks));
         let locations = Arc::clone(&self.locations);
         let (app, trail) = (Arc::clone(&self.app), Arc::clone(self.trail()));
-        let began = Instant::now();
+        let (began, run_end) = (Instant::now(), self.run_end(index).unwrap_or(offset));
         let fetch = async move {
             let chunk = names.chunk(index).await;
             let (found, from) = match chunk.map_err(|error| Error::Source(error.to_string()))? {
@@ -236,7 +236,7 @@ impl ChunkBody {
                 }
                 ChunkRef::Data(name) => {
                     let source = ChunkSource::new(Arc::clone(&app), locations, name, offset);
-                    let source = Arc::new(source);
+                    let source = Arc::new(source.before(run_end));
                     let fill = app.cache.chunk(name, len, Arc::clone(&source), turn);
                     (fill.await?, source.gave())
                 }
@@ -252,6 +252,37 @@ impl ChunkBody {
             Turn::Ahead => Box::pin(by_itself(fetch)),
         };
         Chunk::Fetching(fetch, turn)
+    }
+
+    /// The offset up to which this node has to read every chunk after this one, as far as the client is quick enough for a
+    /// run. `None`: it is not known, or its store has nothing of runs.
+    fn run_end(&self, index: u32) -> Option<u64> {
+        let first = self.locations.iter().next()?;
+        let (Names::Known(known), true) = (&self.names, first.store.capabilities().long_ranges)
+        else {
+            return None;
+        };
+        let App { cache, cluster, .. } = &*self.app;
+        let mut seen = vec![known.manifest.chunk(index)];
+        let is_to_read = |next: &u32| match known.manifest.chunk(*next) {
+            chunk @ ChunkRef::Data(name) if !seen.contains(&chunk) => {
+                seen.push(chunk);
+                let is_own = cluster
+                    .as_ref()
+                    .is_none_or(|cluster| cluster.owners(&name.0).is_empty());
+                is_own && cache.count_held(&[name]) == 0
+            }
+            ChunkRef::Data(_) | ChunkRef::Zero => false,
+        };
+        let after = index + 1
+            ..self
+                .end
+                .min((index + 1).checked_next_multiple_of(runs::LONGEST)?);
+        let last = after
+            .take(4 * self.trail().ahead().saturating_sub(1))
+            .take_while(is_to_read)
+            .last()?;
+        Some(u64::from(last) * u64::from(CHUNK_SIZE) + u64::from(self.names.chunk_len(last)))
     }
 
     /// Takes the front chunk, which is ready, and gives the part of it that lies in the range.

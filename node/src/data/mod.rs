@@ -13,6 +13,7 @@
 //! stay in the cache;
 //! `reading` lets others read along; `learn` records what was so learned of data that came without;
 //! `borrow` asks others for manifests, and `once` has one node read for all;
+//! `runs` has chunks in a row come from one request;
 //! `outages` spares servers what failed lately; `gather` has the pieces of a chunk; `said` keeps the log of damage short.
 
 mod ahead;
@@ -36,6 +37,7 @@ mod ranges;
 pub mod reading;
 mod rebuild;
 pub mod recents;
+mod runs;
 pub mod said;
 pub mod slots;
 pub mod source;
@@ -78,6 +80,8 @@ pub struct DataState {
     pub recents: recents::Recents,
     /// What other people's servers did not give lately.
     outages: outages::Outages,
+    /// Requests for several chunks.
+    runs: runs::Runs,
     /// Who reads images range by range.
     pub trails: trails::Trails,
     /// What other nodes have in theirs.
@@ -110,6 +114,7 @@ impl DataState {
             checks: places::Places::new(config.max_fills),
             recents: recents::Recents::new(config.explained_downloads),
             outages: outages::Outages::new(config.outage_pause),
+            runs: runs::Runs::default(),
             trails: trails::Trails::default(),
             holders: once::holders::Holders::default(),
             counters: Counters::default(),

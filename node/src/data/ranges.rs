@@ -1,11 +1,11 @@
 //! All of an object by several ranges at once, in their order: a connection is often slower than its server, and each
-//! request waits for its answer.
+//! request waits for its answer. A store for which requests are dear is asked once.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{
-    StreamExt as _,
+    StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
 use glimpse_cache::{CHUNK_SIZE, chunk_len};
@@ -32,6 +32,10 @@ pub(super) fn read<'a>(
     length: u64,
     data: &'a str,
 ) -> BoxStream<'a, Result<Bytes, StoreError>> {
+    if place.store.capabilities().long_ranges {
+        let all = place.store.get_part(&place.url, 0..length, data);
+        return stream::once(all).try_flatten().boxed();
+    }
     let chunks = (0..).map(move |index| (index, chunk_len(length, index)));
     let chunks = stream::iter(chunks.take_while(|(_, len)| *len > 0));
     let read = chunks.map(move |(index, len)| chunk(locations, place, index, len, data));

@@ -39,6 +39,8 @@ pub struct ChunkSource {
     locations: Arc<Locations>,
     chunk: ChunkName,
     offset: u64,
+    /// Up to where the chunks behind it are needed too, and are for this node to read.
+    run_end: u64,
     /// When it was asked for.
     began: Instant,
     /// Nobody has asked for it yet: it goes behind all others until this is told.
@@ -79,6 +81,7 @@ impl ChunkSource {
             locations,
             chunk,
             offset,
+            run_end: offset,
             began: Instant::now(),
             unasked: None,
             owners: Vec::new(),
@@ -87,6 +90,11 @@ impl ChunkSource {
             given_by: Mutex::default(),
             next: AtomicUsize::new(0),
         }
+    }
+
+    /// The same, with which a run up to that offset may begin (`runs`).
+    pub(super) fn before(self, run_end: u64) -> Self {
+        Self { run_end, ..self }
     }
 
     /// The same, for which nobody has asked yet.
@@ -209,7 +217,20 @@ impl ChunkSource {
             return Err(cause);
         }
         let (patience, began) = (self.app.config.cache.fill_timeout, Instant::now());
-        let read = timeout(patience, read(store.as_ref(), url, self.offset, len)).await;
+        let read = timeout(patience, async {
+            if store.capabilities().long_ranges
+                && let Some(chunk) = self
+                    .app
+                    .data
+                    .runs
+                    .read(store, url, self.offset..self.run_end)
+                    .await
+            {
+                return chunk;
+            }
+            read(store.as_ref(), url, self.offset, len).await
+        });
+        let read = read.await;
         let read = read.unwrap_or_else(|_| Err(too_slow(patience)));
         // Of a store of ours that says how much it bears; of others' servers it says that one of them is away.
         let is_strained =

@@ -41,6 +41,8 @@ pub struct Capabilities {
     pub one_server: bool,
     /// Others can make clones of its objects ([`Store::has_clones`]).
     pub clones: bool,
+    /// A request costs it more than a MiB does: it is best read in long ranges.
+    pub long_ranges: bool,
 }
 
 /// What is known of a stored object.

@@ -98,6 +98,7 @@ impl Store for RbdStore {
             thin: self.0.settings.thin_provisioning,
             one_server: true,
             clones: true,
+            long_ranges: false,
         }
     }
 

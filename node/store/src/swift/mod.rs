@@ -74,6 +74,7 @@ impl Store for SwiftStore {
             writable: true,
             random_access: true,
             one_server: true,
+            long_ranges: true,
             ..Capabilities::default()
         }
     }

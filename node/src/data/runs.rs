@@ -1,0 +1,188 @@
+//! Chunks in a row from one request, for a store where a request costs more than a chunk does.
+//!
+//! Each chunk still has a fill of its own. The first that knows that the next ones will be needed asks for all of them, and
+//! the others take theirs from that answer. Who comes early reads up to his chunk and leaves those before it for their
+//! fills, so that nobody waits for a fill that has not begun.
+
+use std::{collections::HashMap, mem, ops::Range, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use glimpse_cache::CHUNK_SIZE;
+use glimpse_store::{Pieces, Store, StoreError};
+use parking_lot::Mutex;
+
+use super::gather::Gather;
+
+/// Chunks of a run at most. It ends at a multiple of that, as segments do.
+pub(super) const LONGEST: u32 = 16;
+
+/// Runs at once, and how long one is kept for its fills. No keys: each holds a connection and at worst its chunks, and
+/// who finds none asks for his chunk alone.
+const MOST: usize = 16;
+const KEPT: Duration = Duration::from_secs(10);
+
+/// Those that are under way.
+#[derive(Default)]
+pub(super) struct Runs(Arc<Mutex<Vec<Arc<Run>>>>);
+
+struct Run {
+    url: String,
+    range: Range<u64>,
+    answer: tokio::sync::Mutex<Answer>,
+}
+
+/// All of it is here, and nothing with who reads: he may leave at any moment.
+struct Answer {
+    pieces: Pieces,
+    /// From the start of the chunk that is being read.
+    rest: Range<u64>,
+    chunk: Gather,
+    /// What has come beyond it.
+    piece: Bytes,
+    /// Chunks that nobody has taken yet, by their offsets.
+    left: HashMap<u64, Vec<Bytes>>,
+    failure: Option<StoreError>,
+}
+
+impl Runs {
+    /// The chunk with which `wanted` begins, not verified; the rest will be needed soon. `None`: it is to be read alone.
+    pub(super) async fn read(
+        &self,
+        store: &Arc<dyn Store>,
+        url: &str,
+        wanted: Range<u64>,
+    ) -> Option<Result<Vec<Bytes>, StoreError>> {
+        let offset = wanted.start;
+        let run = self.join(store, url, wanted)?;
+        let mut answer = run.answer.lock().await;
+        while answer.rest.start <= offset && answer.failure.is_none() {
+            answer.failure = answer.read_chunk().await.err();
+        }
+        let chunk = answer.left.remove(&offset);
+        if answer.failure.is_some() || answer.rest.is_empty() && answer.left.is_empty() {
+            self.0.lock().retain(|other| !Arc::ptr_eq(other, &run));
+        }
+        match (chunk, &answer.failure) {
+            (Some(chunk), _) => Some(Ok(chunk)),
+            (None, Some(away @ StoreError::Unavailable(_))) => Some(Err(away.clone())),
+            // It was taken before; or what is wrong may be another chunk.
+            (None, _) => None,
+        }
+    }
+
+    fn join(&self, store: &Arc<dyn Store>, url: &str, mut range: Range<u64>) -> Option<Arc<Run>> {
+        let mut runs = self.0.lock();
+        for run in runs.iter().filter(|run| run.url == url) {
+            if run.range.contains(&range.start) {
+                return Some(Arc::clone(run));
+            }
+            if range.contains(&run.range.start) {
+                range.end = run.range.start;
+            }
+        }
+        if runs.len() >= MOST || range.end - range.start <= CHUNK_SIZE.into() {
+            return None;
+        }
+        let answer = Answer::new(Arc::clone(store), url.to_owned(), range.clone()).into();
+        let url = url.to_owned();
+        let run = Arc::new(Run { url, range, answer });
+        runs.push(Arc::clone(&run));
+        let (all, this) = (Arc::clone(&self.0), Arc::downgrade(&run));
+        tokio::spawn(async move {
+            tokio::time::sleep(KEPT).await;
+            all.lock().retain(|run| Arc::as_ptr(run) != this.as_ptr());
+        });
+        Some(run)
+    }
+}
+
+impl Answer {
+    /// The store is asked when the first chunk is.
+    fn new(store: Arc<dyn Store>, url: String, range: Range<u64>) -> Self {
+        Self {
+            rest: range.clone(),
+            pieces: stream::once(async move { store.get(&url, range).await })
+                .try_flatten()
+                .boxed(),
+            chunk: Gather::default(),
+            piece: Bytes::new(),
+            left: HashMap::new(),
+            failure: None,
+        }
+    }
+
+    async fn read_chunk(&mut self) -> Result<(), StoreError> {
+        let len = (self.rest.end - self.rest.start).min(CHUNK_SIZE.into()) as usize;
+        while self.chunk.len() < len {
+            if self.piece.is_empty() {
+                let short = || StoreError::Damaged("it ends early".to_owned());
+                self.piece = self.pieces.try_next().await?.ok_or_else(short)?;
+            }
+            let fits = self.piece.len().min(len - self.chunk.len());
+            self.chunk.push(self.piece.split_to(fits));
+        }
+        self.left
+            .insert(self.rest.start, mem::take(&mut self.chunk).into_pieces());
+        self.rest.start += len as u64;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use glimpse_store::{
+        file::{Config, FileStore},
+        layers::{Meter, around},
+        testing::put,
+    };
+
+    use super::*;
+
+    const MIB: usize = CHUNK_SIZE as usize;
+
+    #[tokio::test]
+    async fn chunks_in_any_order_come_from_few_requests_and_no_byte_twice() {
+        let dir = tempfile::tempdir().unwrap();
+        let meter = Arc::<Meter>::default();
+        let files = FileStore::open(Config::new(dir.path())).unwrap();
+        let store = around(Arc::new(files), Arc::clone(&meter));
+        let data: Bytes = (0..5 * MIB + 7).map(|at| (at % 251) as u8).collect();
+        let url = put(&*store, "a", None, &data, MIB).await.unwrap().url;
+        let runs = Runs::default();
+        let read =
+            |index: usize, end: usize| runs.read(&store, &url, (index * MIB) as u64..end as u64);
+        // One who leaves while it waits for its turn at the disk takes nothing with it.
+        let early = read(2, data.len()).now_or_never().flatten();
+        for index in [4, 0, 2, 5, 1, 3] {
+            let chunk = read(index, data.len())
+                .await
+                .or(early.clone())
+                .unwrap()
+                .unwrap();
+            assert!(
+                chunk.concat() == data.chunks(MIB).nth(index).unwrap(),
+                "{index}"
+            );
+        }
+        let readings: HashMap<_, _> = meter.readings().collect();
+        assert_eq!(
+            (readings["get"].calls, readings["read"].bytes),
+            (2, data.len() as u64)
+        );
+        assert!(runs.0.lock().is_empty());
+
+        assert!(read(0, MIB).await.is_none(), "one chunk is no run");
+        assert!(read(4, 8 * MIB).await.unwrap().is_ok());
+        assert!(
+            read(4, 8 * MIB).await.is_none(),
+            "refused bytes are read anew"
+        );
+        assert!(
+            read(6, 8 * MIB).await.is_none(),
+            "damage is found chunk by chunk"
+        );
+        assert!(runs.0.lock().is_empty());
+    }
+}
