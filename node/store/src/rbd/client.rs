@@ -105,9 +105,11 @@ impl Client {
             (c"err_to_stderr", "false"),
         ];
         // Never `NotFound`: that would be said of an image.
-        let refused = |(step, error): (&str, io::Error)| match error.kind() {
-            io::ErrorKind::PermissionDenied => StoreError::Denied(format!("{step}: {error}")),
-            _ => StoreError::Unavailable(format!("{step}: {error}")),
+        let refused = |(step, error): (&str, io::Error)| match error.kind()
+            == io::ErrorKind::PermissionDenied
+        {
+            true => StoreError::Denied(format!("{step}: {error}")),
+            false => StoreError::Unavailable(format!("{step}: {error}")),
         };
         let pool = Pool::connect(Ceph::load().ok_or_else(missing)?, &self.config, &options);
         let pool = Arc::new(pool.map_err(refused)?);

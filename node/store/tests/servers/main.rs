@@ -10,7 +10,8 @@
 macro_rules! fails {
     ($call:expr, $error:pat) => {{
         let ended = $call.await.map(drop);
-        assert!(matches!(ended, Err($error)), "{ended:?}");
+        let error = ended.unwrap_err();
+        assert!(matches!(error, $error), "{error:?}");
     }};
 }
 
