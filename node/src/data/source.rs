@@ -159,14 +159,13 @@ impl ChunkSource {
         let mut failure = "no configured store holds the image".to_owned();
         loop {
             let mut patience = None;
-            if let Some((index, place)) = order.next() {
+            // Beside another one a damaged copy would only be quicker.
+            let is_worth_it =
+                |(index, _): &(usize, _)| reads.is_empty() || !self.damaged.lock().contains(index);
+            if let Some((index, place)) = order.next_if(is_worth_it) {
                 reads.push(async move { (index, place, self.read_at(index, place, len).await) });
                 asked.push(place);
-                // A damaged copy would only be quicker.
-                let has_other = order
-                    .peek()
-                    .is_some_and(|(next, _)| !self.damaged.lock().contains(next));
-                patience = place.health.hedge_after.filter(|_| has_other);
+                patience = place.health.hedge_after;
             }
             match timeout(patience.unwrap_or(Duration::MAX), reads.next()).await {
                 Ok(Some((index, place, Ok(bytes)))) => {

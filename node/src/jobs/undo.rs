@@ -55,7 +55,11 @@ impl Job {
             // A store that is gone has taken its data with it.
             match self.app.stores.get(store) {
                 Some(named) if named.store.capabilities().one_server => {
-                    self.remove_on_server(named, &key).await.map_err(away)?;
+                    match self.remove_on_server(named, &key).await {
+                        // It is another's by now.
+                        Err(RegistryError::Rejected(_)) => return Ok(()),
+                        removed => removed.map_err(away)?,
+                    }
                 }
                 Some(named) => drop(objects::remove_key_everywhere(named, &key).await?),
                 None => {}
@@ -72,10 +76,7 @@ impl Job {
     /// What cannot be removed so is an orphan, for the reaper or the next import: the image does not wait for a server.
     async fn remove_on_server(&self, named: &NamedStore, key: &str) -> Result<(), RegistryError> {
         let until = Instant::now() + self.app.config.limits.upload_lease / 2;
-        match self.app.registry.claim_task(self.id).await {
-            Err(RegistryError::Rejected(_)) => return Ok(()),
-            claimed => drop(claimed?),
-        }
+        self.app.registry.claim_task(self.id).await?;
         let image = self.app.registry.read_local().image(self.image)?;
         if image.is_some_and(|image| holds(&image, &named.name)) {
             return Ok(());
