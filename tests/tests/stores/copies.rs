@@ -5,7 +5,7 @@ use serde_json::json;
 
 use crate::{
     place::Place,
-    rig::{chill, everywhere, import, large, read_from, serves, setup, small},
+    rig::{chill, everywhere, import, large, serves, setup, small, was_read_once},
 };
 
 async fn stores_of(client: &Client, id: &str) -> Vec<String> {
@@ -34,7 +34,7 @@ async fn an_import_fills_all_stores_and_the_preferred_or_heaviest_one_is_read() 
         let client = chill(&mut node).await;
         let answer = client.get(&format!("/v2/images/{id}/file{query}")).await;
         assert!(answer.expect(200).body == data, "{store}");
-        assert_eq!(read_from(&node, store).await, data.len(), "{store}");
+        was_read_once(&node, store, data.len()).await;
     }
     node.client().remove(&id).await.expect(204);
     for place in &places {

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::{
     place::{Place, run, tool},
-    rig::{MIB, chill, large, read_from, serves, setup, small, to},
+    rig::{MIB, chill, large, read_from, serves, setup, small, to, was_read_once},
 };
 
 async fn life(place: Place) {
@@ -38,7 +38,7 @@ async fn life(place: Place) {
         serves(&client, id, data).await;
         client.remove(id).await.expect(204);
     }
-    assert_eq!(read_from(&node, place.kind).await, total);
+    was_read_once(&node, place.kind, total).await;
     place.empties().await;
     assert_eq!(node.metric("store_failures_total").await, 0.0);
 }

@@ -113,6 +113,16 @@ pub async fn read_from(node: &Node, store: &str) -> usize {
     node.metric_of("store_bytes_total", &[store, "read"]).await as usize
 }
 
+/// Holds that to so many bytes. A request for several chunks of Swift may take in one that has just been read alone.
+pub async fn was_read_once(node: &Node, store: &str, bytes: usize) {
+    let twice = if store == "swift" { bytes / 3 } else { 0 };
+    let read = read_from(node, store).await;
+    assert!(
+        (bytes..=bytes + twice).contains(&read),
+        "{store}: {read} of {bytes}"
+    );
+}
+
 /// Waits until `/ready` and the metrics say that a store is up, or that it is not. The node is ready either way.
 pub async fn is_up(node: &Node, store: &str, up: bool) {
     eventually(&format!("{store} is up: {up}"), async || {
