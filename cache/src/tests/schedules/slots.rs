@@ -9,7 +9,7 @@ const SLOTS: u8 = 2;
 
 fn memory() -> Arc<Memory> {
     let checks = Checks::new(PATIENCE, PATIENCE);
-    Arc::new(Memory::open(u64::from(SLOTS) * MIB as u64, checks, None))
+    Arc::new(Memory::open(u64::from(SLOTS) * MIB as u64, checks))
 }
 
 /// The chunk as readers get it; `None`: there is no slot for it.
