@@ -533,6 +533,11 @@ impl Node {
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
+    /// Waits until the log has this text: lines are written a moment after what they tell of.
+    pub async fn logs(&self, text: &str) {
+        crate::eventually(text, async || self.log().contains(text).then_some(())).await;
+    }
+
     /// Runs a second node on the same data directory, with ports of its own, until it ends.
     pub async fn start_second(&self) -> (Option<i32>, String) {
         let path = self.folder().join("second.toml");

@@ -397,7 +397,7 @@ async fn while_keystone_is_slow_or_down_known_tokens_go_on_and_others_are_503() 
     keystone.restart().await;
     let new = with_token(&node, &keystone.token("demo", "demo").await);
     new.create(json!({"name": "x"})).await.expect(201);
-    assert!(node.log().contains("the identity service answers again"));
+    node.logs("the identity service answers again").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -108,7 +108,7 @@ async fn an_origin_that_no_browser_sends_is_warned_of_and_no_header_refused() {
     );
     let mut node = allows(&["https://dashboard.example/"]).start().await;
     node.stop().await;
-    assert!(node.log().contains("api.cors.allowed_origin"));
+    node.logs("api.cors.allowed_origin").await;
 }
 
 #[tokio::test]

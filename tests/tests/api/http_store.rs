@@ -268,7 +268,7 @@ async fn an_http_store_is_no_default_and_taking_any_certificate_is_announced() {
         .http_store("web")
         .last_store("https_insecure", true);
     let node = setup.start().await;
-    assert!(node.log().contains("https_insecure"), "{}", node.log());
+    node.logs("https_insecure").await;
 }
 
 #[tokio::test]
@@ -420,7 +420,7 @@ async fn ranges_of_data_that_changes_meanwhile_are_never_put_together() {
     origin.put("open", "");
     assert!(part.await.unwrap() == new[..10]);
     assert!(client.download(&id).await.expect(200).body == new);
-    assert!(node.log().contains("read again in one stream"));
+    node.logs("read again in one stream").await;
 }
 
 #[tokio::test]

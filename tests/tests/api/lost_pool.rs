@@ -118,5 +118,5 @@ async fn a_node_whose_pool_is_on_a_lost_disk_starts_and_serves_from_memory() {
     lock.lock().unwrap();
     node.spawn();
     assert_ne!(node.wait_for_exit().await.code(), Some(0));
-    assert!(node.log().contains("the pool is in use"), "{}", node.log());
+    node.logs("the pool is in use").await;
 }

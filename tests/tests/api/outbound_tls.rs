@@ -97,6 +97,6 @@ async fn ossa_2013_018_a_source_must_prove_to_be_its_host_unless_the_operator_sa
 
     // A store that asks for no proof: that is said at start, and is its own affair.
     let node = setup().last_store("https_insecure", true).start().await;
-    assert!(node.log().contains("https_insecure"), "{}", node.log());
+    node.logs("https_insecure").await;
     assert_eq!(taken(&node.client(), &wrong).await, [false, true, true]);
 }

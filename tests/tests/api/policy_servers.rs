@@ -183,7 +183,7 @@ async fn a_server_that_is_late_or_gone_refuses_below_a_not_as_well_and_holds_nob
     }
     let open = node.client_of(&Persona::admin());
     open.remove(&ids[0]).await.expect(404);
-    assert!(node.log().contains("gave no answer: refused"));
+    node.logs("gave no answer: refused").await;
 }
 
 #[tokio::test]

@@ -174,14 +174,16 @@ async fn a_node_that_is_killed_while_it_reads_for_all_costs_what_it_had_read() {
         let clients = nodes.iter().enumerate();
         let clients = clients.map(|(n, node)| storm(node, &id, &data, 100 * n..100 * (n + 1)));
         let mut clients: Vec<_> = clients.collect();
-        let had_read = eventually("the storm is under way", async || {
+        eventually("the storm is under way", async || {
             let sent = origin.sent().await - before;
-            (sent > MIB).then_some(sent)
+            (sent > MIB).then_some(())
         })
         .await;
         let lost = reader(&nodes).await;
         clients.remove(lost).iter().for_each(JoinHandle::abort);
         nodes[lost].kill();
+        // Not before: it has read on while it was looked for.
+        let had_read = origin.sent().await - before;
         ended(clients.into_iter().flatten().collect()).await;
         let sent = origin.sent().await - before;
         assert!(
