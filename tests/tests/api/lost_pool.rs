@@ -97,6 +97,7 @@ async fn a_node_whose_pool_is_on_a_lost_disk_starts_and_serves_from_memory() {
     assert!(is_told(&node).await);
     assert_eq!(node.metric("cache_slots").await, 0.0);
     assert_eq!(node.metric("cache_used_memory_slots").await, 2.0);
+    node.logs(r#""ERROR""#).await;
     let log = node.log();
     let errors: Vec<_> = log
         .lines()

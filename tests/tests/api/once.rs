@@ -66,6 +66,12 @@ async fn forget_all(nodes: &[Node]) {
     }
 }
 
+/// Waits until the log of one of them has this text.
+async fn one_logs(nodes: &[Node], text: &str) {
+    let has_it = |node: &Node| node.log().contains(text);
+    eventually(text, async || nodes.iter().any(has_it).then_some(())).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_of_all_nodes_cost_one_reading_of_the_origin() {
     const CLIENTS: usize = 60;
@@ -152,8 +158,7 @@ async fn a_node_that_is_stopped_or_dead_is_passed_over() {
     .await;
     download_whole(&nodes[..2], &id, &data, 2).await;
     download_whole(&nodes[..2], &another, &data, 2).await;
-    let log = [nodes[0].log(), nodes[1].log()].concat();
-    assert!(log.contains("a node does not answer"));
+    one_logs(&nodes[..2], "a node does not answer").await;
     nodes[2].signal(Signal::CONT);
     nodes[2].kill();
     forget_all(&nodes[..2]).await;
@@ -178,11 +183,7 @@ async fn a_node_that_works_and_gets_nowhere_is_passed_over() {
     let before = origin.sent().await;
     download_whole(&nodes[..2], &id, &data, 8).await;
     // It was waited for, and has not given up yet.
-    assert!(
-        [nodes[0].log(), nodes[1].log()]
-            .concat()
-            .contains("a node is slow")
-    );
+    one_logs(&nodes[..2], "a node is slow").await;
     assert!(!nodes[2].log().contains("reading a chunk failed"));
     let sent = origin.sent().await - before;
     assert!(sent <= data.len() / 4 * 5, "{sent}");
