@@ -42,7 +42,7 @@ pub struct Locations {
     pub(super) places: Option<(Arc<Places>, Arc<Places>)>,
     /// Who wants it.
     pub(super) reader: Reader,
-    /// It lies in a store that only gives: its owner among the nodes has probably read all of it.
+    /// It lies in a store where others put data: its owner among the nodes may have read all of it.
     pub(super) was_learned: bool,
 }
 
@@ -65,7 +65,10 @@ impl Locations {
         });
         let places = list.first();
         let places = places.map(|(_, s)| (Arc::clone(&s.reads), Arc::clone(&s.reads_elsewhere)));
-        let is_foreign = |store: &NamedStore| !store.store.capabilities().writable;
+        let is_foreign = |store: &NamedStore| {
+            let can = store.store.capabilities();
+            can.one_server || !can.writable
+        };
         let was_learned = list.iter().any(|(_, store)| is_foreign(store));
         let place = |(location, named): (&Location, &NamedStore)| {
             let place = |store, keep| Place {

@@ -117,14 +117,13 @@ impl Pass {
             };
             let failure = match read {
                 Ok(Some(digests)) if agrees(image, *reference, length, &digests, algorithm) => {
+                    // First: a node that sees it in the record asks for it, and would read all of the data again.
+                    keep_manifest(app, image, &digests.manifest).await;
                     if reference.is_none() {
                         learn::record(app, image, url, &digests, algorithm).await?;
                     }
                     let (name, _) = digests.manifest.encode();
-                    let known = manifests.insert(name, digests.manifest);
-                    drop(permit);
-                    keep_manifest(app, image, &known.manifest).await;
-                    return Ok(known);
+                    return Ok(manifests.insert(name, digests.manifest));
                 }
                 Ok(Some(_)) => "the data is not the image's".to_owned(),
                 Ok(None) => "the data is unsafe".to_owned(),
