@@ -186,8 +186,10 @@ async fn a_node_that_is_killed_while_it_reads_for_all_costs_what_it_had_read() {
         let had_read = origin.sent().await - before;
         ended(clients.into_iter().flatten().collect()).await;
         let sent = origin.sent().await - before;
+        // Chunks that it had named and not handed on are read for their clients, beside the new reading of all.
+        let named = if is_known { 0 } else { had_read / MIB * MIB };
         assert!(
-            sent <= had_read + data.len() + MIB,
+            sent <= had_read + named + data.len() + MIB,
             "{fault}: {sent}, {had_read} before"
         );
     }
