@@ -14,7 +14,7 @@ use std::{
 };
 
 use glimpse_registry::{
-    image::Location,
+    image::{Location, PendingDelete},
     snapshot::{self, Summary},
 };
 use glimpse_replication::transport::Snapshot;
@@ -165,8 +165,12 @@ pub fn inspect(path: &Path) -> Result<(Head, Summary), BackupError> {
 }
 
 /// Makes the data directory of a node that begins a new cluster with the registry of a backup, and gives it the
-/// stores. Blocks.
-pub fn restore(config: &Config, path: &Path, now: Duration) -> Result<(), BackupError> {
+/// stores. Says what the old one was about to delete, which the new one will not. Blocks.
+pub fn restore(
+    config: &Config,
+    path: &Path,
+    now: Duration,
+) -> Result<Vec<PendingDelete>, BackupError> {
     let root = &config.node.data_dir;
     if DataDir::look(root)?.is_some() {
         return Err(BackupError::There { path: root.clone() });
@@ -174,9 +178,9 @@ pub fn restore(config: &Config, path: &Path, now: Duration) -> Result<(), Backup
     // Before anything is made.
     inspect(path)?;
     let (head, mut from) = open(path)?;
-    let files = config.stores.iter().filter(|store| store.kind == "file");
+    let stores = config.stores.iter();
     let places =
-        files.flat_map(|store| store.places().map(|(place, _)| (store.name.clone(), place)));
+        stores.flat_map(|store| store.places().map(|(place, _)| (store.name.clone(), place)));
     let places: Vec<(String, &Path)> = places.collect();
     let owner = |cluster: &str, store: &str| Owner {
         cluster: cluster.to_owned(),
@@ -215,7 +219,7 @@ pub fn restore(config: &Config, path: &Path, now: Duration) -> Result<(), Backup
             }
         }
     };
-    snapshot::restore(
+    let spared = snapshot::restore(
         &made.registry(),
         raft_id,
         rand::random(),
@@ -227,7 +231,7 @@ pub fn restore(config: &Config, path: &Path, now: Duration) -> Result<(), Backup
     for (store, place) in &places {
         owner(&head.cluster_id, store).pass_on(place, &owner(&cluster_id, store))?;
     }
-    Ok(())
+    Ok(spared)
 }
 
 /// Writes a backup of what a node has that does not run, its whole log included: for a cluster of which most nodes

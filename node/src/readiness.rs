@@ -68,7 +68,7 @@ impl Disks {
             needed,
         })
         .collect();
-        for store in config.stores.iter().filter(|store| store.kind == "file") {
+        for store in &config.stores {
             watched.extend(store.places().map(|(path, _)| Watched {
                 what: format!("store {:?}", store.name),
                 path: path.to_owned(),

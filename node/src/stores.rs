@@ -5,8 +5,9 @@
 //! is a first start on the wrong place keeps the node from starting.
 
 pub(crate) mod elsewhere;
+pub(crate) mod healing;
 pub(crate) mod health;
-mod http;
+pub(crate) mod http;
 pub(crate) mod server;
 mod shares;
 
@@ -20,7 +21,6 @@ use glimpse_cache::Keep;
 use glimpse_store::{
     Store,
     file::{self, FileStore, NotOurs, Owner, SpreadStore},
-    http::HttpStore,
     layers::{Meter, around},
 };
 
@@ -30,7 +30,6 @@ use crate::{
     config::{Config, StoreCache, StoreConfig},
     data::places::Places,
     data_dir::{DataDir, StoreRoots},
-    outbound::{Outbound, Tls},
 };
 
 use elsewhere::Elsewhere;
@@ -67,7 +66,7 @@ pub(crate) fn open(
                 let known = roots.entry(store.name.clone()).or_default();
                 open_files(config, store, known, data_dir).map_err(refused)?
             }
-            "http" => Arc::new(open_http(config, store)),
+            "http" => http::open(config, store),
             _ => server::open(store, &data_dir.identity().cluster_id)
                 .map_err(|error| refused(error.to_string()))?,
         };
@@ -82,7 +81,8 @@ pub(crate) fn open(
         let opened = around(opened, Arc::clone(&meter));
         let shares =
             read_shares(store).map_err(|problem| refused(format!("metadata_file {problem}")))?;
-        let elsewhere = cluster.filter(|_| store.kind == "file").map(|cluster| {
+        let is_remote = opened.capabilities().is_remote();
+        let elsewhere = cluster.filter(|_| !is_remote).map(|cluster| {
             let (own, cluster) = (Arc::clone(&opened), Arc::clone(cluster));
             Arc::new(Elsewhere::new(&store.name, own, cluster, store.timeout))
         });
@@ -92,7 +92,7 @@ pub(crate) fn open(
             shares,
             health: Arc::new(health.unwrap_or_default()),
             meter,
-            keep: keep(store),
+            keep: keep(store, is_remote),
             trusted: store.cache == StoreCache::Trust,
             reads: Places::new(places),
             reads_elsewhere: Places::new(places),
@@ -128,16 +128,6 @@ fn read_shares(store: &StoreConfig) -> Result<Shares, String> {
         .map_err(|cause| format!("{}: {cause}", file.display()))
 }
 
-/// Opens a store of other servers' objects. Nothing is fetched yet.
-pub(crate) fn open_http(config: &Config, store: &StoreConfig) -> HttpStore {
-    let tls = Tls {
-        insecure: store.https_insecure,
-        ca_file: store.https_ca_certificates_file.clone(),
-    };
-    let outbound = Arc::new(Outbound::new(config, tls));
-    HttpStore::new(Arc::new(http::Fetched::new(outbound)))
-}
-
 /// File systems of other machines (`f_type` of statfs(2)): NFS, SMB and CIFS, CephFS, those in user space,
 /// Lustre, GPFS, AFS, 9p, BeeGFS, OrangeFS.
 const FAR: [i64; 13] = [
@@ -157,7 +147,7 @@ const FAR: [i64; 13] = [
 ];
 
 /// What of a store goes to which tier of the cache.
-fn keep(store: &StoreConfig) -> Keep {
+fn keep(store: &StoreConfig, is_remote: bool) -> Keep {
     let near = |(path, _): (&Path, i64)| {
         // What is not mounted yet may come from anywhere.
         let is_there = path.join(file::MARKER).exists();
@@ -167,7 +157,7 @@ fn keep(store: &StoreConfig) -> Keep {
     match store.cache {
         StoreCache::None => Keep::Memory,
         StoreCache::Trust => Keep::Again,
-        StoreCache::Auto if store.kind == "file" && store.places().all(near) => Keep::Again,
+        StoreCache::Auto if !is_remote && store.places().all(near) => Keep::Again,
         StoreCache::Auto | StoreCache::Pool => Keep::Both,
     }
 }
@@ -216,7 +206,7 @@ fn open_directory(
                 store = store.name,
                 before = other.store,
                 "a store has another name than when its directory was taken: images of the old name \
-                 are answered 503 until a store has it again"
+                 get the new one when they are read"
             );
             owner = other;
         }
@@ -297,7 +287,8 @@ fn warn_of_missing(config: &Config, known: &StoreRoots) {
             tracing::warn!(
                 store = name,
                 directories = ?roots,
-                "a store of an earlier start is not configured: images in it are answered 503"
+                "a store of an earlier start is not configured: images in it are answered 503, unless \
+                 another store has its directory"
             );
         }
     }

@@ -105,6 +105,13 @@ pub struct Location {
     pub metadata: BTreeMap<String, String>,
 }
 
+impl Location {
+    /// Whether one of them is in the store of that name.
+    pub fn any_in(locations: &[Self], store: &str) -> bool {
+        locations.iter().any(|location| location.store == store)
+    }
+}
+
 impl fmt::Debug for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Location")
@@ -254,6 +261,11 @@ impl Image {
     /// such image.
     pub fn is_deleted(&self) -> bool {
         self.status == Status::PendingDelete
+    }
+
+    /// Whether it has a copy in the store of that name.
+    pub fn is_in(&self, store: &str) -> bool {
+        Location::any_in(&self.locations, store)
     }
 
     /// About how many bytes the record takes in memory: what bounds a page of a listing.

@@ -20,11 +20,14 @@ use crate::{
     OpenError,
     cluster::Cluster,
     encoding::{decode, encode, fault},
-    image::{Location, Timestamp},
+    image::{Location, PendingDelete, Timestamp},
     query::Direction,
     state::State,
     store::{Remember, Store},
-    tables::{ALL, CLUSTER_KEY, Definition, META, META_KEY, Meta, TABLE_FORMAT},
+    tables::{
+        ALL, CLUSTER_KEY, DELETES_BY_IMAGE, Definition, META, META_KEY, Meta, PENDING_DELETES,
+        TABLE_FORMAT,
+    },
     view::View,
 };
 
@@ -302,6 +305,24 @@ pub(crate) fn leave_nodes(transaction: &WriteTransaction) -> Result<(), Fault> {
     Ok(())
 }
 
+/// Empties the queue of deletes. The cluster that was has gone on after its snapshot: what lies at these locations now
+/// may be new.
+pub(crate) fn take_deletes(transaction: &WriteTransaction) -> Result<Vec<PendingDelete>, Fault> {
+    let open = |table: Definition| {
+        transaction
+            .open_table(table.stored())
+            .map_err(fault(IMPORT))
+    };
+    open(DELETES_BY_IMAGE)?
+        .retain(|_, _| false)
+        .map_err(fault(IMPORT))?;
+    let (mut queue, mut taken) = (open(PENDING_DELETES)?, Vec::new());
+    while let Some((_, pending)) = queue.pop_first().map_err(fault(IMPORT))? {
+        taken.push(decode(IMPORT, pending.value())?);
+    }
+    Ok(taken)
+}
+
 /// What a snapshot holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Summary {
@@ -347,7 +368,7 @@ const PAGE: usize = 1000;
 const CACHE: usize = 64 << 20;
 
 /// Makes the registry of a new cluster, of which `raft_id` is the only node so far, in `dir`. `id`: any random
-/// number. `seen` is shown every location. Blocks.
+/// number. `seen` is shown every location. Gives back the deletes that were queued, and are not any more. Blocks.
 ///
 /// # Errors
 /// There is one already, the snapshot is damaged, or the disk fails; what was made then is to be removed.
@@ -357,7 +378,7 @@ pub fn restore(
     id: u64,
     from: &mut dyn io::Read,
     seen: &mut dyn FnMut(&Location),
-) -> Result<LogIndex, OpenError> {
+) -> Result<Vec<PendingDelete>, OpenError> {
     let failed = |error| OpenError::Io {
         path: dir.to_owned(),
         error,
@@ -368,14 +389,14 @@ pub fn restore(
     }
     std::fs::create_dir_all(dir).map_err(failed)?;
     let mut store = Store::open(&path, CACHE, Remember::STANDARD)?;
-    let index = store.begin_with(from);
-    let index = index.map_err(|fault| OpenError::Tables(fault.to_string()))?;
+    let begun = store.begin_with(from);
+    let (index, deletes) = begun.map_err(|fault| OpenError::Tables(fault.to_string()))?;
     each_location(&store.reader().view(), seen)
         .map_err(|error| OpenError::Tables(error.to_string()))?;
     drop(store);
     let log = RealDisk::new(dir.join("log")).map_err(failed)?;
     glimpse_replication::begin_at(Arc::new(log), raft_id, index, id)?;
-    Ok(index)
+    Ok(deletes)
 }
 
 fn each_location(view: &View, seen: &mut dyn FnMut(&Location)) -> Result<(), crate::Error> {

@@ -30,6 +30,7 @@ use crate::{
     changes::{ALL, Changes},
     checkpoint,
     encoding::{decode_envelope, encode, fault},
+    image::PendingDelete,
     image::{Image, ImageId, Timestamp},
     layers::Value,
     machine::decide,
@@ -264,13 +265,18 @@ impl Store {
         self.shared.now.write().meta_mut().counters.next_row += rows;
     }
 
-    /// Takes over the state of a cluster that was; says at which entry it stands.
-    pub(crate) fn begin_with(&mut self, from: &mut dyn io::Read) -> Result<LogIndex, Fault> {
+    /// Takes over the state of a cluster that was; says at which entry it stands, and which deletes it had before it.
+    pub(crate) fn begin_with(
+        &mut self,
+        from: &mut dyn io::Read,
+    ) -> Result<(LogIndex, Vec<PendingDelete>), Fault> {
+        let mut deletes = Vec::new();
         self.replace(|transaction| {
             snapshot::import(transaction, None, from)?;
+            deletes = snapshot::take_deletes(transaction)?;
             snapshot::leave_nodes(transaction)
         })?;
-        Ok(self.durable_index())
+        Ok((self.durable_index(), deletes))
     }
 
     /// Replaces all tables, durably and at once.

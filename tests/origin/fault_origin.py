@@ -24,6 +24,10 @@ bytes of the body (or milliseconds, where so said):
   corrupt:N      byte N is flipped
   nohead         405 to HEAD
   flaky:N        503 to the first N requests for that path, then fine
+  status:N       status N, with Retry-After
+  once:N         the same to the first request for that path, then fine
+  changing:N     close:N, with another ETag each time
+  expiring:N     close:N, and 401 from then on
   mixed:N        of the requests for that path by turns: 503, close:N, stall:N, and fine
   redirect:N     status N (default 302) to the same file without fault
   away:N         status N (default 302) to the URL that is the query
@@ -94,9 +98,8 @@ class Origin(socketserver.StreamRequestHandler):
                 turn = seen[target] = seen.get(target, 0) + 1
             while turn > (n or 0) and not os.path.exists(os.path.join(FOLDER, "open")):
                 time.sleep(0.01)
-        with open(path, "rb") as f:
-            data = f.read()
-        size, start, end, status, crange = len(data), 0, len(data), "200 OK", None
+        size = os.path.getsize(path)
+        start, end, status, crange = 0, size, "200 OK", None
         r = re.fullmatch(r"bytes=(\d*)-(\d*)", headers.get("range", ""))
         if r and (r[1] or r[2]) and fault != "ignorerange":
             if r[1]:
@@ -109,14 +112,29 @@ class Origin(socketserver.StreamRequestHandler):
             if fault == "wrongrange":
                 start, end = (start - 1, end - 1) if start else (1, min(end + 1, size))
             status, crange = "206 Partial Content", f"bytes {start}-{end - 1}/{size}"
-        body = data[start:end]
-        length = len(body)
+        length = end - start
+        with open(path, "rb") as f:
+            f.seek(start)
+            body = f.read(length if method == "GET" else 0)
         half = length // 2 if n is None else n
         if fault == "flaky":
             with lock:
                 seen[target] = seen.get(target, 0) + 1
                 if seen[target] <= (1 if n is None else n):
                     return self.plain("503 Service Unavailable")
+        tag = os.stat(path).st_mtime_ns
+        if fault in ("status", "once", "changing", "expiring"):
+            with lock:
+                turn = seen[target] = seen.get(target, 0) + 1
+            if fault == "changing":
+                fault, tag = "close", turn
+            elif fault == "expiring":
+                if turn > 1:
+                    return self.plain("401 Unauthorized")
+                fault = "close"
+            elif fault == "status" or turn == 1:
+                self.head(f"{n} Refused", Retry_After=1, Content_Length=0)
+                return True
         if fault == "mixed" and method == "GET":
             with lock:
                 turn = seen[target] = seen.get(target, 0) + 1
@@ -142,7 +160,7 @@ class Origin(socketserver.StreamRequestHandler):
         chunked = fault in ("chunked", "badchunk", "cutchunk")
         unsized = chunked or fault == "nolength"
         last = fault in ("close", "reset", "stall", "longer", "shorter", "nolength", "badchunk", "cutchunk")
-        self.head(status, Content_Type="application/octet-stream", ETag=f'"{os.stat(path).st_mtime_ns:x}"',
+        self.head(status, Content_Type="application/octet-stream", ETag=f'"{tag:x}"',
                   Accept_Ranges="bytes" if fault in ("ok", "delay", "held", "flaky") else None, Content_Range=crange,
                   Content_Length=None if unsized else length, Transfer_Encoding="chunked" if chunked else None,
                   Connection="close" if last else None)

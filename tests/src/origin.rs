@@ -60,7 +60,8 @@ impl Origin {
         std::fs::remove_file(self.path(name)).expect("a file");
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    /// Where it lies.
+    pub fn path(&self, name: &str) -> PathBuf {
         self.folder.path().join("www").join(name)
     }
 

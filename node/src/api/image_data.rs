@@ -37,6 +37,7 @@ use crate::{
     },
     serve::Client,
     signatures::{self, Signature},
+    stores::healing,
 };
 
 /// Who wants no more than this of an image waits for it; more is a copy of its data.
@@ -214,6 +215,7 @@ pub(crate) async fn download(
     let image = authorize::find(&view, context, id)?;
     check(app, context, &image, rules)?;
     drop(view);
+    let image = healing::heal(app, image).await;
     if image.status == Status::Deactivated && !context.is_admin {
         return Err(ApiError::new(
             StatusCode::FORBIDDEN,

@@ -10,6 +10,7 @@ use crate::{
     api::{attribute::LAST_IMPORT_ERROR, authorize, timestamp},
     app::App,
     auth::Context,
+    outbound::without_credentials,
     policy::protection::Action,
     stores::elsewhere::HOLDER,
 };
@@ -160,7 +161,7 @@ fn locations(out: &mut Vec<u8>, app: &App, context: &Context, image: &Image) {
             .max_by_key(|location| weight(location))
         {
             out.extend_from_slice(b",\"direct_url\":");
-            string(out, &best.url);
+            string(out, &without_credentials(&best.url));
         }
     }
     if api.show_multiple_locations {
@@ -173,7 +174,7 @@ fn locations(out: &mut Vec<u8>, app: &App, context: &Context, image: &Image) {
 /// Appends `{"url":..., "metadata":{...}}`.
 pub(super) fn location(out: &mut Vec<u8>, location: &Location) {
     out.extend_from_slice(b"{\"url\":");
-    string(out, &location.url);
+    string(out, &without_credentials(&location.url));
     out.extend_from_slice(b",\"metadata\":{\"store\":");
     string(out, &location.store);
     for (name, value) in location
@@ -307,5 +308,20 @@ mod tests {
             value,
             serde_json::json!({"url": "file:///x", "metadata": {"store": "local", "k": "v"}})
         );
+    }
+
+    #[test]
+    fn no_location_is_shown_with_the_credentials_of_a_store() {
+        for scheme in ["s3", "swift+https", "vsphere"] {
+            let old = Location {
+                url: format!("{scheme}://user:se/cr@et@host/a/b"),
+                store: String::new(),
+                metadata: [].into(),
+            };
+            let mut out = Vec::new();
+            location(&mut out, &old);
+            let shown: serde_json::Value = serde_json::from_slice(&out).unwrap();
+            assert_eq!(shown["url"], format!("{scheme}://host/a/b"));
+        }
     }
 }

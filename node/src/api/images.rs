@@ -37,6 +37,7 @@ use crate::{
     key_manager,
     policy::{self, image::check_project},
     signatures,
+    stores::healing,
 };
 
 /// How often a PATCH, a conditional DELETE or the removal of a copy starts over because somebody else was faster. Who has
@@ -348,7 +349,7 @@ pub(super) async fn update(
                 let image = result?;
                 if placed {
                     // A location may have gone.
-                    app.data.reaper_wake.notify_one();
+                    app.data.reaper_wake.send_replace(());
                 }
                 return show_response(app, context, &image, room);
             }
@@ -415,7 +416,7 @@ pub(super) async fn delete(
         match deleted {
             Ok(()) => {
                 app.data.end_uploads(image.id);
-                app.data.reaper_wake.notify_one();
+                app.data.reaper_wake.send_replace(());
                 delete_key(app, &image, headers).await;
                 return Ok(no_content());
             }
@@ -466,10 +467,11 @@ async fn delete_key(app: &App, image: &Image, headers: &HeaderMap) {
 /// The image of the path as it is now, if it exists for the caller.
 pub(super) async fn find(app: &App, context: &Context, id: &str) -> Result<Arc<Image>, ApiError> {
     let now = app.registry.confirm().await?;
-    match near(app, context, id) {
-        Some(image) => Ok(image),
-        None => authorize::find(&app.registry.read_at(now)?, context, id),
-    }
+    let image = match near(app, context, id) {
+        Some(image) => image,
+        None => authorize::find(&app.registry.read_at(now)?, context, id)?,
+    };
+    Ok(healing::heal(app, image).await)
 }
 
 /// The image as this node has it, which costs those who write nothing, as a view would. `None` says nothing: members come

@@ -432,10 +432,9 @@ fn targets(
         }));
     }
     if asked.source == Source::Store {
-        let holds = |name: &String| image.locations.iter().any(|l| l.store == *name);
         if asked.all_stores {
-            stores.retain(|name| !holds(name));
-        } else if let Some(held) = stores.iter().find(|name| holds(name)) {
+            stores.retain(|name| !image.is_in(name));
+        } else if let Some(held) = stores.iter().find(|name| image.is_in(name)) {
             return Err(Rejection::StoreHolds(held.clone()).into());
         }
     }

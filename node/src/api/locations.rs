@@ -200,7 +200,7 @@ pub(super) async fn remove_from_store(
             .set_data(image.id, image.version, attributes, data, None);
         match set.await {
             Ok(_) => {
-                app.data.reaper_wake.notify_one();
+                app.data.reaper_wake.send_replace(());
                 return Ok(images::no_content());
             }
             Err(RegistryError::Rejected(Rejection::VersionConflict { .. })) => {}

@@ -65,16 +65,35 @@ impl<'a> Namer<'a> {
             && view.id_taken(other)?
         {
             Some("it is named after another image, and would be deleted with that")
-        } else if image
-            .locations
-            .iter()
-            .any(|location| location.store == store)
-        {
+        } else if image.is_in(store) {
             Some("the image has a copy in this store")
         } else if view.is_leaving(image.id, store)? {
             Some("the image's copy in this store is still being deleted")
         } else {
             None
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::data::tests::rig::{Rig, person};
+
+    #[tokio::test]
+    async fn no_object_is_named_while_its_delete_is_queued() {
+        let (rig, admin) = (Rig::new(), person("p", &["admin"], true));
+        let (id, registry) = (rig.image().await, &rig.app.registry);
+        rig.locate(id, &[("ceph", "rbd://x")]).await;
+        rig.locate(id, &[("web", "http://host/x")]).await;
+        let image = rig.record(id);
+        let refusal = || Namer::new(&admin, &image).refusal(&registry.read_local(), "ceph", "x");
+        assert!(refusal().unwrap().unwrap().contains("being deleted"));
+        let queued = registry.read_local().pending_deletes(0, 1).unwrap();
+        registry
+            .data_reaped(vec![queued[0].sequence])
+            .await
+            .unwrap();
+        assert_eq!(refusal().unwrap(), None);
     }
 }

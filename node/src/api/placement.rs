@@ -264,10 +264,7 @@ impl Placement {
         }
         let (store, _) = found.as_ref().ok_or(BadLocation::Invalid)?;
         // One object has several spellings, and would be deleted with the first of them.
-        let is_there = data
-            .locations
-            .iter()
-            .any(|location| location.store == store.name);
+        let is_there = Location::any_in(&data.locations, &store.name);
         if is_there && store.store.capabilities().writable {
             return Err(BadLocation::Duplicate);
         }

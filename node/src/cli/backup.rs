@@ -22,6 +22,7 @@ use crate::{
     backup::{self, BackupError},
     clock::SystemClock,
     config::Config,
+    outbound::shown,
 };
 
 /// For a node that writes its registry down.
@@ -136,14 +137,21 @@ fn restore(config: &Config, file: &Path, now: Duration) -> Result<(), String> {
     let root = &config.node.data_dir;
     let root = std::path::absolute(root).unwrap_or_else(|_| root.clone());
     let restored = backup::restore(config, file, now);
-    if restored.is_ok() {
+    if let Ok(spared) = &restored {
+        for pending in spared {
+            let said = format!(
+                "was to be deleted, and is left alone: {}\n",
+                shown(&pending.location.url)
+            );
+            print(said.as_bytes(), 0);
+        }
         let said = format!(
             "a new cluster begins in {}: now start the node\n",
             root.display()
         );
         print(said.as_bytes(), 0);
     }
-    restored.map_err(|error| {
+    restored.map(drop).map_err(|error| {
         let half = matches!(error, BackupError::Registry(_) | BackupError::Store(_));
         let root = root.display();
         match half {

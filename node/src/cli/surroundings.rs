@@ -28,9 +28,6 @@ pub(super) fn warnings(config: &Config) -> Vec<Problem> {
         found.push(Problem::new("node.data_dir", problem.to_string()));
     }
     for (index, store) in config.stores.iter().enumerate() {
-        if store.kind != "file" {
-            continue;
-        }
         if let Some(message) = stores::metadata_problem(store) {
             let key = format!("stores[{index}].metadata_file");
             found.push(Problem::new(key, message));

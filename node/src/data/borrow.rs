@@ -8,7 +8,6 @@ use glimpse_registry::image::{Image, ManifestRef};
 use http::Request;
 use tokio::time::timeout;
 
-use super::hashes::hex;
 use crate::{app::App, cluster::Purpose, stores::elsewhere::HOLDER};
 
 /// Bytes beside the names of chunks.
@@ -30,7 +29,7 @@ pub(super) async fn from_others(
         .div_ceil(u64::from(reference.chunk_size.max(1)));
     let most = usize::try_from(OVERHEAD + chunks * 40).ok()?;
     for node in cluster.others(holder.map(String::as_str)) {
-        let uri = format!("/manifests/{}", hex(&reference.name));
+        let uri = format!("/manifests/{}", hex::encode(reference.name));
         let request = Request::get(uri).body(Body::empty()).ok()?;
         let asked = async {
             let response = cluster

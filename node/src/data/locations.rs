@@ -65,11 +65,9 @@ impl Locations {
         });
         let places = list.first();
         let places = places.map(|(_, s)| (Arc::clone(&s.reads), Arc::clone(&s.reads_elsewhere)));
-        let is_foreign = |store: &NamedStore| {
-            let can = store.store.capabilities();
-            can.one_server || !can.writable
-        };
-        let was_learned = list.iter().any(|(_, store)| is_foreign(store));
+        let was_learned = list
+            .iter()
+            .any(|(_, named)| named.store.capabilities().is_remote());
         let place = |(location, named): (&Location, &NamedStore)| {
             let place = |store, keep| Place {
                 name: named.name.clone(),

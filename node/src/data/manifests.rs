@@ -8,7 +8,7 @@ use glimpse_registry::image::ManifestRef;
 use http::HeaderValue;
 use parking_lot::Mutex;
 
-use super::{hashes::hex, rebuild::Rebuilds};
+use super::rebuild::Rebuilds;
 use crate::config::CacheConfig;
 
 /// About what a manifest takes beside the names of its chunks, bytes.
@@ -152,7 +152,7 @@ fn check(known: Arc<Known>, reference: &ManifestRef) -> Result<Arc<Known>, Manif
 fn etag(name: ManifestName) -> HeaderValue {
     let mut text = String::with_capacity(66);
     text.push('"');
-    text.push_str(&hex(&name.0));
+    text.push_str(&hex::encode(name.0));
     text.push('"');
     HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("\"\""))
 }

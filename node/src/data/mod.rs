@@ -52,7 +52,7 @@ pub(crate) mod tests;
 use std::{
     collections::{BTreeSet, HashMap},
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -60,7 +60,7 @@ use std::{
 
 use glimpse_registry::image::{ImageId, UploadId};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::config::CacheConfig;
@@ -90,8 +90,8 @@ pub struct DataState {
     pub counters: Counters,
     /// What the log said of damaged data lately.
     pub said: said::Said,
-    /// Wakes the reaper: something was deleted.
-    pub reaper_wake: Notify,
+    /// Wakes the reapers: something was deleted.
+    pub reaper_wake: watch::Sender<()>,
     /// Tasks that run here.
     pub jobs: crate::jobs::Jobs,
     /// By store, the keys under which uploads met an object that should not be there.
@@ -99,8 +99,8 @@ pub struct DataState {
     /// Uploads that a task of this process owns, to which image, and what tells the task that the
     /// image is gone; the reaper leaves them alone.
     live: Mutex<HashMap<UploadId, (ImageId, CancellationToken)>>,
-    /// Held by whoever removes what a dead upload left.
-    resolving: tokio::sync::Mutex<()>,
+    /// Held by whoever removes what a dead upload to an image left.
+    resolving: Mutex<HashMap<ImageId, Weak<tokio::sync::Mutex<()>>>>,
     /// The tasks of uploads: they finish their clean-up even when the client is gone.
     tasks: TaskTracker,
 }
@@ -119,11 +119,11 @@ impl DataState {
             holders: once::holders::Holders::default(),
             counters: Counters::default(),
             said: said::Said::default(),
-            reaper_wake: Notify::default(),
+            reaper_wake: watch::Sender::default(),
             jobs: crate::jobs::Jobs::default(),
             leftovers: Mutex::default(),
             live: Mutex::default(),
-            resolving: tokio::sync::Mutex::default(),
+            resolving: Mutex::default(),
             tasks: TaskTracker::default(),
         }
     }
@@ -134,13 +134,16 @@ impl DataState {
         let mut leftovers = self.leftovers.lock();
         if leftovers.len() < MAX_LEFTOVERS {
             leftovers.insert((store, id));
-            self.reaper_wake.notify_one();
+            self.reaper_wake.send_replace(());
         }
     }
 
-    /// What was reported since the last call.
-    pub fn take_leftovers(&self) -> BTreeSet<(String, ImageId)> {
-        std::mem::take(&mut self.leftovers.lock())
+    /// What was reported of these stores since the last call.
+    pub fn take_leftovers(&self, of: impl Fn(&str) -> bool) -> BTreeSet<(String, ImageId)> {
+        self.leftovers
+            .lock()
+            .extract_if(.., |(store, _)| of(store))
+            .collect()
     }
 
     /// Puts back what could not be looked at, for the next try.

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::{
     borrow,
     gather::Gather,
-    hashes::{Algorithm, Digests, Pair, hex},
+    hashes::{Algorithm, Digests, Pair},
     learn,
     locations::{Locations, Place},
     manifests::{Known, ManifestError},
@@ -239,8 +239,8 @@ impl Pass {
             None => Default::default(),
         };
         Ok(Some(Digests {
-            md5: hex(&md5),
-            hash: hex(&hash),
+            md5: hex::encode(md5),
+            hash: hex::encode(hash),
             signed: Vec::new(),
             manifest: found,
         }))

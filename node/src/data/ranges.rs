@@ -1,8 +1,6 @@
 //! All of an object by several ranges at once, in their order: a connection is often slower than its server, and each
 //! request waits for its answer. A store for which requests are dear is asked once.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use futures_util::{
     StreamExt as _, TryStreamExt as _,
@@ -10,7 +8,6 @@ use futures_util::{
 };
 use glimpse_cache::{CHUNK_SIZE, chunk_len};
 use glimpse_store::StoreError;
-use tokio::time::sleep;
 
 use super::{
     locations::{Locations, Place},
@@ -19,10 +16,6 @@ use super::{
 
 /// Ranges that are read at once, each of a chunk. No key: more would hold more memory for each image that is read.
 const AT_ONCE: usize = 8;
-
-/// How often one is asked for where the store does not answer, after a pause that doubles each time.
-const TRIES: u32 = 4;
-const PAUSE: Duration = Duration::from_millis(100);
 
 /// The `length` bytes that are at one of the locations, of the data that the store names so: parts of what changed
 /// meanwhile, or of copies that differ, would make up what never was.
@@ -54,17 +47,8 @@ async fn chunk(
     data: &str,
 ) -> Result<Vec<Bytes>, StoreError> {
     let offset = u64::from(index) * u64::from(CHUNK_SIZE);
-    let read = async || {
-        let _place = locations.place().await;
-        let range = offset..offset + u64::from(len);
-        let stream = place.store.get_part(&place.url, range, data).await?;
-        whole(stream, offset, len).await
-    };
-    for tried in 1..TRIES {
-        match read().await {
-            Err(StoreError::Unavailable(_)) => sleep(PAUSE * 2_u32.pow(tried - 1)).await,
-            read => return read,
-        }
-    }
-    read().await
+    let _place = locations.place().await;
+    let range = offset..offset + u64::from(len);
+    let stream = place.store.get_part(&place.url, range, data).await?;
+    whole(stream, offset, len).await
 }

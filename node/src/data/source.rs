@@ -278,7 +278,7 @@ impl ChunkSource {
             chunk: self.chunk,
         };
         let can = place.store.capabilities();
-        (can.one_server || !can.writable).then_some((&self.app.data.outages, asked))
+        can.is_remote().then_some((&self.app.data.outages, asked))
     }
 
     /// Who gave what was read last; `None`: nothing was read.

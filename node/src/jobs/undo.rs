@@ -48,8 +48,7 @@ impl Job {
         };
         let key = self.image.to_string();
         for store in &task.made.plan.stores {
-            let has = |image: &_| holds(image, store);
-            if image.as_deref().is_some_and(has) {
+            if image.as_ref().is_some_and(|image| image.is_in(store)) {
                 continue;
             }
             // A store that is gone has taken its data with it.
@@ -78,7 +77,7 @@ impl Job {
         let until = Instant::now() + self.app.config.limits.upload_lease / 2;
         self.app.registry.claim_task(self.id).await?;
         let image = self.app.registry.read_local().image(self.image)?;
-        if image.is_some_and(|image| holds(&image, &named.name)) {
+        if image.is_some_and(|image| image.is_in(&named.name)) {
             return Ok(());
         }
         let removed = timeout_at(until, objects::remove_key(named, key)).await;
@@ -94,9 +93,55 @@ impl Job {
     }
 }
 
-fn holds(image: &glimpse_registry::image::Image, store: &str) -> bool {
-    image
-        .locations
-        .iter()
-        .any(|location| location.store == store)
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use glimpse_registry::{
+        command::Command,
+        image::Timestamp,
+        task::{NewTask, Plan, Source, TaskCommand, TaskId, TaskKind},
+    };
+    use glimpse_store::testing::put;
+
+    use super::*;
+    use crate::data::tests::rig::Rig;
+
+    #[tokio::test]
+    async fn nothing_is_removed_from_a_server_once_the_task_is_another_nodes() {
+        let rig = Rig::new();
+        let (registry, named) = (&rig.app.registry, rig.app.stores.get("local").unwrap());
+        for (node, stays) in [(1, false), (2, true)] {
+            let (id, image) = (TaskId::from_random(rand::random()), rig.image().await);
+            let task = NewTask {
+                kind: TaskKind::ApiImageImport,
+                owner: None,
+                user: None,
+                request: None,
+                input: String::new(),
+                plan: Plan {
+                    source: Source::Web { uri: String::new() },
+                    stores: vec![named.name.clone()],
+                    must_succeed: true,
+                    inject: false,
+                    keep: 0,
+                },
+            };
+            let task = registry.begin_task(id, image, task, None, Duration::ZERO, 9);
+            let job = Job::new(&rig.app, &task.await.unwrap()).unwrap();
+            let command = TaskCommand::Claim {
+                node,
+                incarnation: 99,
+                lease_until: Timestamp(u64::MAX),
+            };
+            registry
+                .propose(Command::Task { id, command })
+                .await
+                .unwrap();
+            let key = image.to_string();
+            let stored = put(&*named.store, &key, None, &"data".into(), 4).await;
+            assert_eq!(job.remove_on_server(named, &key).await.is_err(), stays);
+            assert_eq!(named.store.stat(&stored.unwrap().url).await.is_ok(), stays);
+        }
+    }
 }

@@ -1,6 +1,7 @@
 //! The client: every hop goes through the filter, connections go to addresses that it let through.
 
 use std::{
+    borrow::Cow,
     ops::Range,
     path::PathBuf,
     sync::{Arc, OnceLock},
@@ -301,13 +302,25 @@ impl Outbound {
 
 /// The URL without what may be secret in it: user, password, query and fragment. For the log.
 pub fn shown(url: &str) -> String {
-    let Ok(mut url) = Url::parse(url) else {
+    let Ok(mut url) = Url::parse(&without_credentials(url)) else {
         return "(no URL)".to_owned();
     };
     // Fails where there cannot be any.
     let _none = (url.set_username(""), url.set_password(None));
     url.set_query(None);
     url.set_fragment(None);
+    url.into()
+}
+
+/// A location without the credentials of a store that other services wrote into those of S3, Swift and VMware. They may
+/// have any character, slashes too.
+pub fn without_credentials(url: &str) -> Cow<'_, str> {
+    if let Some((scheme, rest)) = url.split_once("://")
+        && matches!(scheme.split('+').next(), Some("s3" | "swift" | "vsphere"))
+        && let Some((_, place)) = rest.rsplit_once('@')
+    {
+        return format!("{scheme}://{place}").into();
+    }
     url.into()
 }
 

@@ -198,7 +198,8 @@ impl Fetch {
             let (head, skip) = understand(&response, self.at, Some(&range))?;
             let before = self.head.size;
             let same_size = before.is_none() || head.size.is_none() || head.size == before;
-            let same = skip == 0 || head.validator.as_ref() == Some(&validator);
+            // Not every server heeds `If-Range`.
+            let same = head.validator.map_or(skip == 0, |now| now == validator);
             if !(same_size && same) {
                 return Err(FetchError::Cut("its data changed meanwhile".to_owned()));
             }

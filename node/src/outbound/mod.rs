@@ -14,7 +14,7 @@ mod filter;
 #[cfg(test)]
 mod tests;
 
-pub use client::{Follow, Head, Outbound, Tls, shown};
+pub use client::{Follow, Head, Outbound, Tls, shown, without_credentials};
 pub use dns::{Dns, SystemDns};
 pub use error::FetchError;
 pub(crate) use error::chain;

@@ -2,7 +2,10 @@
 //!
 //! Whether it is away is found by probes alone. What fails for a client may be one damaged object.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::OnceLock,
+    time::{Duration, Instant},
+};
 
 use glimpse_store::{Store, StoreError};
 use parking_lot::Mutex;
@@ -18,6 +21,8 @@ const PROBE_KEY: &str = "00000000-glimpse-probe";
 pub struct Health {
     /// Why the last probe failed.
     failure: Mutex<Option<StoreError>>,
+    /// Set by the first one that did not.
+    reached: OnceLock<()>,
     /// When it was last late with a chunk.
     late: Mutex<Option<Instant>>,
     probe_interval: Duration,
@@ -40,6 +45,11 @@ impl Health {
     /// Why it cannot be used, as of the last probe.
     pub fn check(&self) -> Result<(), StoreError> {
         self.failure.lock().clone().map_or(Ok(()), Err)
+    }
+
+    /// Whether a probe has ever been answered.
+    pub(super) fn was_reached(&self) -> bool {
+        self.reached.get().is_some()
     }
 
     /// Whether other copies are better asked first.
@@ -66,6 +76,11 @@ pub(crate) async fn probe(store: &dyn Store, patience: Duration) -> Result<(), S
             Err(_) => return Err(StoreError::silent(patience)),
         }
     }
+    // Who may not look at it may still use its objects.
+    if let Ok(Err(StoreError::NotFound)) = timeout(patience, store.find_place()).await {
+        let why = "its bucket or container is not there (create_bucket, create_container)";
+        return Err(StoreError::Unavailable(why.to_owned()));
+    }
     Ok(())
 }
 
@@ -79,6 +94,9 @@ pub(crate) async fn watch(named: NamedStore) {
     } = named;
     loop {
         let failure = probe(store.as_ref(), health.timeout).await.err();
+        if failure.is_none() {
+            health.reached.get_or_init(|| ());
+        }
         let before = std::mem::replace(&mut *health.failure.lock(), failure.clone());
         match (before, failure) {
             (None, Some(error)) => tracing::error!(store = name, %error, "a store cannot be used"),

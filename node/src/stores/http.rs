@@ -11,31 +11,43 @@ use futures_util::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
-use glimpse_store::{Stat, StoreError, http::Fetcher};
-
+use glimpse_store::{
+    Stat, Store, StoreError,
+    http::{Fetcher, HttpStore},
+    layers::{Reopen, around},
+};
 use parking_lot::Mutex;
 
-use crate::outbound::{Fetch, FetchError, Follow, Outbound, shown};
+use crate::{
+    config::{Config, StoreConfig},
+    outbound::{Fetch, FetchError, Follow, Outbound, Tls, shown},
+};
 
 /// Answers that stand at once, and for how long. No keys: they cost a connection each, and a reader comes
 /// back at once or not at all.
 const STANDING: usize = 16;
 const STANDS: Duration = Duration::from_secs(10);
 
-/// See the module.
-pub(super) struct Fetched {
-    outbound: Arc<Outbound>,
-    standing: Arc<Standing>,
+/// Opens a store of other servers' objects. Nothing is fetched yet.
+///
+/// [`Outbound`] has deadlines of its own, and goes on after a cut only where it can tell that the data is still the same:
+/// what is left to a layer is to begin again. There is no limit of calls, which one user's server would take from all.
+pub(crate) fn open(config: &Config, store: &StoreConfig) -> Arc<dyn Store> {
+    let tls = Tls {
+        insecure: store.https_insecure,
+        ca_file: store.https_ca_certificates_file.clone(),
+    };
+    let driver = HttpStore::new(Arc::new(Fetched {
+        outbound: Arc::new(Outbound::new(config, tls)),
+        standing: Arc::default(),
+    }));
+    around(Arc::new(driver), Arc::new(Reopen(store.settings("").retry)))
 }
 
-impl Fetched {
-    /// By this client.
-    pub(super) fn new(outbound: Arc<Outbound>) -> Self {
-        Self {
-            outbound,
-            standing: Arc::default(),
-        }
-    }
+/// See the module.
+struct Fetched {
+    outbound: Arc<Outbound>,
+    standing: Arc<Standing>,
 }
 
 /// Answers that have more than was asked for, with their URLs; the oldest first.
@@ -137,3 +149,6 @@ fn told(url: &str, error: FetchError) -> StoreError {
         | FetchError::Slow => StoreError::Unavailable(error.to_string()),
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -238,7 +238,7 @@ fn uuid(number: u8) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_under_another_name_opens_and_finds_its_data_again_under_its_own() {
+async fn a_store_finds_its_data_under_another_name_and_again_under_its_own() {
     let temp = tempfile::tempdir().unwrap();
     let mut config = config(temp.path());
     let id = serving(&config, async |api, _| {
@@ -248,13 +248,13 @@ async fn a_store_under_another_name_opens_and_finds_its_data_again_under_its_own
     })
     .await;
     let file = format!("/v2/images/{id}/file");
-    for (name, status) in [("renamed", 503), ("local", 200)] {
+    for name in ["renamed", "local"] {
         fs::remove_dir_all(temp.path().join("data/cache")).unwrap();
         fs::create_dir(temp.path().join("data/cache")).unwrap();
         config.stores[0].name = name.to_owned();
         serving(&config, async |api, admin| {
             assert_status(&call(admin, "GET", "/ready", "").await, 200);
-            assert_status(&call(api, "GET", &file, "").await, status);
+            assert_status(&call(api, "GET", &file, "").await, 200);
         })
         .await;
     }

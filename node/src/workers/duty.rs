@@ -102,3 +102,41 @@ impl Duty {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use glimpse_registry::{cluster::ClusterCommand, command::Command};
+    use glimpse_tests::eventually;
+
+    use super::*;
+    use crate::data::tests::rig::Rig;
+
+    #[tokio::test]
+    async fn work_renews_its_lease_and_ends_with_it() {
+        let (rig, lease) = (Rig::new(), Duration::from_secs(3600));
+        let (registry, mut duty) = (&rig.app.registry, Duty::new("any", Some(lease)));
+        let held = || registry.read_local().cluster().unwrap().duties.remove(0);
+        assert!(duty.take(registry).await.unwrap());
+        let (first, soon) = (held(), Some(Instant::now() + lease / 4));
+
+        duty.until = soon;
+        let work = eventually("a new lease", async || (held() != first).then_some(()));
+        assert_eq!(duty.during(registry, work).await, Some(()));
+
+        let taken = ClusterCommand::TakeDuty {
+            duty: cluster::Duty {
+                incarnation: 99,
+                ..held()
+            },
+            stood_still: Some(held().lease_until),
+        };
+        registry.propose(Command::Cluster(taken)).await.unwrap();
+        duty.until = soon;
+        assert_eq!(duty.during(registry, pending::<()>()).await, None);
+
+        duty.until = Some(Instant::now());
+        assert_eq!(duty.during(registry, async {}).await, None);
+    }
+}

@@ -150,8 +150,9 @@ pub fn spawn_all(app: &Arc<App>, shutdown: &CancellationToken) -> WorkersHandle 
         tasks: JoinSet::new(),
         statuses: Vec::new(),
     };
-    let reaper = reaper::Reaper::new(Arc::clone(app), config.reaper.clone());
-    handle.spawn(reaper, config.clone(), shutdown.clone());
+    for reaper in reaper::Reaper::all(app) {
+        handle.spawn(reaper, config.clone(), shutdown.clone());
+    }
     let policy = policy::PolicyReader::new(Arc::clone(app));
     handle.spawn(policy, config.clone(), shutdown.clone());
     let prefetcher = prefetcher::Prefetcher::new(Arc::clone(app));

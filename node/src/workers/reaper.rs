@@ -1,6 +1,6 @@
 //! The reaper: removes data that no record names any more, so that nothing is left behind.
 //!
-//! Seven things come to it, and one worker does all, so that nobody else removes what it looks at:
+//! Seven things come to it, and one worker does all of a store, so that nobody else removes what it looks at:
 //!
 //! - **Deleted images** whose data was kept for a while (`keep_deleted`): once that is over.
 //! - **Deleted data**: the registry's queue. A location that cannot be removed now is tried again
@@ -21,28 +21,26 @@
 //! manifests, cache and files.
 //!
 //! Each of them, and each object and store, fails for itself: what cannot be done now keeps nothing
-//! else waiting. Only a registry that gives no answer ends a part early.
+//! else waiting. Only a registry that gives no answer ends a part early. A store may also hang instead of
+//! failing, so each has a reaper of its own (`is_apart`); those of a node share its lease.
 
 mod cached;
 pub(crate) mod decide;
+mod deletes;
 mod manifests;
 mod sweep;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use glimpse_registry::image::{ImageId, PendingDelete, Timestamp, UploadId};
-use glimpse_store::StoreError;
-use tokio::time::Instant;
+use glimpse_registry::image::{ImageId, Timestamp, UploadId};
+use tokio::{sync::watch, time::Instant};
 
 use self::{
     decide::{Fate, Removal, Upload},
+    deletes::Failed,
     sweep::Part,
 };
-use super::{Progress, StepError, Worker, backoff, duty::Duty};
+use super::{Progress, StepError, Worker, duty::Duty};
 use crate::{
     app::App,
     config::ReaperConfig,
@@ -50,8 +48,6 @@ use crate::{
         objects,
         upload::resolve::{Dead, Unresolved, resolve},
     },
-    outbound::shown,
-    stores::elsewhere::HOLDER,
 };
 
 /// A delayed deletion comes so much too late at most.
@@ -61,6 +57,9 @@ const MOST_LATE: Duration = Duration::from_secs(60);
 pub struct Reaper {
     app: Arc<App>,
     config: ReaperConfig,
+    /// The store that it sees to; `None`: all that no other reaper does.
+    store: Option<String>,
+    wake: watch::Receiver<()>,
     /// What one node does for all.
     duty: Duty,
     /// Removals that failed, by queue position.
@@ -78,18 +77,34 @@ pub struct Reaper {
     next_deleted: Instant,
 }
 
-struct Failed {
-    failures: u32,
-    not_before: Instant,
+/// Whether a store has a reaper of its own. The default one needs none where it is a directory: without that a node is
+/// not ready anyway.
+fn is_apart(app: &App, store: &str) -> bool {
+    let can = app
+        .stores
+        .get(store)
+        .map(|named| named.store.capabilities());
+    can.is_some_and(|can| can.writable && (can.is_remote() || store != app.stores.default))
 }
 
 impl Reaper {
-    /// A reaper that has done nothing yet.
+    /// Those of a node.
+    pub fn all(app: &Arc<App>) -> impl Iterator<Item = Self> {
+        let apart = app.stores.by_name.keys().filter(|name| is_apart(app, name));
+        apart.cloned().map(Some).chain([None]).map(|store| Self {
+            store,
+            ..Self::new(Arc::clone(app), app.config.workers.reaper.clone())
+        })
+    }
+
+    /// The one for all that no other does.
     pub fn new(app: Arc<App>, config: ReaperConfig) -> Self {
         let cluster = &app.config.cluster;
         let lease = (!cluster.listen.is_empty()).then_some(app.config.workers.duty_lease);
         Self {
             duty: Duty::new(Self::NAME, lease),
+            store: None,
+            wake: app.data.reaper_wake.subscribe(),
             app,
             config,
             failed: BTreeMap::new(),
@@ -102,9 +117,13 @@ impl Reaper {
         }
     }
 
+    fn sees_to(&self, store: &str) -> bool {
+        self.store.as_deref() == is_apart(&self.app, store).then_some(store)
+    }
+
     /// Carries out deletions that were delayed. Whoever restores an image in time moves its version.
     async fn delayed(&mut self) -> Result<(), StepError> {
-        if self.next_deleted > Instant::now() {
+        if self.store.is_some() || self.next_deleted > Instant::now() {
             return Ok(());
         }
         let registry = &self.app.registry;
@@ -181,7 +200,7 @@ impl Reaper {
                 return Ok((dead, overdue));
             };
             after = Some(last.image_id);
-            for row in rows {
+            for row in rows.iter().filter(|row| self.sees_to(&row.upload.store)) {
                 let image = match row.image_exists {
                     true => view.image(row.image_id)?,
                     false => None,
@@ -203,7 +222,7 @@ impl Reaper {
                 match fate {
                     Fate::Alive => overdue |= !live && clock > upload.lease_until,
                     Fate::Dead(removal) => {
-                        dead.push(Dead::of(&row, removal == Removal::Object));
+                        dead.push(Dead::of(row, removal == Removal::Object));
                     }
                 }
             }
@@ -220,7 +239,7 @@ impl Reaper {
     /// from the key meanwhile, and is refused where the image has data or another upload.
     async fn leftovers(&mut self) -> Result<(), StepError> {
         let mut outcome = Ok(());
-        let mut left = self.app.data.take_leftovers();
+        let mut left = self.app.data.take_leftovers(|store| self.sees_to(store));
         while let Some((name, id)) = left.pop_first() {
             match self.leftover(&name, id).await {
                 Err(error @ StepError::Registry(_)) => {
@@ -260,120 +279,6 @@ impl Reaper {
             Err(error) => Err(error.into()),
         }
     }
-
-    /// Goes through the queue of deleted data once. Failures past what can be remembered have no
-    /// pause of their own: after a batch of them the pass ends, and the next one begins behind
-    /// them, so that what can be removed has its turn whatever cannot.
-    async fn deletes(&mut self) -> Result<(), StepError> {
-        let mut after = std::mem::take(&mut self.resume);
-        let mut unremembered = 0;
-        let mut done = Vec::new();
-        // A store, or a node's part of it, that cannot be reached is left alone for the rest of the pass.
-        let mut down = BTreeSet::new();
-        while self.duty.is_held() {
-            let view = self.app.registry.read_local();
-            let queue = view.pending_deletes(after, self.config.batch)?;
-            drop(view);
-            let Some(last) = queue.last() else {
-                return self.reaped(&mut done).await;
-            };
-            after = last.sequence;
-            for pending in &queue {
-                let waiting = self
-                    .failed
-                    .get(&pending.sequence)
-                    .is_some_and(|failed| failed.not_before > Instant::now());
-                let location = &pending.location;
-                let place = (
-                    location.store.clone(),
-                    location.metadata.get(HOLDER).cloned(),
-                );
-                if waiting || down.contains(&place) {
-                    continue;
-                }
-                // Once another node has the duty and has done this, what lies there may be a new copy.
-                let removing = Self::remove(&self.app, pending);
-                let Some(removed) = self.duty.during(&self.app.registry, removing).await else {
-                    return self.reaped(&mut done).await;
-                };
-                match removed {
-                    Ok(()) => done.push(pending.sequence),
-                    Err(error) => {
-                        if matches!(error, StoreError::Unavailable(_) | StoreError::Denied(_)) {
-                            down.insert(place);
-                        }
-                        if self.put_off(pending, &error) {
-                            continue;
-                        }
-                        self.resume = pending.sequence;
-                        unremembered += 1;
-                        if unremembered >= self.config.batch {
-                            return self.reaped(&mut done).await;
-                        }
-                    }
-                }
-            }
-            self.reaped(&mut done).await?;
-        }
-        Ok(())
-    }
-
-    async fn remove(app: &App, pending: &PendingDelete) -> Result<(), StoreError> {
-        let location = &pending.location;
-        let named = app.place(&location.store).ok_or_else(|| {
-            StoreError::Unavailable(format!("store {:?} is not configured", location.store))
-        })?;
-        named.health.check()?;
-        match objects::remove(named.of(location).as_ref(), &location.url).await {
-            Ok(removed) => {
-                app.data.counters.objects_reaped.add(u64::from(removed));
-                Ok(())
-            }
-            // A store that cannot remove (http): the data is not ours (image-api 7.3).
-            Err(StoreError::Unsupported(_)) if !named.store.capabilities().writable => Ok(()),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Remembers a failure, so that it is not tried again before a pause. `false`: there is no
-    /// room for another.
-    fn put_off(&mut self, pending: &PendingDelete, error: &StoreError) -> bool {
-        let config = &self.config;
-        let room = self.failed.len() < config.max_failures;
-        if !room && !self.failed.contains_key(&pending.sequence) {
-            tracing::debug!(image.id = %pending.image_id, %error, "deleted data could not be removed");
-            return false;
-        }
-        let failed = self.failed.entry(pending.sequence).or_insert(Failed {
-            failures: 0,
-            not_before: Instant::now(),
-        });
-        let pause = backoff(failed.failures, config.first_backoff, config.max_backoff);
-        failed.failures = failed.failures.saturating_add(1);
-        failed.not_before = Instant::now() + pause;
-        tracing::warn!(
-            image.id = %pending.image_id,
-            store = pending.location.store,
-            url = shown(&pending.location.url),
-            %error,
-            again_in = ?pause,
-            "deleted data could not be removed"
-        );
-        true
-    }
-
-    /// Tells the registry what is gone.
-    async fn reaped(&mut self, done: &mut Vec<u64>) -> Result<(), StepError> {
-        if done.is_empty() {
-            return Ok(());
-        }
-        let sequences = std::mem::take(done);
-        self.app.registry.data_reaped(sequences.clone()).await?;
-        for sequence in sequences {
-            self.failed.remove(&sequence);
-        }
-        Ok(())
-    }
 }
 
 impl Worker for Reaper {
@@ -381,12 +286,11 @@ impl Worker for Reaper {
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         // Each part has its turn, whatever became of the one before.
-        let mut results = vec![
-            self.leftovers().await,
-            self.free_cache().await,
-            self.sweep_manifests().await,
-            self.sweep(Part::Own).await,
-        ];
+        let mut results = vec![self.leftovers().await];
+        if self.store.is_none() {
+            results.extend([self.free_cache().await, self.sweep_manifests().await]);
+        }
+        results.push(self.sweep(Part::Own).await);
         match self.duty.take(&self.app.registry).await {
             Ok(false) => {}
             Ok(true) => results.extend([
@@ -409,6 +313,7 @@ impl Worker for Reaper {
     }
 
     async fn woken(&mut self) {
-        self.app.data.reaper_wake.notified().await;
+        // The sender lives as long as `app`.
+        let _ = self.wake.changed().await;
     }
 }

@@ -45,6 +45,13 @@ pub struct Capabilities {
     pub long_ranges: bool,
 }
 
+impl Capabilities {
+    /// Whether it lies on servers, where others may put data too, and not in directories of the nodes.
+    pub fn is_remote(self) -> bool {
+        self.one_server || !self.writable
+    }
+}
+
 /// What is known of a stored object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stat {
@@ -129,6 +136,11 @@ pub trait Store: Send + Sync + 'static {
     }
     /// What is known of the object.
     async fn stat(&self, url: &str) -> Result<Stat>;
+    /// `NotFound` where its bucket or container is missing and no put would make it: that an object is missing looks the
+    /// same either way.
+    async fn find_place(&self) -> Result<()> {
+        Ok(())
+    }
     /// Whether others depend on the object, so that [`Store::delete`] would be `InUse`.
     async fn has_clones(&self, _url: &str) -> Result<bool> {
         Ok(false)

@@ -5,7 +5,10 @@ use std::{fs, path::Path};
 use glimpse_tests::{Node, Setup, eventually, glimpse};
 use serde_json::{Value, json};
 
-use crate::cluster::{leader, start};
+use crate::{
+    cluster::{leader, start},
+    moves::{eager, swept},
+};
 
 async fn snapshot(node: &Node, words: &[&str]) -> String {
     let done = node
@@ -136,4 +139,40 @@ async fn what_one_of_three_has_left_is_enough_to_begin_anew() {
         (status["nodes"].as_array()?.len() == 1).then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_new_cluster_removes_nothing_that_was_written_after_its_backup() {
+    let mut node = eager().more_stores("b").start().await;
+    let client = node.client();
+    let (moved, late) = (
+        client.active(json!({}), "data").await,
+        client.created(json!({})).await,
+    );
+    let copy = json!({"method": {"name": "copy-image"}, "stores": ["b"]});
+    client.import(&moved, copy).await.expect(202);
+    assert_eq!(client.task_ends(&moved).await["status"], "success");
+    // A directory in its place keeps the delete in the queue.
+    let object = node.images().join(&moved);
+    fs::remove_file(&object).unwrap();
+    fs::create_dir(&object).unwrap();
+    client
+        .delete(&format!("/v2/stores/local/{moved}"))
+        .await
+        .expect(204);
+    let file = node.folder().join("backup");
+    snapshot(&node, &["save", text(&file)]).await;
+
+    client.upload(&late, "late").await.expect(204);
+    node.stop().await;
+    // As if it had been moved back.
+    fs::remove_dir(&object).unwrap();
+    fs::rename(node.folder().join("b").join(&moved), &object).unwrap();
+
+    fs::rename(node.data(), node.folder().join("old")).unwrap();
+    let said = snapshot(&node, &["restore", text(&file)]).await;
+    assert!(said.contains(&moved), "{said}");
+    node.restart().await;
+    swept(&node.client(), &node.images()).await;
+    assert!(object.exists() && node.images().join(&late).exists());
 }

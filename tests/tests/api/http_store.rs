@@ -448,3 +448,32 @@ async fn who_finds_a_chunk_damaged_is_told_so_after_three_reads() {
     assert!(answer.text().contains("damaged data"), "{}", answer.text());
     assert_eq!(node.metric("cache_corrupt_sources_total").await, 3.0);
 }
+
+#[tokio::test]
+async fn what_is_secret_in_a_url_is_in_no_log_error_message_of_a_task_or_metric() {
+    let mut node = patient(Setup::new().set("log.level", "trace")).await;
+    let (client, origin) = (node.client(), Origin::start().await);
+    let url = origin
+        .url("image?key=hunter2")
+        .replace("://", "://user:hunter2@");
+    origin.put("image", "data");
+    let (known, unknown) = (located(&client, &url).await, located(&client, &url).await);
+    client.download(&known).await.expect(200);
+    client.delete("/v2/cache").await.expect(204);
+    origin.remove("image");
+
+    let id = client.created(json!({})).await;
+    let mut told = client.patch(&id, add(&url)).await.expect(400).text();
+    let path = format!("/v2/images/{id}/locations");
+    client.post(&path, json!({"url": url})).await.expect(202);
+    told += client.task_ends(&id).await["message"].as_str().unwrap();
+    for id in [known, unknown] {
+        told += &client.download(&id).await.text();
+        client.remove(&id).await.expect(204);
+    }
+    told += &node.admin().get("/metrics").await.text();
+    node.logs("fetching failed").await;
+    node.stop().await;
+    told += &node.log();
+    assert_eq!(told.lines().find(|line| line.contains("hunter2")), None);
+}

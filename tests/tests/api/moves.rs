@@ -7,7 +7,7 @@ use glimpse_tests::{Client, MARKER, Node, Setup, eventually, random_bytes};
 use serde_json::json;
 
 /// A node that looks for orphans all the time and removes them at once.
-fn eager() -> Setup {
+pub(crate) fn eager() -> Setup {
     Setup::new()
         .set("workers.reaper.sweep_interval", "50ms")
         .set("workers.reaper.orphan_grace", "100ms")
@@ -33,7 +33,7 @@ async fn images(node: &mut Node) -> Vec<(String, Bytes)> {
 
 /// Waits until the reaper has looked through the store in `folder`: it finds what is left of an
 /// image that is deleted.
-async fn swept(client: &Client, folder: &Path) {
+pub(crate) async fn swept(client: &Client, folder: &Path) {
     let id = client.created(json!({})).await;
     client.remove(&id).await.expect(204);
     let orphan = folder.join(id);
@@ -96,9 +96,14 @@ async fn a_store_under_another_name_is_told_and_loses_nothing() {
     node.configure_store("name", "renamed");
     node.restart().await;
     swept(&node.client(), &node.images()).await;
-    // The records name a store that is not there; whose data it is now, nobody can say.
-    for (id, _) in &kept {
-        node.client().download(id).await.expect(503);
+    // Whoever took this for a new copy would replace the only one.
+    let copy = json!({"method": {"name": "copy-image"}, "stores": ["renamed"]});
+    node.client().import(&kept[0].0, copy).await.expect(400);
+    all_there(&node.client(), &kept).await;
+    // A list shows what is saved.
+    let listed = node.client().list("").await.json();
+    for number in 0..kept.len() {
+        assert_eq!(listed["images"][number]["stores"], "renamed");
     }
     assert_eq!(node.stored_files().len(), kept.len());
     let told = eventually("a line of the new name", async || {

@@ -249,3 +249,29 @@ async fn a_store_of_several_directories_is_one_store() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn reserved_stores_are_not_shown_and_no_request_can_name_them() {
+    let node = Setup::new().start().await;
+    let client = node.client();
+    let active = client.active(json!({}), "data").await;
+    let queued = client.created(json!({})).await;
+    for name in ["os_glance_staging_store", "os_glance_tasks_store"] {
+        for path in ["/v2/info/stores", "/v2/info/stores/detail"] {
+            assert!(!client.get(path).await.expect(200).text().contains(name));
+        }
+        let there = client.with("x-image-meta-store", name);
+        there.upload(&queued, "data").await.expect(400);
+        let copy = json!({"method": {"name": "copy-image"}, "stores": [name]});
+        client.import(&active, copy).await.expect(409);
+        client
+            .get(&format!("/v2/images/{active}/file?prefer={name}"))
+            .await
+            .expect(400);
+        client
+            .delete(&format!("/v2/stores/{name}/{active}"))
+            .await
+            .expect(409);
+    }
+    assert_eq!(node.staged_files().len(), 0);
+}

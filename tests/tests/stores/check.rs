@@ -5,7 +5,7 @@ use tempfile::NamedTempFile;
 
 use crate::{
     place::{Place, Server, run, tool, variable},
-    rig::setup,
+    rig::{is_up, setup},
 };
 
 async fn check(place: &Place) -> Output {
@@ -75,4 +75,16 @@ async fn a_check_leaves_nothing_and_names_the_permission_that_is_missing() {
         assert_eq!(output.code, Some(1), "{output:?}");
         assert!(output.stdout.contains(needed), "{output:?}");
     }
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn a_store_without_its_bucket_or_container_is_not_up() {
+    let (mut s3, mut swift) = tokio::join!(Place::s3(), Place::swift());
+    s3.set_key("bucket", "misspelled");
+    swift.set_key("container", "misspelled");
+    let node = setup([&s3, &swift]).start().await;
+    is_up(&node, "s3", false).await;
+    is_up(&node, "swift", false).await;
+    node.logs("is not there").await;
 }

@@ -1,11 +1,12 @@
 //! What Nova and Cinder do past the node: they clone its images, and name objects of theirs as locations.
 
-use glimpse_tests::{Persona, random_bytes, sha512_hex};
+use futures_util::future::join_all;
+use glimpse_tests::{Persona, free_port, random_bytes, sha512_hex};
 use serde_json::json;
 
 use crate::{
     place::{Place, tool},
-    rig::{MIB, add, chill, everywhere, location, post, serves, setup, small, to},
+    rig::{MIB, add, chill, everywhere, location, post, read_from, serves, setup, small, to},
 };
 
 #[tokio::test]
@@ -86,4 +87,31 @@ async fn not_even_an_admin_names_the_object_of_another_image_or_the_login_of_the
         .await
         .expect(200);
     assert_eq!(location(&client, &id).await, by_reference);
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn a_cluster_reads_an_object_that_was_named_once() {
+    let (s3, ports) = (Place::s3().await, [free_port(), free_port(), free_port()]);
+    let nodes = join_all((0..ports.len()).map(|number| {
+        // What is late on a busy machine would be read twice.
+        let patient = setup([&s3])
+            .set("registry.election_ticks", 30)
+            .set("cache.peer_timeout", "20s");
+        patient.member(&ports, number).start()
+    }))
+    .await;
+    let (client, data) = (nodes[0].client(), random_bytes(4 * MIB + 7, 2));
+    let id = client.created(json!({})).await;
+    s3.put(&id, &data).await;
+    add(&client, &id, "s3", &s3.url(&id).await)
+        .await
+        .expect(200);
+    for node in &nodes {
+        serves(&node.client(), &id, &data).await;
+    }
+    let read = join_all(nodes.iter().map(|node| read_from(node, "s3"))).await;
+    assert_eq!(read.iter().sum::<usize>(), data.len(), "{read:?}");
+    client.remove(&id).await.expect(204);
+    s3.empties().await;
 }

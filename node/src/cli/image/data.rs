@@ -14,7 +14,7 @@ use crate::{
         client::{failed, read_answer, refusal},
         output::say,
     },
-    data::hashes::{Algorithm, Pair, hex},
+    data::hashes::{Algorithm, Pair},
 };
 
 /// A transfer in which nothing moves for so long is cut.
@@ -162,8 +162,8 @@ impl Hashes {
         let text = |key: &str| image[key].as_str().filter(|text| !text.is_empty());
         let same_kind = text("os_hash_algo") == Some(self.algorithm.as_str());
         let (name, own, its) = match (text("os_hash_value"), text("checksum")) {
-            (Some(its), _) if same_kind => (self.algorithm.as_str(), hex(&hash), its),
-            (_, Some(its)) => ("md5", hex(&md5), its),
+            (Some(its), _) if same_kind => (self.algorithm.as_str(), hex::encode(hash), its),
+            (_, Some(its)) => ("md5", hex::encode(md5), its),
             (_, None) => {
                 say("the server says no hash of the image: its data is not verified");
                 return Ok(());

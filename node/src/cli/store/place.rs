@@ -49,7 +49,7 @@ impl Place {
             )),
             "http" => vec![place(
                 "any server".to_owned(),
-                Ok(Arc::new(stores::open_http(config, store))),
+                Ok(stores::http::open(config, store)),
             )],
             _ => store
                 .places()

@@ -131,12 +131,13 @@ impl StoreConfig {
         }
     }
 
-    /// The directories of a store of files, with their weights.
+    /// Its directories with their weights; only a store of files has any.
     pub fn places(&self) -> impl Iterator<Item = (&Path, i64)> {
         let only = self.directories.is_empty().then_some((&*self.path, 0));
         let several = self.directories.iter();
         only.into_iter()
             .chain(several.map(|directory| (&*directory.path, directory.weight)))
+            .filter(|_| self.kind == "file")
     }
 }
 

@@ -79,9 +79,7 @@ impl Config {
                     "\"trust\" is for stores of files",
                 ));
             }
-            if store.kind == "file" {
-                check_places(store, &key, &mut paths, found);
-            }
+            check_places(store, &key, &mut paths, found);
         }
         if self.stores.is_empty() {
             found.push(Problem::new("stores", "must name at least one store"));

@@ -297,8 +297,8 @@ impl Hashers {
         };
         let manifest = result.await.map_err(|_| Stopped)?;
         Ok(Digests {
-            md5: hex(&md5),
-            hash: hex(&hash),
+            md5: hex::encode(md5),
+            hash: hex::encode(&hash),
             signed: match signed {
                 Some(result) => result.await.map_err(|_| Stopped)?,
                 None => hash,
@@ -306,14 +306,4 @@ impl Hashers {
             manifest,
         })
     }
-}
-
-/// Lower-case hex.
-pub fn hex(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    let digit = |value: u8| char::from(DIGITS[usize::from(value & 15)]);
-    bytes
-        .iter()
-        .flat_map(|byte| [digit(byte >> 4), digit(*byte)])
-        .collect()
 }

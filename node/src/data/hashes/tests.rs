@@ -9,7 +9,10 @@ use super::*;
 fn expected(algorithm: Algorithm, data: &[u8]) -> (String, String) {
     let mut hash = algorithm.start();
     hash.update(data);
-    (hex(&md5::Md5::digest(data)), hex(&hash.finalize()))
+    (
+        hex::encode(md5::Md5::digest(data)),
+        hex::encode(hash.finalize()),
+    )
 }
 
 #[tokio::test]

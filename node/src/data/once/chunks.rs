@@ -18,7 +18,6 @@ use crate::{
     app::App,
     cluster::{Cluster, Messages, Peer, Purpose, messages},
     data::{
-        hashes::hex,
         locations::Locations,
         once::line::Line,
         places::{Class, Places, Reader},
@@ -95,7 +94,7 @@ impl Wanted {
                 format!("{how}/{image}/{offset}")
             }
         };
-        let (name, length, reader) = (hex(&self.name.0), self.length, self.reader.path());
+        let (name, length, reader) = (hex::encode(self.name.0), self.length, self.reader.path());
         format!("/chunks/{name}/{length}/{effort}/{reader}")
     }
 

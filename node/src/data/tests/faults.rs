@@ -174,11 +174,13 @@ async fn another_object_under_the_key_is_not_removed() {
     let mut write = rig.store().put(&id.to_string(), None).await.unwrap();
     write.write(Bytes::from_static(b"another's")).await.unwrap();
     write.finish().await.unwrap();
+    let mut wake = rig.app.data.reaper_wake.subscribe();
     let (status, _) = refused(rig.put(id, "mine").await);
     assert_eq!(status, 409);
     // The reaper is to look at it now.
-    tokio::time::timeout(Duration::from_secs(30), rig.app.data.reaper_wake.notified())
+    tokio::time::timeout(Duration::from_secs(30), wake.changed())
         .await
+        .unwrap()
         .unwrap();
     assert_eq!(rig.status(id).await, Some(Status::Queued));
     let file = rig.files().pop().unwrap();
@@ -292,20 +294,21 @@ async fn a_dead_upload_whose_data_cannot_be_removed_keeps_no_other_one() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_does_not_list_keeps_no_other_from_being_searched() {
-    let (mut rig, _) = faulty();
+    let rig = Rig::with(|config| {
+        config.workers.reaper.orphan_grace = Duration::ZERO;
+        config.workers.reaper.sweep_interval = Duration::ZERO;
+    });
     let faults = Arc::<Faults>::default();
     faults.list.store(u32::MAX, Ordering::SeqCst);
     let inner = Arc::clone(&rig.app.stores.get("local").unwrap().store);
-    let stores = &mut Arc::get_mut(&mut rig.app).unwrap().stores.by_name;
-    // Before the other one.
-    let broken = named_store("broken", Arc::new(Faulty { inner, faults }));
-    stores.insert("broken".to_owned(), broken);
+    let rig = rig.and(named_store("broken", Arc::new(Faulty { inner, faults })));
     let id = rig.image().await;
     rig.app.registry.delete_image(id, None).await.unwrap();
     left(&rig, id).await;
-    let mut reaper = rig.reaper();
+    let mut reapers = Vec::from_iter(Reaper::all(&rig.app));
     for files in [1, 0] {
-        reaper.step().await.unwrap_err();
+        reapers[0].step().await.unwrap_err();
+        reapers[1].step().await.unwrap();
         assert_eq!(rig.files().len(), files);
     }
 }
@@ -320,7 +323,7 @@ async fn leftovers_are_remembered_while_the_registry_gives_no_answer() {
     let mut reaper = rig.reaper();
     rig.app.registry.stop().await.unwrap();
     reaper.step().await.unwrap_err();
-    let kept = rig.app.data.take_leftovers();
+    let kept = rig.app.data.take_leftovers(|_| true);
     assert_eq!(kept, ids.map(|id| ("local".to_owned(), id)).into());
 }
 

@@ -1,6 +1,7 @@
 //! Tests of the data paths.
 
 mod faults;
+mod healing;
 mod lost;
 mod manifests;
 mod pipeline;
@@ -8,6 +9,7 @@ mod power_cut;
 mod read_only;
 mod reaper;
 pub(crate) mod rig;
+mod several;
 mod transfers;
 mod turns;
 mod wire;

@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     data::{
-        hashes::{Algorithm, hex},
+        hashes::Algorithm,
         pipeline::{Bounds, Broken, PIECE, Received, Room, TooSlow, WINDOW, receive},
     },
     format::{Inspector, Rules},
@@ -198,7 +198,7 @@ impl Run {
 fn digest(algorithm: Algorithm, data: &[u8]) -> String {
     let mut hash = algorithm.start();
     hash.update(data);
-    hex(&hash.finalize())
+    hex::encode(hash.finalize())
 }
 
 fn ten(length: usize) -> Vec<Bytes> {

@@ -18,7 +18,8 @@ use futures_util::stream;
 use glimpse_cache::{Cache, Manifests};
 use glimpse_registry::{
     Registry,
-    image::{Attributes, ImageId, Visibility},
+    command::ImageData,
+    image::{Attributes, Image, ImageId, Location, Visibility},
     status::Status,
 };
 use glimpse_store::{Store, file::FileStore};
@@ -191,11 +192,53 @@ impl Rig {
         }
     }
 
+    /// With another store; before anything is done.
+    pub(super) fn and(mut self, store: NamedStore) -> Self {
+        let stores = &mut Arc::get_mut(&mut self.app).unwrap().stores;
+        stores.by_name.insert(store.name.clone(), store);
+        self
+    }
+
+    /// An image as it is saved.
+    pub(crate) fn record(&self, id: ImageId) -> Arc<Image> {
+        self.app.registry.image_local(id).unwrap().unwrap()
+    }
+
+    /// Makes it active at these stores and URLs, whatever they are.
+    pub(crate) async fn locate(&self, id: ImageId, locations: &[(&str, &str)]) {
+        let image = self.record(id);
+        let locations = locations.iter().map(|&(store, url)| Location {
+            url: url.to_owned(),
+            store: store.to_owned(),
+            metadata: [].into(),
+        });
+        let data = ImageData {
+            status: Status::Active,
+            locations: locations.collect(),
+            ..ImageData::of(&image)
+        };
+        let attributes = image.attributes.clone();
+        self.app
+            .registry
+            .set_data(id, image.version, attributes, data, None)
+            .await
+            .unwrap();
+    }
+
+    pub(super) fn queued_deletes(&self) -> usize {
+        self.app
+            .registry
+            .read_local()
+            .pending_deletes(0, 100)
+            .unwrap()
+            .len()
+    }
+
     pub(super) fn store(&self) -> &dyn Store {
         self.app.stores.get("local").unwrap().store.as_ref()
     }
 
-    pub(super) async fn image(&self) -> ImageId {
+    pub(crate) async fn image(&self) -> ImageId {
         self.image_of("p", Visibility::Private).await
     }
 

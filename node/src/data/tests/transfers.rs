@@ -13,11 +13,7 @@ use http_body_util::BodyExt;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::rig::{MIB, Rig, bytes, chunked, fed, member, open, person, random, refused};
-use crate::{
-    api::error::ApiError,
-    auth::Context,
-    data::{hashes::hex, upload},
-};
+use crate::{api::error::ApiError, auth::Context, data::upload};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_uploaded_is_downloaded_whole_and_by_range() {
@@ -54,9 +50,9 @@ async fn what_is_uploaded_is_downloaded_whole_and_by_range() {
         let image = view.image(id).unwrap().unwrap();
         drop(view);
         assert_eq!(image.size, Some(length as u64));
-        let md5 = hex(&md5::Md5::digest(&data));
+        let md5 = hex::encode(md5::Md5::digest(&data));
         assert_eq!(image.checksum.as_deref(), Some(md5.as_str()));
-        let sha = hex(&sha2::Sha512::digest(&data));
+        let sha = hex::encode(sha2::Sha512::digest(&data));
         assert_eq!(image.os_hash_value.as_deref(), Some(sha.as_str()));
         assert_eq!(image.os_hash_algo.as_deref(), Some("sha512"));
 

@@ -4,13 +4,15 @@
 //! neither renews nor finishes it. A crash between leaves the row, and the image is not free for a second
 //! upload before all is done.
 
+use std::sync::{Arc, Weak};
+
 use glimpse_registry::{
     Error as RegistryError, Registry,
     image::{ImageId, Timestamp, UploadId, UploadRow},
 };
 use glimpse_replication::planted::is_planted;
 use glimpse_store::StoreError;
-use tokio::time::Instant;
+use tokio::{sync::Mutex, time::Instant};
 
 use crate::{app::App, data::objects};
 
@@ -56,8 +58,20 @@ pub enum Unresolved {
 /// After `until` it is another node's to do.
 pub async fn resolve(app: &App, dead: &Dead, until: Option<Instant>) -> Result<bool, Unresolved> {
     // The slower one of two would remove what the next upload puts under the same key.
-    let _one = app.data.resolving.lock().await;
+    let _one = lock_of(app, dead.image).lock_owned().await;
     end(&app.registry, dead, until, remove(app, dead)).await
+}
+
+/// One for each image, for as long as somebody has it: a store that hangs keeps no other upload waiting.
+fn lock_of(app: &App, image: ImageId) -> Arc<Mutex<()>> {
+    let mut locks = app.data.resolving.lock();
+    locks.retain(|_, lock| lock.strong_count() > 0);
+    let lock = locks
+        .get(&image)
+        .and_then(Weak::upgrade)
+        .unwrap_or_default();
+    locks.insert(image, Arc::downgrade(&lock));
+    lock
 }
 
 async fn remove(app: &App, dead: &Dead) -> Result<(), StoreError> {

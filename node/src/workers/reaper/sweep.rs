@@ -30,6 +30,7 @@ impl Reaper {
             let theirs = named.elsewhere.is_some() != (part == Part::Own);
             let due = self.next_sweep.get(name);
             if theirs
+                || !self.sees_to(name)
                 || !named.store.capabilities().writable
                 || due.is_some_and(|due| *due > Instant::now())
             {

@@ -129,14 +129,11 @@ impl Owner {
         }
     }
 
-    /// Gives the directory to another owner, with what the marker says of the files in it; nothing happens where there
-    /// is no marker. Blocks.
+    /// Gives the directory to another owner, to whom all files in it are foreign: he may not know whose data they are.
+    /// Nothing happens where there is no marker. Blocks.
     pub fn pass_on(&self, dir: &Path, to: &Self) -> Result<(), NotOurs> {
         match self.check(dir) {
-            Ok(since) => {
-                let since = since.duration_since(UNIX_EPOCH);
-                to.write(dir, since.unwrap_or_default())
-            }
+            Ok(_) => to.mark(dir),
             Err(NotOurs::Unmarked { .. } | NotOurs::Blank { .. }) => Ok(()),
             Err(other) => Err(other),
         }

@@ -9,12 +9,7 @@ use crate::{Result, StoreError};
 /// Bytes of a location at most (image-api 2.1).
 const MAX_URL: usize = 255;
 
-/// Whether `url` has the form.
-pub fn is_location(url: &str) -> bool {
-    check(url).is_ok()
-}
-
-/// `BadLocation` for everything else.
+/// `BadLocation` for what does not have the form.
 pub(super) fn check(url: &str) -> Result<()> {
     let bad = Err(StoreError::BadLocation);
     let Some((scheme, rest)) = url.split_once("://") else {

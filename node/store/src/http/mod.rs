@@ -19,8 +19,6 @@ use futures_util::{
 
 use crate::{Capabilities, Listed, Located, Result, Stat, Store, StoreError, Write};
 
-pub use location::is_location;
-
 /// Fetches by URL.
 #[async_trait]
 pub trait Fetcher: Send + Sync + 'static {
@@ -67,7 +65,9 @@ impl Store for HttpStore {
 
     fn locate(&self, url: &str) -> Option<Located> {
         let (url, name) = (url.to_owned(), None);
-        is_location(&url).then_some(Located { url, name })
+        location::check(&url)
+            .is_ok()
+            .then_some(Located { url, name })
     }
 
     async fn put(&self, _: &str, _: Option<u64>) -> Result<Box<dyn Write>> {

@@ -22,7 +22,7 @@ pub use self::{
     deadline::Deadline,
     limit::Limit,
     meter::{Meter, Reading},
-    retry::Retry,
+    retry::{Reopen, Retry},
 };
 use crate::{Attempt, Capabilities, Listed, Located, Pieces, Result, Stat, Store, Stored, Write};
 
@@ -167,6 +167,11 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
 
     async fn stat(&self, url: &str) -> Result<Stat> {
         let call = || self.within.stat(url);
+        self.layer.call(Operation::Stat, &call).await
+    }
+
+    async fn find_place(&self) -> Result<()> {
+        let call = || self.within.find_place();
         self.layer.call(Operation::Stat, &call).await
     }
 

@@ -86,6 +86,17 @@ impl Layer for Retry {
     }
 }
 
+/// [`Retry`] for the beginning of a range alone, around a driver that resumes by itself.
+#[derive(Debug, Clone, Copy)]
+pub struct Reopen(pub Retry);
+
+#[async_trait]
+impl Layer for Reopen {
+    async fn read(self: Arc<Self>, range: Range<u64>, open: Open) -> Result<Pieces> {
+        self.0.run(|| open(range.clone())).await
+    }
+}
+
 struct Resuming {
     retry: Retry,
     open: Open,

@@ -115,6 +115,13 @@ impl Store for S3Store {
         Ok(head.stat(&self.uploads.settings.owner, name))
     }
 
+    async fn find_place(&self) -> Result<()> {
+        if !self.config.create_bucket {
+            self.client.send(&Request::new(Method::HEAD, [])).await?;
+        }
+        Ok(())
+    }
+
     async fn delete(&self, url: &str) -> Result<()> {
         let name = location::name(&self.config, url)?;
         // DELETE does not say whether there was anything.

@@ -26,6 +26,7 @@ use crate::{
         Settings,
         parts::{Head, Uploads},
         recent::Recent,
+        web::Request,
     },
 };
 
@@ -108,6 +109,15 @@ impl Store for SwiftStore {
         let object = Object::at(&self.config, url)?;
         let head = Head::of(&self.newest(&object).await?, MARK)?;
         Ok(head.stat(&self.uploads.settings.owner, &object.name))
+    }
+
+    async fn find_place(&self) -> Result<()> {
+        // Of many containers none has to be there yet.
+        if !self.config.create_container && self.config.multiple_containers_seed == 0 {
+            let request = Request::new(Method::HEAD, [self.config.container.as_str()]);
+            self.client.send(&request).await?;
+        }
+        Ok(())
     }
 
     async fn delete(&self, url: &str) -> Result<()> {

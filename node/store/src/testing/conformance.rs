@@ -90,7 +90,8 @@ pub async fn read_only(store: &dyn Store, url: &str, missing: &str, data: &Bytes
     let len = data.len() as u64;
     assert!(!store.capabilities().writable);
     assert_eq!(store.stat(url).await.unwrap().size, len);
-    for range in [0..0, 0..len, 1..2, len / 3..len / 2, len - 1..len] {
+    let (second, last) = (len.min(1)..len.min(2), len.saturating_sub(1)..len);
+    for range in [0..0, 0..len, second, len / 3..len / 2, last] {
         let from = usize::try_from(range.start).unwrap();
         let to = usize::try_from(range.end).unwrap();
         let got = collect(store, url, range.clone()).await.unwrap();

@@ -65,6 +65,7 @@ const QUICK: &[Row] = &[
     (Fault::Status(429),  true,  [AWAY; 7]),
     (Fault::Status(500),  true,  [AWAY; 7]),
     (Fault::Status(507),  false, [FULL; 7]),
+    (Fault::CutRequest,   true,  [AWAY, AWAY, AWAY, NONE, NONE, NONE, NONE]),
     (Fault::LostAnswer,   true,  [OK, AWAY, OK, AWAY, AWAY, EITHER, AWAY]),
     (Fault::Cut,          true,  [OK, OK, OK, AWAY, AWAY, OK, AWAY]),
     (Fault::ShortBody,    true,  [OK, OK, OK, AWAY, AWAY, OK, AWAY]),

@@ -16,6 +16,8 @@ pub(crate) enum Fault {
     RetryAfter,
     /// The connection is closed before the server has heard of the request.
     Dropped,
+    /// It is closed when the server has half of the data.
+    CutRequest,
     /// It is closed after the server has acted.
     LostAnswer,
     /// No answer comes.
@@ -122,6 +124,10 @@ impl Proxy {
             }
             Fault::RetryAfter => with(web::response(503, ""), "retry-after", 1),
             Fault::Dropped | Fault::Stall => return None,
+            Fault::CutRequest => {
+                web::send_half(&self.server, &request).await;
+                return None;
+            }
             Fault::LostAnswer => return real().await.and(None),
             Fault::Cut | Fault::StallInBody => real().await?.map(half),
             Fault::ShortBody => without_length(real().await?).map(half),

@@ -11,7 +11,7 @@ use tokio::{
         AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _,
         BufReader,
     },
-    net::TcpListener,
+    net::{TcpListener, TcpStream},
 };
 use tokio_rustls::TlsAcceptor;
 
@@ -51,6 +51,35 @@ pub(crate) async fn forward(origin: &str, request: Request) -> Option<Response> 
     Some(whole)
 }
 
+/// Gives that server a request with half of its body, if it has one, and waits until it is done with that.
+pub(crate) async fn send_half(origin: &str, request: &Request) {
+    let body = request.body();
+    if body.is_empty() {
+        return;
+    }
+    let mut stream = TcpStream::connect(origin.trim_start_matches("http://"))
+        .await
+        .unwrap();
+    let head = head(
+        &format!("{} {} HTTP/1.1", request.method(), request.uri()),
+        request.headers(),
+    );
+    // It may hang up at any time.
+    let _ = stream
+        .write_all(&[head.as_bytes(), &body[..body.len() / 2]].concat())
+        .await;
+    let _ = stream.shutdown().await;
+    let _ = stream.read_to_end(&mut Vec::new()).await;
+}
+
+fn head(first_line: &str, headers: &http::HeaderMap) -> String {
+    let mut head = format!("{first_line}\r\n");
+    for (name, value) in headers {
+        head += &format!("{name}: {}\r\n", value.to_str().unwrap());
+    }
+    head + "connection: close\r\n\r\n"
+}
+
 /// Serves until the test ends, and says where.
 pub(crate) async fn serve<F: Future<Output = Reply> + Send + 'static>(
     certificate: Option<&TestCertificate>,
@@ -87,11 +116,10 @@ async fn exchange<F: Future<Output = Reply>>(
     let mut stream = BufReader::new(stream);
     let reply = reply(read(&mut stream).await?).await;
     if let Reply::Close(Some(response)) | Reply::Stall(Some(response)) = &reply {
-        let mut head = format!("HTTP/1.1 {}\r\n", response.status());
-        for (name, value) in response.headers() {
-            head += &format!("{name}: {}\r\n", value.to_str().unwrap());
-        }
-        head += "connection: close\r\n\r\n";
+        let head = head(
+            &format!("HTTP/1.1 {}", response.status()),
+            response.headers(),
+        );
         stream.write_all(head.as_bytes()).await?;
         stream.write_all(response.body()).await?;
     }

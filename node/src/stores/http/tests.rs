@@ -1,0 +1,133 @@
+//! The `http` driver as a node has it: against nginx, and against every fault of a server.
+
+use std::{fs::File, os::unix::fs::FileExt as _};
+
+use futures_util::{TryStreamExt as _, future::join_all};
+use glimpse_store::testing::{collect, read_only, sample};
+use glimpse_tests::{Origin, free_port};
+
+use super::*;
+
+const MIB: usize = 1 << 20;
+const SIZE: usize = 100_000;
+const PATIENT: Duration = Duration::from_secs(60);
+const AWAY: &str = "Err(Unavailable";
+
+/// A fault of `fault_origin.py`, how a download and a range end with it, and after how many requests.
+const FAULTS: &[(&str, &str, usize)] = &[
+    ("chunked", "Ok", 1),
+    ("nolength", "Ok", 1),
+    ("ignorerange", "Ok", 1),
+    ("close:60000", "Ok", 2),
+    ("cutchunk:60000", "Ok", 2),
+    ("once:409", "Ok", 2),
+    ("once:429", "Ok", 2),
+    ("once:500", "Ok", 2),
+    ("once:503", "Ok", 2),
+    ("close", AWAY, 2),
+    ("cutchunk", AWAY, 2),
+    ("badchunk", AWAY, 2),
+    ("changing:60000", AWAY, 2),
+    ("expiring:60000", "Err(Denied", 2),
+    ("longer", "Err(Damaged", 1),
+    ("shorter", "Err(Damaged", 1),
+    ("wrongrange", "Err(Damaged", 1),
+    ("status:401", "Err(Denied", 1),
+    ("status:403", "Err(Denied", 1),
+    ("status:404", "Err(NotFound", 1),
+    ("status:409", AWAY, 3),
+    ("status:429", AWAY, 3),
+    ("status:500", AWAY, 3),
+    ("status:503", AWAY, 3),
+];
+
+/// Too long for a label: the resolver fails without asking anybody.
+fn unknown_host() -> String {
+    format!("{}.invalid", "x".repeat(64))
+}
+
+/// It begins three times, and resumes once.
+fn store(idle_timeout: Duration) -> Arc<dyn Store> {
+    let mut config = Config::default();
+    config.import.uri_filter.allowed_ports.clear();
+    config.import.uri_filter.allowed_hosts = vec!["127.0.0.1".to_owned(), unknown_host()];
+    (config.outbound.idle_timeout, config.outbound.resumes) = (idle_timeout, 1);
+    let store = StoreConfig {
+        retries: 2,
+        retry_pause: Duration::from_millis(1),
+        ..StoreConfig::default()
+    };
+    open(&config, &store)
+}
+
+/// Holds a download and a range to an end, and what comes before it to the data.
+async fn both_end(store: &dyn Store, url: &str, end: &str) {
+    let data = sample(SIZE, 0);
+    for range in [0..SIZE, 30_000..SIZE - 7] {
+        let url = format!("{url}?key=hunter2&case={}", range.start);
+        let read = async {
+            let mut pieces = store
+                .get(&url, range.start as u64..range.end as u64)
+                .await?;
+            let mut rest = &data[range];
+            while let Some(piece) = pieces.try_next().await? {
+                rest = rest.strip_prefix(&piece[..]).expect("the right bytes");
+            }
+            assert_eq!(rest.len(), 0, "{url}");
+            Ok::<_, StoreError>(())
+        };
+        let ended = format!("{:?}", read.await);
+        assert!(
+            ended.starts_with(end) && !ended.contains("hunter2"),
+            "{url}: {ended}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn every_wrong_answer_is_survived_or_is_the_right_error_after_few_requests() {
+    let (store, origin) = (store(PATIENT), Origin::start().await);
+    origin.put("image", sample(SIZE, 0));
+    let rows = FAULTS.iter().map(async |(fault, end, _)| {
+        both_end(&*store, &origin.faulty(fault, "image"), end).await;
+    });
+    join_all(rows).await;
+    let seen = origin.seen().await;
+    for (fault, _, requests) in FAULTS {
+        let its = seen
+            .iter()
+            .filter(|target| target.starts_with(&format!("/{fault}/")));
+        assert_eq!(its.count(), 2 * requests, "{fault}");
+    }
+}
+
+#[tokio::test]
+async fn a_server_that_stalls_resets_or_is_not_there_is_unavailable() {
+    let (store, origin) = (store(Duration::from_millis(50)), Origin::start().await);
+    origin.put("image", sample(SIZE, 0));
+    let urls = [
+        origin.faulty("stall", "image"),
+        origin.faulty("reset", "image"),
+        format!("http://127.0.0.1:{}/image", free_port()),
+        format!("http://{}/image", unknown_host()),
+    ];
+    join_all(urls.iter().map(|url| both_end(&*store, url, AWAY))).await;
+}
+
+#[tokio::test]
+async fn it_conforms_at_every_size() {
+    let (store, origin) = (store(PATIENT), Origin::start().await);
+    for size in [0, 1, MIB - 1, MIB, MIB + 1, 5 * MIB + 12_345] {
+        let (name, data) = (size.to_string(), sample(size, 0));
+        origin.put(&name, &data);
+        read_only(&*store, &origin.url(&name), &origin.url("missing"), &data).await;
+    }
+    let (url, size) = (origin.url("sparse"), 5 << 30);
+    let sparse = File::create(origin.path("sparse")).unwrap();
+    sparse.write_all_at(b"end", size - 3).unwrap();
+    assert_eq!(store.stat(&url).await.unwrap().size, size);
+    assert_eq!(
+        collect(&*store, &url, size - 4..size).await.unwrap(),
+        b"\0end"
+    );
+}
