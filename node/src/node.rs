@@ -512,6 +512,7 @@ fn build(
     if roots != known_roots {
         data_dir.keep_store_roots(&roots)?;
     }
+    stores.attach(&registry);
     let data = crate::data::DataState::new(&config.cache, data_dir.root());
     let app = App {
         outbound: Arc::new(Outbound::new(&config, outbound::Tls::default())),

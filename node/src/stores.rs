@@ -8,6 +8,7 @@ pub(crate) mod elsewhere;
 pub(crate) mod healing;
 pub(crate) mod health;
 pub(crate) mod http;
+pub(crate) mod projects;
 pub(crate) mod server;
 mod shares;
 

@@ -13,7 +13,7 @@ pub struct Swift {
 }
 
 impl Swift {
-    /// Starts one that asks this Keystone about the token of each request.
+    /// Starts one that asks this Keystone about each token, again after two seconds.
     pub async fn behind(keystone: Keystone) -> Self {
         // Swift looks there for whom to ask.
         keystone.offer("identity", &keystone.url()).await;

@@ -38,6 +38,7 @@ use crate::{
     serve::Client,
     signatures::{self, Signature},
     stores::healing,
+    stores::projects::entrust,
 };
 
 /// Who wants no more than this of an image waits for it; more is a copy of its data.
@@ -175,6 +176,8 @@ pub(super) async fn accept_upload(
         Target::Staging => None,
     };
     let slot = upload_slot(app, context)?;
+    let stores = std::slice::from_ref(&store.name);
+    entrust(app, context, headers, &image, stores).await;
     Ok(Accepted {
         image,
         registry,

@@ -23,6 +23,7 @@ use crate::{
     auth::{self, Context},
     jobs::Caller,
     signatures,
+    stores::projects::entrust,
 };
 
 /// Bytes of a text within an import request at most: what clients send here are names, and URLs with a
@@ -144,6 +145,7 @@ pub(super) async fn begin(
         true => None,
         false => signatures::of_image(image, &app.key_manager, auth::token(headers)).await?,
     };
+    entrust(app, context, headers, image, &making.stores).await;
     let task = NewTask {
         kind: making.kind,
         owner: context.project_id.clone(),

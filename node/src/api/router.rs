@@ -17,6 +17,7 @@ use crate::{
         locations, members, metadefs, resumable, tags, tasks,
     },
     auth::Context,
+    stores::projects::entrust_holders,
 };
 
 /// A resource below `/v2/`, with the parameters of its path.
@@ -404,6 +405,12 @@ pub(super) async fn call(
         return Err(ApiError::bad_request(
             "A body is not expected with this request.",
         ));
+    }
+    if api.app.stores.has_projects()
+        && (method != Method::GET || matches!(resource, Resource::File(_)))
+        && let Some(id) = resource.image()
+    {
+        Box::pin(entrust_holders(&api.app, &context, request.headers(), id)).await;
     }
     answer(api, context, resource, method, request).await
 }

@@ -125,21 +125,29 @@ pub async fn remove_key(named: &NamedStore, key: &str) -> Result<bool, StoreErro
     }
     let mut removed = false;
     for url in store.urls(key)? {
-        match store.stat(&url).await {
-            Ok(Stat { foreign: false, .. }) => removed |= remove(store, &url).await?,
-            Ok(Stat { foreign: true, .. }) | Err(StoreError::BadLocation) => tracing::error!(
-                store = named.name,
-                url,
-                "this was not put by an upload and stays, but no image of this id can be uploaded"
-            ),
-            Err(StoreError::NotFound) => {}
-            Err(error) => return Err(error),
-        }
+        removed |= remove_put(named, &url).await?;
     }
     Ok(removed)
 }
 
-/// The same on every node that can be reached: what is left elsewhere is an orphan there.
+/// The same of the object at one of the key's locations.
+pub async fn remove_put(named: &NamedStore, url: &str) -> Result<bool, StoreError> {
+    let store = named.own().as_ref();
+    named.health.check()?;
+    match store.stat(url).await {
+        Ok(Stat { foreign: false, .. }) => return remove(store, url).await,
+        Ok(Stat { foreign: true, .. }) | Err(StoreError::BadLocation) => tracing::error!(
+            store = named.name,
+            url,
+            "this was not put by an upload and stays, but no image of this id can be uploaded"
+        ),
+        Err(StoreError::NotFound) => {}
+        Err(error) => return Err(error),
+    }
+    Ok(false)
+}
+
+/// [`remove_key`] on every node that can be reached: what is left elsewhere is an orphan there.
 pub async fn remove_key_everywhere(named: &NamedStore, key: &str) -> Result<bool, StoreError> {
     let removed = remove_key(named, key).await?;
     if let Some(all) = &named.elsewhere {

@@ -7,7 +7,7 @@ use glimpse_store::{
     layers::{Deadline, Limit, guarded},
     rbd::RbdStore,
     s3::S3Store,
-    swift::SwiftStore,
+    swift::{SwiftStore, TenantStore},
 };
 
 use crate::config::StoreConfig;
@@ -21,6 +21,9 @@ pub(crate) fn open(store: &StoreConfig, cluster: &str) -> Result<Arc<dyn Store>,
     let driver: Arc<dyn Store> = match store.kind.as_str() {
         "rbd" => Arc::new(RbdStore::open(store.rbd.clone(), settings)),
         "s3" => Arc::new(S3Store::open(store.s3.clone(), settings)?),
+        "swift" if store.swift.multi_tenant => {
+            Arc::new(TenantStore::open(store.swift.clone(), settings)?)
+        }
         "swift" => Arc::new(SwiftStore::open(store.swift.clone(), settings)?),
         _ => return Err(StoreError::Unsupported("there is no such driver")),
     };

@@ -11,6 +11,7 @@ pub mod importer;
 pub mod policy;
 pub mod prefetcher;
 pub mod reaper;
+pub mod sharer;
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -162,6 +163,9 @@ pub fn spawn_all(app: &Arc<App>, shutdown: &CancellationToken) -> WorkersHandle 
     }
     let importer = importer::Importer::new(Arc::clone(app));
     handle.spawn(importer, config.clone(), shutdown.clone());
+    if let Some(sharer) = sharer::Sharer::new(Arc::clone(app)) {
+        handle.spawn(sharer, config.clone(), shutdown.clone());
+    }
     // No workers: a probe may be broken off at any point, and none waits for that of another store.
     let stores = app.stores.by_name.values();
     for named in stores.filter(|named| named.store.capabilities().one_server) {
@@ -177,8 +181,11 @@ pub fn spawn_all(app: &Arc<App>, shutdown: &CancellationToken) -> WorkersHandle 
 
 /// Gives back what this node did for all of its cluster.
 pub async fn leave(app: &App) {
-    if let Err(error) = app.registry.leave_duty(reaper::Reaper::NAME).await {
-        tracing::debug!(%error, "the duties of this node end with their leases");
+    let sharer = app.stores.has_projects().then_some(sharer::Sharer::NAME);
+    for duty in [reaper::Reaper::NAME].into_iter().chain(sharer) {
+        if let Err(error) = app.registry.leave_duty(duty).await {
+            tracing::debug!(%error, "the duties of this node end with their leases");
+        }
     }
 }
 

@@ -8,6 +8,7 @@ pub mod file;
 pub mod http;
 mod key;
 pub mod layers;
+pub mod projects;
 pub mod rbd;
 pub mod remote;
 pub mod s3;
@@ -110,6 +111,10 @@ pub trait Store: Send + Sync + 'static {
     fn kind(&self) -> &'static str;
     /// What it can do.
     fn capabilities(&self) -> Capabilities;
+    /// What more it can and needs, if it keeps each object with the project that owns it.
+    fn projects(&self) -> Option<&dyn projects::Projects> {
+        None
+    }
     /// What an operator must mend before the store can be used; until then calls are
     /// `Unavailable`. The text is not for users: it may hold paths. Blocks as long as the disk does.
     fn problem(&self) -> Option<String> {

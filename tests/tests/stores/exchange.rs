@@ -12,6 +12,7 @@ use crate::{
     keystone::{Tenant, shared},
     place::{Place, variable},
     rig::{MIB, add, large, location, serves, setup, small, to},
+    tenants::{User, segmented},
 };
 
 /// The reference with stores of the same names, in which what is [`large`] has several parts too.
@@ -48,6 +49,11 @@ swift_store_large_object_size = 5
 swift_store_large_object_chunk_size = 5
 "
     );
+    serve(folder, &stores).await
+}
+
+/// The reference with this end of its configuration.
+async fn serve(folder: &Path, stores: &str) -> (Script, Client) {
     let mut serve = Command::new("python3");
     serve
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("differential/serve.py"))
@@ -55,7 +61,7 @@ swift_store_large_object_chunk_size = 5
         .arg(folder)
         .arg(stores);
     let (script, url) = Script::start(&mut serve).await;
-    (script, Client::new(&url).as_persona(&Persona::admin()))
+    (script, Client::new(&url))
 }
 
 /// The server of the reference takes no large ones.
@@ -63,15 +69,19 @@ fn pieces(data: &Bytes) -> Vec<Bytes> {
     data.chunks(64 << 10).map(Bytes::copy_from_slice).collect()
 }
 
+async fn upload(writer: &Client, id: &str, kind: &str, data: &Bytes) {
+    // Where it knows the size, the reference announces a last segment to Swift as a whole one, however short it is.
+    let answer = match kind == "swift" && data.len() > MIB {
+        true => writer.upload_chunked(id, stream::iter(pieces(data))).await,
+        false => writer.upload(id, data.clone()).await,
+    };
+    answer.expect(204);
+}
+
 /// An image that one has written and the other knows by its location, under the same id.
 async fn hand_over(writer: &Client, reader: &Client, place: &Place, data: &Bytes) -> String {
     let (writer, id) = (to(writer, place.kind), writer.created(json!({})).await);
-    // Where it knows the size, the reference announces a last segment to Swift as a whole one, however short it is.
-    let answer = match place.kind == "swift" && data.len() > MIB {
-        true => writer.upload_chunked(&id, stream::iter(pieces(data))).await,
-        false => writer.upload(&id, data.clone()).await,
-    };
-    answer.expect(204);
+    upload(&writer, &id, place.kind, data).await;
     place.has(&id, true).await;
     let url = match place.kind {
         // Neither takes `swift+config` from a client.
@@ -92,7 +102,7 @@ async fn each_serves_and_deletes_what_the_other_has_written() {
     let places: [Place; 3] = tokio::join!(Place::rbd(), Place::s3(), swift).into();
     let node = setup(&places).start().await;
     let (_script, theirs) = reference(node.folder(), &places).await;
-    let ours = node.client();
+    let (ours, theirs) = (node.client(), theirs.as_persona(&Persona::admin()));
     let both_ways = async |place| {
         for make in [small, large] {
             let data = make();
@@ -112,4 +122,47 @@ async fn each_serves_and_deletes_what_the_other_has_written() {
         }
     };
     join_all(places.iter().map(both_ways)).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph, Swift and the reference: cargo xtask test --stage exchange"]
+async fn so_they_do_in_the_account_of_a_project() {
+    let service = User::new("exchanger", &["member"]).await;
+    let owner = User::new("exchanging", &["admin"]).await;
+    let node = service.setup(json!({})).await.start().await;
+    let stores = "
+[DEFAULT]
+enabled_backends = store1:file,swift:swift
+[swift]
+swift_store_multi_tenant = true
+swift_store_container = glance
+swift_store_use_trusts = false
+swift_store_create_container_on_put = true
+swift_store_large_object_size = 1
+swift_store_large_object_chunk_size = 1
+";
+    let (_script, theirs) = serve(node.folder(), stores).await;
+    let catalog = json!([{"type": "object-store", "endpoints": [{"publicURL": owner.url}]}]);
+    let theirs = to(&theirs, "swift")
+        .as_persona(&Persona::new(
+            &owner.project,
+            &["admin", "member", "reader"],
+        ))
+        .with("x-auth-token", &owner.token)
+        .with("x-service-catalog", &catalog.to_string());
+    let ours = owner.at(&node);
+    for (writer, reader) in [(&ours, &theirs), (&theirs, &ours)] {
+        for data in [small(), segmented()] {
+            let id = writer.created(json!({"visibility": "community"})).await;
+            upload(writer, &id, "swift", &data).await;
+            owner.grants(&id, "read", "*:*").await;
+            let url = location(writer, &id).await;
+            assert_eq!(url, owner.location(&id));
+            reader.created(json!({"id": id})).await;
+            add(reader, &id, "swift", &url).await.expect(200);
+            assert!(reader.download(&id).await.expect(200).body == data);
+            reader.remove(&id).await.expect(204);
+            owner.loses(&id).await;
+        }
+    }
 }

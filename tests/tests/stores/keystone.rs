@@ -129,6 +129,8 @@ async fn upload_across(tenant: &Tenant<'_>, meanwhile: impl AsyncFnOnce()) {
     .await;
     // Younger than that of the node, so it does not end sooner.
     let witness = tenant.login().await;
+    // Nor does Swift forget sooner that it was good.
+    witness.get("").await;
     meanwhile().await;
     // What is given out in the second of a revocation is revoked too.
     eventually("old tokens are refused and new ones are not", async || {

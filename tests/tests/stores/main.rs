@@ -14,3 +14,4 @@ mod outages;
 mod place;
 mod rig;
 mod secrets;
+mod tenants;

@@ -6,13 +6,12 @@ use super::{
         Fate::{self, Dropped, Joint, Key, Lost},
         Row, row,
     },
-    write::{boolean, integer, interface, mebibytes, mode, seconds_or_never, text},
+    write::{boolean, integer, interface, list, mebibytes, mode, seconds_or_never, text},
 };
 
 const LISTED: Fate = Lost("stores of this type are not known");
 const PARTS: Fate = Dropped("whatever is larger than stores.part_size goes in parts");
 const CHECKSUMS: Fate = Dropped("every part is sent with its checksum (stores.checksums)");
-const TENANTS: Fate = Dropped("it is for swift_store_multi_tenant alone");
 const PROJECT: Fate = Dropped("user or application credential say which project it is");
 
 /// All of them.
@@ -57,9 +56,9 @@ pub(super) const TABLE: &[Row] = &[
     row("swift", "swift_store_large_object_size", "5120", PARTS),
     row("swift", "swift_store_large_object_chunk_size", "200", Dropped("segments are held in memory here, and have stores.part_size")),
     row("swift", "swift_store_create_container_on_put", "false", Key("swift.create_container", boolean)),
-    row("swift", "swift_store_multi_tenant", "false", Lost("a store has one account; images in those of their owners cannot be read")),
+    row("swift", "swift_store_multi_tenant", "false", Key("swift.multi_tenant", boolean)),
     row("swift", "swift_store_multiple_containers_seed", "0", Key("swift.multiple_containers_seed", integer)),
-    row("swift", "swift_store_admin_tenants", "", TENANTS),
+    row("swift", "swift_store_admin_tenants", "", Key("swift.admin_tenants", list)),
     row("swift", "swift_store_endpoint", "", Key("swift.endpoint", text)),
     row("swift", "swift_store_endpoint_type", "publicURL", Key("swift.interface", interface)),
     row("swift", "swift_store_service_type", "object-store", Key("swift.service_type", text)),
@@ -69,7 +68,7 @@ pub(super) const TABLE: &[Row] = &[
     row("swift", "swift_store_ssl_compression", "true", Dropped("TLS is not compressed any more")),
     row("swift", "swift_store_retry_get_count", "0", Key("retries", integer)),
     row("swift", "swift_store_expire_soon_interval", "60", Dropped("a token is renewed before it ends, and when it is refused")),
-    row("swift", "swift_store_use_trusts", "true", TENANTS),
+    row("swift", "swift_store_use_trusts", "true", Key("swift.use_trusts", boolean)),
     row("swift", "swift_buffer_on_upload", "false", Dropped("uploads are not buffered in files")),
     row("swift", "swift_upload_buffer_dir", "", Dropped("uploads are not buffered in files")),
     row("swift", "swift_store_auth_version", "3", Joint),

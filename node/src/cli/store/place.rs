@@ -43,6 +43,10 @@ impl Place {
             "rbd" if rbd.ceph_conf.is_empty() => on_server(format!("pool {}", rbd.pool)),
             "rbd" => on_server(format!("pool {} of {}", rbd.pool, rbd.ceph_conf)),
             "s3" => on_server(format!("bucket {} at {}", s3.bucket, s3.endpoint)),
+            "swift" if swift.multi_tenant => on_server(format!(
+                "containers {}_* of each project by {}",
+                swift.container, swift.auth_url
+            )),
             "swift" => on_server(format!(
                 "container {} by {}",
                 swift.container, swift.auth_url

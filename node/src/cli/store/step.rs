@@ -44,6 +44,9 @@ impl Step {
         let permission = match store.kind.as_str() {
             "rbd" => caps(store),
             "s3" => format!("{} on bucket {}", self.actions(store), store.s3.bucket),
+            "swift" if store.swift.multi_tenant => {
+                "one of Swift's operator_roles in the user's own project".to_owned()
+            }
             "swift" => {
                 // An upload asks for its container and its object too.
                 let acl = match access {

@@ -155,6 +155,16 @@ fn place_on_server(store: &StoreConfig) -> Option<Vec<&str>> {
     let names = match kind.as_str() {
         "rbd" => vec![kind, &rbd.ceph_conf, &rbd.pool],
         "s3" => vec![kind, &s3.endpoint, &s3.bucket],
+        "swift" if swift.multi_tenant => {
+            vec![
+                kind,
+                &swift.auth_url,
+                &swift.region,
+                &swift.service_type,
+                &swift.endpoint,
+                &swift.container,
+            ]
+        }
         "swift" => vec![kind, &swift.reference, &swift.container],
         _ => return None,
     };

@@ -88,6 +88,9 @@ impl Reaper {
                 if !self.sees_to(store) {
                     continue;
                 }
+                // How the account of one project is says nothing of the others.
+                let is_one =
+                    (app.place(store)).is_none_or(|named| named.store.projects().is_none());
                 // Once another node has the duty and has done this, what lies there may be a new copy.
                 let removing = Self::remove(&app, pending, errand);
                 let Some(removed) = self.duty.during(&self.app.registry, removing).await else {
@@ -96,7 +99,9 @@ impl Reaper {
                 match removed {
                     Ok(()) => done.push(pending.sequence),
                     Err(error) => {
-                        if matches!(error, StoreError::Unavailable(_) | StoreError::Denied(_)) {
+                        if is_one
+                            && matches!(error, StoreError::Unavailable(_) | StoreError::Denied(_))
+                        {
                             down.insert(place);
                         }
                         if self.put_off(pending, &error) {

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::StreamExt;
 use glimpse_registry::image::ImageId;
+use glimpse_store::Listed;
 use tokio::time::Instant;
 
 use super::{
@@ -89,7 +90,7 @@ impl Reaper {
         let room = self.config.max_suspects.saturating_sub(others.count());
         let mut suspects = BTreeMap::new();
         while let Some(object) = listing.next().await {
-            let key = object.map_err(failed)?.key;
+            let Listed { key, url, .. } = object.map_err(failed)?;
             let place = (name.clone(), key);
             let since = self.suspects.get(&place).copied();
             let seen = since.map(|since| since.elapsed());
@@ -116,7 +117,8 @@ impl Reaper {
                         self.leftover(name, id).await?;
                         continue;
                     }
-                    match objects::remove_key(named, &place.1).await {
+                    // Where it was found: the place of a key may go by an owner, and it has none any more.
+                    match objects::remove_put(named, &url).await {
                         Ok(true) => {
                             self.app.data.counters.orphans_reaped.add(1);
                             tracing::warn!(image.id = place.1, store = name, "removed an orphan");

@@ -24,7 +24,10 @@ pub use self::{
     meter::{Meter, Reading},
     retry::{Reopen, Retry},
 };
-use crate::{Attempt, Capabilities, Listed, Located, Pieces, Result, Stat, Store, Stored, Write};
+use crate::{
+    Attempt, Capabilities, Listed, Located, Pieces, Result, Stat, Store, Stored, Write,
+    projects::Projects,
+};
 
 /// What a store is asked to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -135,6 +138,10 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
 
     fn capabilities(&self) -> Capabilities {
         self.within.capabilities()
+    }
+
+    fn projects(&self) -> Option<&dyn Projects> {
+        self.within.projects()
     }
 
     fn problem(&self) -> Option<String> {

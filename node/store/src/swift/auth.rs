@@ -20,9 +20,13 @@ pub(super) struct Login {
     /// `None`: until it is refused.
     pub(super) lasts: Option<Duration>,
     pub(super) account: String,
+    /// Version 3: the ids of who has logged in, and where.
+    pub(super) user: String,
+    pub(super) project: String,
 }
 
-pub(super) async fn login(config: &Config, web: &Web) -> Result<Login> {
+/// To the configured project, or to that of a trust.
+pub(super) async fn login(config: &Config, web: &Web, trust: Option<&str>) -> Result<Login> {
     let key = match config.key_file.as_str() {
         "" => config.key.reveal().to_owned(),
         file => match tokio::fs::read_to_string(file).await {
@@ -30,7 +34,12 @@ pub(super) async fn login(config: &Config, web: &Web) -> Result<Login> {
             Err(_) => return Err(StoreError::Denied("its key_file cannot be read".to_owned())),
         },
     };
-    let asking = Asking { config, web, key };
+    let asking = Asking {
+        config,
+        web,
+        key,
+        trust,
+    };
     match config.auth_version {
         1 => asking.version_1().await,
         2 => asking.version_2().await,
@@ -42,6 +51,7 @@ struct Asking<'a> {
     config: &'a Config,
     web: &'a Web,
     key: String,
+    trust: Option<&'a str>,
 }
 
 impl Asking<'_> {
@@ -79,7 +89,7 @@ impl Asking<'_> {
             name => json!({"name": name}),
         };
         let (project, user) = config.user.split_once(':').unwrap_or_default();
-        let auth = match config.application_credential_id.as_str() {
+        let mut auth = match config.application_credential_id.as_str() {
             "" => json!({
                 "identity": {"methods": ["password"], "password": {"user": {
                     "name": user,
@@ -96,15 +106,20 @@ impl Asking<'_> {
                 "application_credential": {"id": id, "secret": self.key},
             }}),
         };
+        if let Some(id) = self.trust {
+            auth["scope"] = json!({"OS-TRUST:trust": {"id": id}});
+        }
         let (token, told) = self.post(&["auth", "tokens"], &auth).await?;
         let accounts = (self.endpoints(&told["token"]["catalog"]))
             .filter(|endpoint| endpoint["interface"] == config.interface)
             .filter_map(|endpoint| endpoint["url"].as_str());
-        self.login(
-            token.as_deref(),
-            until(&told["token"]["expires_at"]),
-            accounts,
-        )
+        let lasts = until(&told["token"]["expires_at"]);
+        let id = |of: &str| told["token"][of]["id"].as_str().map(str::to_owned);
+        Ok(Login {
+            user: id("user").ok_or_else(web::unreadable)?,
+            project: id("project").ok_or_else(web::unreadable)?,
+            ..self.login(token.as_deref(), lasts, accounts)?
+        })
     }
 
     /// Those of the service in its region.
@@ -148,6 +163,8 @@ impl Asking<'_> {
             token,
             lasts,
             account,
+            user: String::new(),
+            project: String::new(),
         })
     }
 
@@ -163,13 +180,14 @@ impl Asking<'_> {
     }
 
     async fn send(&self, request: Request) -> Result<Response> {
-        let head = request.head(self.config.auth_url.trim_end_matches('/'))?;
+        let head = request.head(self.config.auth())?;
         let answer = self.web.send(head, &request).await?;
         let text = format!("its login is answered {}", answer.status());
         // Never `NotFound`: that would be said of an object.
         match answer.status().as_u16() {
             200..300 => Ok(answer),
             401 | 403 => Err(StoreError::Denied(text)),
+            404 if self.trust.is_some() => Err(StoreError::Denied(text)),
             _ => Err(StoreError::Unavailable(text)),
         }
     }

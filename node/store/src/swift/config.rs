@@ -2,13 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::location::is_project;
 use crate::{
     Secret,
     key::is_name,
     remote::{Problem, problems, web::is_endpoint},
 };
 
-/// The containers of one account.
+/// The containers of one account, or of those of all projects.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Config {
@@ -50,6 +51,16 @@ pub struct Config {
     pub create_container: bool,
     /// Segments of a static large object at most, as the server has it; what has more becomes a dynamic one.
     pub max_manifest_segments: usize,
+    /// Keep each image in a container of its own, in the account of its owner: [`super::TenantStore`].
+    pub multi_tenant: bool,
+    /// Multi-tenant: get into accounts by trusts of their users, and not only by the rights of `user`.
+    pub use_trusts: bool,
+    /// Multi-tenant: the roles that a trust hands on.
+    pub trust_roles: Vec<String>,
+    /// Multi-tenant: ids of projects that may write in all containers.
+    pub admin_tenants: Vec<String>,
+    /// Multi-tenant: whoever can log in may read the containers of public and community images (OSSN-0025).
+    pub public_acl: bool,
 }
 
 impl Default for Config {
@@ -74,11 +85,21 @@ impl Default for Config {
             multiple_containers_seed: 0,
             create_container: false,
             max_manifest_segments: 1000,
+            multi_tenant: false,
+            use_trusts: true,
+            trust_roles: vec!["member".to_owned()],
+            admin_tenants: Vec::new(),
+            public_acl: true,
         }
     }
 }
 
 impl Config {
+    /// What the paths of requests for tokens and trusts are added to.
+    pub(super) fn auth(&self) -> &str {
+        self.auth_url.trim_end_matches('/')
+    }
+
     /// What keeps it from being used.
     pub fn problems(&self) -> Vec<Problem> {
         let (url, name) = ("must be http(s)://host[:port]/path", "must be a name");
@@ -121,6 +142,22 @@ impl Config {
             (
                 self.multiple_containers_seed > 32,
                 ("multiple_containers_seed", "must be 32 at most"),
+            ),
+            (
+                self.multi_tenant && self.auth_version != 3,
+                ("multi_tenant", "needs auth_version 3"),
+            ),
+            (
+                self.multi_tenant && self.use_trusts && is_application,
+                ("use_trusts", "needs a user, not an application credential"),
+            ),
+            (
+                self.trust_roles.is_empty(),
+                ("trust_roles", "must name a role"),
+            ),
+            (
+                !self.admin_tenants.iter().all(|id| is_project(id)),
+                ("admin_tenants", "must be ids of projects"),
             ),
         ])
     }

@@ -46,11 +46,11 @@ impl SwiftStore {
         prefix: &str,
     ) -> BoxStream<'static, Result<Entry>> {
         let request = Request::new(Method::GET, container).query("format", "json");
-        let (request, client) = (request.filter("prefix", prefix), self.client.clone());
+        let (request, account) = (request.filter("prefix", prefix), self.account.clone());
         let all = pages::all(self.uploads.settings.retry, move |marker: String| {
-            let (request, client) = (request.clone().filter("marker", &marker), client.clone());
+            let (request, account) = (request.clone().filter("marker", &marker), account.clone());
             async move {
-                let page: Vec<Entry> = match client.list(&request).await {
+                let page: Vec<Entry> = match account.list(&request).await {
                     first if marker.is_empty() => first.found()?.unwrap_or_default(),
                     later => later?,
                 };

@@ -24,7 +24,9 @@ impl Object {
     /// Where a key is put. Dashes are counted as the reference counts them.
     pub(super) fn of_key(config: &Config, key: &str) -> Self {
         let (mut container, seed) = (config.container.clone(), config.multiple_containers_seed);
-        if seed > 0 {
+        if config.multi_tenant {
+            container += &format!("_{key}");
+        } else if seed > 0 {
             let dashes = key.chars().take(seed).filter(|c| *c == '-').count();
             container.push('_');
             container.extend(key.to_lowercase().chars().take(seed + dashes));
@@ -38,6 +40,9 @@ impl Object {
         let parse = || {
             let (scheme, rest) = url.split_once("://")?;
             let (rest, name) = rest.rsplit_once('/')?;
+            if config.multi_tenant {
+                return Some(Self::of_key(config, name)).filter(|object| object.url(config) == url);
+            }
             let (account, container) = rest.rsplit_once('/')?;
             let is_our_account = match scheme {
                 "swift+config" => account == config.reference,
@@ -68,7 +73,10 @@ impl Object {
     }
 
     pub(super) fn url(&self, config: &Config) -> String {
-        format!("swift+config://{}{}", config.reference, self.path())
+        match config.multi_tenant {
+            true => format!("swift+{}{}", config.endpoint, self.path()),
+            false => format!("swift+config://{}{}", config.reference, self.path()),
+        }
     }
 
     pub(super) fn request(&self, method: Method) -> Request {
@@ -85,4 +93,10 @@ pub(super) fn is_our_container(config: &Config, container: &str) -> bool {
     let is_seed = |seed: &str| seed.chars().all(|c| of_id(c) || of_key(c));
     let rest = container.strip_prefix(&config.container);
     rest.is_some_and(|rest| rest.is_empty() || rest.strip_prefix('_').is_some_and(is_seed))
+}
+
+/// Whether it may be the id of a project, and means nothing else in a URL or an ACL.
+pub(super) fn is_project(id: &str) -> bool {
+    let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+    (1..=64).contains(&id.len()) && id.chars().all(fits)
 }

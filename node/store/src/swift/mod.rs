@@ -1,5 +1,6 @@
 //! The `swift` driver: objects of one account, each named by its key, in OpenStack Swift or Ceph's gateway.
 
+mod account;
 mod auth;
 mod client;
 mod config;
@@ -7,6 +8,7 @@ mod list;
 mod location;
 mod read;
 mod segments;
+mod tenants;
 #[cfg(test)]
 mod tests;
 mod write;
@@ -18,8 +20,8 @@ use futures_util::stream::BoxStream;
 use http::Method;
 use reqwest::Response;
 
-pub use self::config::Config;
-use self::{client::Client, location::Object};
+use self::{account::Account, client::Client, location::Object};
+pub use self::{config::Config, tenants::TenantStore};
 use crate::{
     Attempt, Capabilities, Listed, Located, Pieces, Result, Stat, Store, Write, key,
     remote::{
@@ -36,7 +38,7 @@ const MARK: &str = "x-object-meta-glimpse-put";
 #[derive(Clone)]
 pub struct SwiftStore {
     config: Arc<Config>,
-    client: Arc<Client>,
+    account: Account,
     uploads: Arc<Uploads>,
     layouts: Arc<Recent<read::Known>>,
 }
@@ -45,8 +47,9 @@ impl SwiftStore {
     /// Asks the server nothing yet; fails where the certificates cannot be read. Blocks.
     pub fn open(config: Config, settings: Settings) -> Result<Self> {
         let config = Arc::new(config);
+        let own = Arc::new(Client::new(Arc::clone(&config), &settings)?);
         Ok(Self {
-            client: Arc::new(Client::new(Arc::clone(&config), &settings)?),
+            account: Account { own, project: None },
             config,
             uploads: Uploads::new(settings),
             layouts: Arc::new(Recent::new(read::KEPT)),
@@ -60,7 +63,7 @@ impl SwiftStore {
     /// The head of an object by the newest of its replicas: what is removed is decided by it.
     async fn newest(&self, object: &Object) -> Result<Response> {
         let request = object.request(Method::HEAD).header("x-newest", "true");
-        self.client.send(&request).await
+        self.account.send(&request).await
     }
 }
 
@@ -115,13 +118,16 @@ impl Store for SwiftStore {
         // Of many containers none has to be there yet.
         if !self.config.create_container && self.config.multiple_containers_seed == 0 {
             let request = Request::new(Method::HEAD, [self.config.container.as_str()]);
-            self.client.send(&request).await?;
+            self.account.send(&request).await?;
         }
         Ok(())
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
         let object = Object::at(&self.config, url)?;
+        if self.config.multi_tenant {
+            return self.remove_confined(&object).await;
+        }
         self.layouts.forget(&object.path());
         self.remove(&object).await
     }
@@ -135,6 +141,11 @@ impl Store for SwiftStore {
     }
 
     async fn discard(&self, attempt: &Attempt) -> Result<()> {
-        self.remove_attempt(attempt).await
+        self.remove_attempt(attempt).await?;
+        if self.config.multi_tenant {
+            let object = Object::of_key(&self.config, &attempt.key);
+            self.remove_container(&object).await?;
+        }
+        Ok(())
     }
 }

@@ -21,10 +21,13 @@ use crate::{
 /// How long a layout is used. No key: one that is out of date costs a request, since segments are held to their ETags.
 pub(super) const KEPT: Duration = Duration::from_secs(300);
 
+/// Bytes whose MD5 costs the server more than another request.
+const LONG: u64 = 4 << 20;
+
 /// The layout of an object, once it has come.
 pub(super) struct Known {
     asked: Once,
-    layout: OnceLock<Layout>,
+    pub(super) layout: OnceLock<Layout>,
 }
 
 impl Default for Known {
@@ -34,23 +37,23 @@ impl Default for Known {
     }
 }
 
-struct Layout {
+pub(super) struct Layout {
     /// Of the whole.
-    etag: String,
-    segments: Vec<Segment>,
+    pub(super) etag: String,
+    pub(super) segments: Vec<Segment>,
 }
 
-struct Segment {
-    object: Object,
-    etag: String,
+pub(super) struct Segment {
+    pub(super) object: Object,
+    pub(super) etag: String,
     /// Its place in the whole.
-    range: Range<u64>,
+    pub(super) range: Range<u64>,
 }
 
 impl Layout {
     /// `None`: it is more than a row of plain segments, or they are not those of the object with this ETag, as where a
     /// listing is behind.
-    fn of(etag: String, entries: Vec<Entry>) -> Option<Self> {
+    pub(super) fn of(etag: String, entries: Vec<Entry>) -> Option<Self> {
         let (mut segments, mut all, mut start) = (Vec::new(), Md5::new(), 0_u64);
         for entry in entries {
             let is_plain = entry.range.is_none() && !entry.sub_slo;
@@ -89,6 +92,9 @@ impl SwiftStore {
         if range.is_empty() {
             return Ok(stream::empty().boxed());
         }
+        if self.config.multi_tenant {
+            return self.read_confined(&object, range, etag).await;
+        }
         let known = self.layouts.of(&object.path());
         let layout = known
             .layout
@@ -96,8 +102,7 @@ impl SwiftStore {
             .filter(|layout| etag.is_none_or(|etag| etag == layout.etag));
         if let Some(segment) = layout.and_then(|layout| layout.segment_of(&range)) {
             let within = range.start - segment.range.start..range.end - segment.range.start;
-            let answer = self.ask(&segment.object, &within).await;
-            match answer.and_then(|answer| range::pieces(answer, &within, Some(&segment.etag))) {
+            match self.read_segment(segment, within).await {
                 Err(StoreError::NotFound | StoreError::Damaged(_)) => {
                     self.layouts.forget(&object.path())
                 }
@@ -112,9 +117,23 @@ impl SwiftStore {
         range::pieces(answer, &range, etag)
     }
 
+    /// Swift computes the MD5 of whatever it reads from the first byte of an object on, which takes it about as long as all
+    /// else. So a long range from there is asked for as a short one and the rest. Its auditors compare objects all the same.
+    async fn read_segment(&self, segment: &Segment, range: Range<u64>) -> Result<Pieces> {
+        let read = |range| async move {
+            let answer = self.ask(&segment.object, &range).await?;
+            range::pieces(answer, &range, Some(&segment.etag))
+        };
+        if range.start > 0 || range.end < LONG {
+            return read(range).await;
+        }
+        let (first, rest) = tokio::try_join!(read(0..1), read(1..range.end))?;
+        Ok(first.chain(rest).boxed())
+    }
+
     async fn ask(&self, object: &Object, range: &Range<u64>) -> Result<Response> {
         let request = range::ask(object.request(Method::GET), range);
-        self.client.send(&request).await
+        self.account.send(&request).await
     }
 
     /// In the background. Where it fails the server goes on finding the segments.

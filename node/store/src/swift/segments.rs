@@ -78,7 +78,7 @@ impl SwiftStore {
         match manifest {
             Manifest::Static => {
                 let request = object.request(Method::GET).header("x-newest", "true");
-                self.client
+                self.account
                     .list(&request.query("multipart-manifest", "get"))
                     .await
             }
@@ -148,7 +148,7 @@ impl SwiftStore {
                     let request = object.request(Method::DELETE);
                     let request = request.query("multipart-manifest", "delete");
                     let most = self.config.max_manifest_segments;
-                    self.client.send(&request.over(most)).await?;
+                    self.account.send(&request.over(most)).await?;
                 }
                 self.remove_segments(segments).await?;
             }
@@ -157,7 +157,7 @@ impl SwiftStore {
     }
 
     /// With the segments of those that are manifests, which go first.
-    async fn remove_segments(&self, mut segments: Vec<Entry>) -> Result<()> {
+    pub(super) async fn remove_segments(&self, mut segments: Vec<Entry>) -> Result<()> {
         let mut levels = Vec::new();
         for _ in 0..MOST_NESTED {
             let (mut level, mut below) = (Vec::new(), Vec::new());
@@ -184,8 +184,8 @@ impl SwiftStore {
         Ok(())
     }
 
-    async fn remove_one(&self, object: Object) -> Result<()> {
+    pub(super) async fn remove_one(&self, object: Object) -> Result<()> {
         let request = object.request(Method::DELETE);
-        self.client.send(&request).await.found().map(drop)
+        self.account.send(&request).await.found().map(drop)
     }
 }

@@ -90,6 +90,16 @@ fn each_problem_of_a_configuration_names_its_key() {
     assert_eq!(named(|c| c.auth_url = "http://a:b@c".into()), "auth_url");
     assert_eq!(named(|c| c.endpoint = "host".into()), "endpoint");
     assert_eq!(named(|c| c.auth_version = 4), "auth_version");
+    assert_eq!(
+        named(|c| (c.multi_tenant, c.auth_version) = (true, 2)),
+        "multi_tenant"
+    );
+    assert_eq!(
+        named(|c| (c.multi_tenant, c.application_credential_id) = (true, "a".into())),
+        "use_trusts"
+    );
+    assert_eq!(named(|c| c.trust_roles.clear()), "trust_roles");
+    assert_eq!(named(|c| c.admin_tenants.push("*".into())), "admin_tenants");
     assert_eq!(named(|c| c.user = "glance".into()), "user");
     assert_eq!(named(|c| c.key = Secret::default()), "key");
     assert_eq!(named(|c| c.key_file = "/dev/null".into()), "key");

@@ -58,8 +58,8 @@ impl SwiftStore {
 
     /// `NotFound` where the container is missing. Asked first, since a refusal of data that is still being sent may be
     /// lost with its connection.
-    async fn has_container(&self, key: &str) -> Result<()> {
-        self.client
+    pub(super) async fn has_container(&self, key: &str) -> Result<()> {
+        self.account
             .send(&self.container(Method::HEAD, key))
             .await
             .map(drop)
@@ -80,13 +80,13 @@ impl Server for SwiftStore {
     }
 
     async fn make_place(&self, key: &str) -> Result<()> {
-        if !self.config.create_container {
+        if !self.config.create_container && !self.config.multi_tenant {
             return Err(StoreError::unavailable(
                 "its container is not there (create_container)",
             ));
         }
         let made = self
-            .client
+            .account
             .send(&self.container(Method::PUT, key))
             .await
             .found()?;
@@ -97,7 +97,7 @@ impl Server for SwiftStore {
     async fn put_whole(&self, key: &str, mark: &str, part: &Part) -> Result<()> {
         self.has_container(key).await?;
         let request = part.within(self.create(key, mark), CHECKSUM);
-        self.client.send(&request).await.map(drop)
+        self.account.send(&request).await.map(drop)
     }
 
     async fn begin(&self, key: &str, mark: &str) -> Result<Attempt> {
@@ -108,7 +108,7 @@ impl Server for SwiftStore {
 
     async fn put_part(&self, attempt: &Attempt, number: u32, part: &Part) -> Result<Response> {
         let request = self.segment(attempt, number).request(Method::PUT);
-        self.client.send(&part.within(request, CHECKSUM)).await
+        self.account.send(&part.within(request, CHECKSUM)).await
     }
 
     async fn join(&self, attempt: &Attempt, mark: &str, parts: &[Sent]) -> Result<()> {
@@ -129,6 +129,6 @@ impl Server for SwiftStore {
                 format!("{}/{name}", encode(&container)),
             )
         };
-        self.client.send(&request).await.map(drop)
+        self.account.send(&request).await.map(drop)
     }
 }

@@ -92,6 +92,7 @@ fn the_options_of_swift_are_carried_but_for_the_size_of_segments() {
          swift_store_create_container_on_put = true\nswift_store_multiple_containers_seed = 1\n\
          swift_store_endpoint = https://swift/v1/a\nswift_store_endpoint_type = internalURL\n\
          swift_store_service_type = s\nswift_store_region = r\nswift_store_auth_insecure = true\n\
+         swift_store_multi_tenant = true\nswift_store_admin_tenants = a,b\nswift_store_use_trusts = false\n\
          swift_store_cacert = /dev/null\nswift_store_retry_get_count = 5\nswift_store_auth_version = 2"
     );
     let expected = toml! {
@@ -109,6 +110,9 @@ fn the_options_of_swift_are_carried_but_for_the_size_of_segments() {
         endpoint = "https://swift/v1/a"
         interface = "internal"
         service_type = "s"
+        multi_tenant = true
+        admin_tenants = ["a", "b"]
+        use_trusts = false
         region = "r"
     };
     let said = "dropped  [glance_store] swift_store_large_object_chunk_size";
@@ -164,10 +168,7 @@ fn a_store_whose_place_is_not_known_is_left_out_and_gets_no_other() {
         (single("swift", "swift_store_config_file = absent"), file),
         (referred("", ACCOUNT), file),
         (referred("hunter2", ""), file),
-        (
-            single("swift", "swift_store_multi_tenant = true"),
-            " swift_store_multi_tenant",
-        ),
+        (single("swift", "swift_store_multi_tenant = true"), ""),
     ] {
         assert_eq!(store, Table::new());
         let line = format!("lost     [glance_store]{option}");

@@ -1,0 +1,87 @@
+//! What is left over in the accounts. The id of an attempt is `<project>/<its id there>`, since a deleted image has no
+//! owner any more; `<project>/` stands for a container without its object.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use futures_util::TryStreamExt as _;
+use tokio::task::spawn_blocking;
+
+use super::TenantStore;
+use crate::{
+    Attempt, Listed, Result, Store as _, StoreError, errors::Found as _, key::is_key,
+    swift::location::Object,
+};
+
+/// No account keeps the others from being searched.
+pub(super) fn or_nothing<T: Default>(project: &str, found: Result<T>) -> T {
+    found.unwrap_or_else(|error| {
+        // So it is with owners that have never used the store.
+        if !matches!(error, StoreError::Denied(_) | StoreError::BadLocation) {
+            tracing::warn!(project, %error, "an account is not searched");
+        }
+        T::default()
+    })
+}
+
+impl TenantStore {
+    /// Project and key of each container whose key is vacant.
+    pub(super) async fn vacant(&self) -> Result<Vec<(String, String)>> {
+        let (own, trusting) = (&self.site().await?.own, self.trusts.projects().await?);
+        let mut found = self.vacant_in(own).await?;
+        let Some(owners) = self.owners.get().map(Arc::clone) else {
+            return Ok(found);
+        };
+        let owning = spawn_blocking(move || owners.all()).await;
+        let mut projects: BTreeSet<_> = owning.map_err(StoreError::unavailable)??;
+        projects.extend(trusting);
+        projects.remove(own);
+        for project in projects {
+            found.extend(or_nothing(&project, self.vacant_in(&project).await));
+        }
+        Ok(found)
+    }
+
+    async fn vacant_in(&self, project: &str) -> Result<Vec<(String, String)>> {
+        let prefix = format!("{}_", self.own.config.container);
+        let mut containers = self.of_project(project).await?.entries(None, &prefix);
+        let mut found = Vec::new();
+        while let Some(container) = containers.try_next().await? {
+            let key = container.name.strip_prefix(&prefix).unwrap_or_default();
+            if is_key(key) && (self.owners.get()).map_or(Ok(true), |all| all.is_vacant(key))? {
+                found.push((project.to_owned(), key.to_owned()));
+            }
+        }
+        Ok(found)
+    }
+
+    pub(super) async fn listed(&self, project: &str, key: String) -> Result<Option<Listed>> {
+        let url = self.of_project(project).await?.url(&key)?;
+        let size = self.stat(&url).await.found()?.map(|stat| stat.size);
+        Ok(size.map(|size| Listed { key, url, size }))
+    }
+
+    pub(super) async fn unfinished(&self, project: &str, key: &str) -> Result<Vec<Attempt>> {
+        let store = self.of_project(project).await?;
+        if store.has_container(key).await.found()?.is_none() {
+            return Ok(Vec::new());
+        }
+        let attempts = store.unfinished(Some(key)).await?;
+        let mut ids = Vec::from_iter(attempts.into_iter().map(|attempt| attempt.id));
+        let object = Object::of_key(&store.config, key);
+        if ids.is_empty() && store.newest(&object).await.found()?.is_none() {
+            ids.push(String::new());
+        }
+        let attempt = |id| Attempt {
+            key: key.to_owned(),
+            id: format!("{project}/{id}"),
+        };
+        Ok(ids.into_iter().map(attempt).collect())
+    }
+
+    pub(super) async fn remove_attempt(&self, Attempt { key, id }: &Attempt) -> Result<()> {
+        let (project, id) = id.split_once('/').ok_or(StoreError::BadLocation)?;
+        let (key, id) = (key.clone(), id.to_owned());
+        let store = self.of_project(project).await?;
+        store.discard(&Attempt { key, id }).await
+    }
+}

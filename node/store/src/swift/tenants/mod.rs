@@ -1,0 +1,255 @@
+//! The `swift` driver with `multi_tenant`: each image in a container of its own, in the account of the project that owns
+//! it, at `swift+http(s)://<account>/<container>_<id>/<id>`. This finds the account; a [`SwiftStore`] does the rest there.
+//!
+//! A location only names a project and a key: where the accounts are is known from the store's own login.
+
+mod acl;
+mod confined;
+mod list;
+mod trusts;
+
+use std::{
+    ops::Range,
+    sync::{Arc, OnceLock},
+};
+
+use async_trait::async_trait;
+use futures_util::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
+
+pub(super) use self::trusts::Project;
+use self::{list::or_nothing, trusts::Trusts};
+use super::{
+    Config, SwiftStore,
+    location::{Object, is_project},
+};
+use crate::{
+    Attempt, Capabilities, Listed, Located, Pieces, Result, Stat, Store, StoreError, Write,
+    key::{self, is_key},
+    projects::{Owners, Projects, Readers, User},
+    remote::Settings,
+};
+
+/// Before the first login [`Store::urls`] has only this and the key to give. No image gets such a location.
+const BY_KEY: &str = "swift+key:";
+
+/// A store of objects in the accounts of their owners.
+pub struct TenantStore {
+    /// What those of all accounts share.
+    own: SwiftStore,
+    trusts: Arc<Trusts>,
+    site: OnceLock<Site>,
+    owners: OnceLock<Arc<dyn Owners>>,
+}
+
+/// Where the accounts are.
+struct Site {
+    /// The URL of each is this and the id of its project.
+    accounts: String,
+    /// The project of the store's user, which has what has no owner.
+    own: String,
+}
+
+impl Site {
+    fn url(&self, config: &Config, project: &str, key: &str) -> String {
+        let path = Object::of_key(config, key).path();
+        format!("swift+{}{project}{path}", self.accounts)
+    }
+
+    /// The project and the key that a location is made of.
+    fn parse<'a>(&self, config: &Config, url: &'a str) -> Option<(&'a str, &'a str)> {
+        let path = url.strip_prefix("swift+")?.strip_prefix(&self.accounts)?;
+        let (project, key) = (path.split_once('/')?.0, path.rsplit_once('/')?.1);
+        let fits = is_project(project) && is_key(key) && self.url(config, project, key) == url;
+        fits.then_some((project, key))
+    }
+}
+
+impl TenantStore {
+    /// As [`SwiftStore::open`].
+    pub fn open(config: Config, settings: Settings) -> Result<Self> {
+        let own = SwiftStore::open(config, settings)?;
+        Ok(Self {
+            trusts: Arc::new(Trusts::new(Arc::clone(&own.account.own))),
+            own,
+            site: OnceLock::new(),
+            owners: OnceLock::new(),
+        })
+    }
+
+    async fn site(&self) -> Result<&Site> {
+        if let Some(site) = self.site.get() {
+            return Ok(site);
+        }
+        let login = self.own.account.own.login(None).await?;
+        let accounts = login.account.strip_suffix(&login.project).ok_or_else(|| {
+            StoreError::unavailable("the URL of its account does not end in the id of its project")
+        })?;
+        let (accounts, own) = (accounts.to_owned(), login.project.clone());
+        Ok(self.site.get_or_init(|| Site { accounts, own }))
+    }
+
+    fn owner(&self, site: &Site, key: &str) -> Result<String> {
+        let key = key::check(key)?;
+        let owner = self.owners.get().map_or(Ok(None), |all| all.of(key))?;
+        let owner = owner.filter(|owner| is_project(owner));
+        Ok(owner.unwrap_or_else(|| site.own.clone()))
+    }
+
+    async fn of_project(&self, project: &str) -> Result<SwiftStore> {
+        if !is_project(project) {
+            return Err(StoreError::BadLocation);
+        }
+        let url = format!("{}{project}", self.site().await?.accounts);
+        let mut store = self.own.clone();
+        Arc::make_mut(&mut store.config).endpoint.clone_from(&url);
+        let (trusts, id) = (Arc::clone(&self.trusts), project.to_owned());
+        store.account.project = Some(Arc::new(Project { trusts, id, url }));
+        Ok(store)
+    }
+
+    async fn of_key(&self, key: &str) -> Result<SwiftStore> {
+        self.of_project(&self.owner(self.site().await?, key)?).await
+    }
+
+    /// The store of the account of a location, and what that calls it.
+    async fn at(&self, url: &str) -> Result<(SwiftStore, String)> {
+        if let Some(key) = url.strip_prefix(BY_KEY) {
+            let store = self.of_key(key).await?;
+            return store.url(key).map(|url| (store, url));
+        }
+        let parsed = match url.starts_with("swift+http") {
+            true => self.site().await?.parse(&self.own.config, url),
+            false => None,
+        };
+        let (project, _) = parsed.ok_or(StoreError::BadLocation)?;
+        Ok((self.of_project(project).await?, url.to_owned()))
+    }
+}
+
+#[async_trait]
+impl Store for TenantStore {
+    fn kind(&self) -> &'static str {
+        self.own.kind()
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.own.capabilities()
+    }
+
+    fn projects(&self) -> Option<&dyn Projects> {
+        Some(self)
+    }
+
+    fn urls(&self, key: &str) -> Result<Vec<String>> {
+        Ok(vec![match self.site.get() {
+            Some(site) => site.url(&self.own.config, &self.owner(site, key)?, key),
+            None => format!("{BY_KEY}{}", key::check(key)?),
+        }])
+    }
+
+    fn locate(&self, url: &str) -> Option<Located> {
+        let (_, key) = self.site.get()?.parse(&self.own.config, url)?;
+        let (url, name) = (url.to_owned(), Some(key.to_owned()));
+        Some(Located { url, name })
+    }
+
+    async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
+        self.of_key(key).await?.put(key, size).await
+    }
+
+    async fn get(&self, url: &str, range: Range<u64>) -> Result<Pieces> {
+        let (store, url) = self.at(url).await?;
+        store.get(&url, range).await
+    }
+
+    async fn get_part(&self, url: &str, range: Range<u64>, data: &str) -> Result<Pieces> {
+        let (store, url) = self.at(url).await?;
+        store.get_part(&url, range, data).await
+    }
+
+    async fn stat(&self, url: &str) -> Result<Stat> {
+        let (store, url) = self.at(url).await?;
+        store.stat(&url).await
+    }
+
+    async fn delete(&self, url: &str) -> Result<()> {
+        let (store, url) = self.at(url).await?;
+        store.delete(&url).await
+    }
+
+    async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
+        let mut all = Vec::new();
+        for (project, key) in self.vacant().await? {
+            all.extend(or_nothing(&project, self.listed(&project, key).await));
+        }
+        Ok(stream::iter(all).map(Ok).boxed())
+    }
+
+    async fn attempts(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
+        if let Some(key) = key {
+            let project = self.owner(self.site().await?, key)?;
+            return self.unfinished(&project, key).await;
+        }
+        let mut all = Vec::new();
+        for (project, key) in self.vacant().await? {
+            all.extend(or_nothing(&project, self.unfinished(&project, &key).await));
+        }
+        Ok(all)
+    }
+
+    async fn discard(&self, attempt: &Attempt) -> Result<()> {
+        self.remove_attempt(attempt).await
+    }
+}
+
+#[async_trait]
+impl Projects for TenantStore {
+    fn attach(&self, owners: Arc<dyn Owners>) {
+        self.owners.get_or_init(|| owners);
+    }
+
+    async fn entrust(&self, user: &User<'_>) -> Result<()> {
+        self.trusts.take(user).await
+    }
+
+    async fn share(&self, url: &str, readers: &Readers) -> Result<()> {
+        let (store, url) = self.at(url).await?;
+        let container = Object::at(&store.config, &url)?.container;
+        let request = acl::request(&store.config, &container, readers);
+        store.account.send(&request).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_location_names_the_container_of_an_image_on_the_known_server_or_nothing() {
+        let (accounts, own) = ("https://swift/v1/AUTH_".to_owned(), String::new());
+        let site = Site { accounts, own };
+        let config = Config {
+            multi_tenant: true,
+            ..Config::default()
+        };
+        let good = "swift+https://swift/v1/AUTH_p/glance_id/id";
+        assert_eq!(site.parse(&config, good), Some(("p", "id")));
+        for (right, wrong) in [
+            ("https", "http"),
+            ("//swift", "//evil"),
+            ("//swift", "//swift@evil"),
+            ("_p", "_"),
+            ("_p", "_p?"),
+            ("_p", "_p/../AUTH_q"),
+            ("glance_id", "private"),
+            ("glance_id", "glance_other"),
+            ("id", "id?a"),
+        ] {
+            let url = good.replace(right, wrong);
+            assert_eq!(site.parse(&config, &url), None, "{url}");
+        }
+    }
+}

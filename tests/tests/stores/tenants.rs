@@ -1,0 +1,358 @@
+//! Multi-tenant Swift behind a real Keystone: each image in the account of its owner.
+
+use bytes::Bytes;
+use glimpse_tests::{
+    Client, Fault, Line, Node, PASSWORD, Raw, Setup, eventually, free_port, random_bytes,
+};
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use crate::{
+    keystone::shared,
+    rig::{MIB, add, chill, everywhere, is_up, location, serves, small, to},
+};
+
+/// A user who has logged in to a project.
+pub struct User {
+    pub id: String,
+    pub project: String,
+    pub token: String,
+    name: String,
+    /// The URL of the project's account, and his client of it.
+    pub url: String,
+    account: Client,
+}
+
+impl User {
+    /// In a project of his own name.
+    pub async fn new(name: &str, roles: &[&str]) -> Self {
+        Self::of(name, name, roles).await
+    }
+
+    async fn of(project: &str, name: &str, roles: &[&str]) -> Self {
+        let swift = shared().await;
+        let (id, project_id) = swift.keystone.user(name, project, roles).await;
+        let token = swift.keystone.token(name, project).await;
+        Self {
+            id,
+            name: name.to_owned(),
+            url: swift.url(&project_id),
+            account: swift.account(&project_id, &token),
+            project: project_id,
+            token,
+        }
+    }
+
+    /// A node whose store `swift` logs in as he, with more keys.
+    pub async fn setup(&self, mut keys: Value) -> Setup {
+        let keystone = &shared().await.keystone;
+        keys["auth_url"] = json!(keystone.url());
+        keys["user"] = json!(format!("{0}:{0}", self.name));
+        keys["key"] = json!(PASSWORD);
+        keys["multi_tenant"] = json!(true);
+        let store = json!({
+            "name": "swift", "type": "swift", "part_size": "1MiB", "probe_interval": "1s", "swift": keys,
+        });
+        (keystone.setup())
+            .set("api.show_multiple_locations", true)
+            .set("workers.max_backoff", "1s")
+            .set("workers.reaper.interval", "100ms")
+            .with_store(toml::Table::try_from(store).unwrap())
+    }
+
+    /// His client of a node.
+    pub fn at(&self, node: &Node) -> Client {
+        to(&node.client(), "swift").with("x-auth-token", &self.token)
+    }
+
+    /// Of an image of his.
+    pub fn location(&self, id: &str) -> String {
+        format!("swift+{}/glance_{id}/{id}", self.url)
+    }
+
+    /// Waits until the container of an image is gone.
+    pub async fn loses(&self, id: &str) {
+        eventually("the container is gone", async || {
+            (self.account.get(&format!("/glance_{id}")).await.status == 404).then_some(())
+        })
+        .await;
+    }
+
+    /// Waits until it has this ACL, to `read` or to `write`.
+    pub async fn grants(&self, id: &str, right: &str, acl: &str) {
+        eventually(&format!("{acl:?} may {right}"), async || {
+            let answer = self.account.get(&format!("/glance_{id}")).await.expect(200);
+            let told = answer.header(&format!("x-container-{right}"));
+            (told.unwrap_or_default() == acl).then_some(())
+        })
+        .await;
+    }
+
+    async fn put(&self, path: &str, headers: &[(&str, &str)], body: &str) {
+        let mut call = self.account.call("PUT", path);
+        for (name, value) in headers {
+            call = call.header(name, value);
+        }
+        let call = call.header("content-length", &body.len().to_string());
+        call.body(body.to_owned()).send().await.expect(201);
+    }
+
+    async fn ask_keystone(&self, method: Method, path: &str, body: Value) -> Value {
+        let keystone = &shared().await.keystone;
+        keystone.call(&self.token, method, path, &[], body).await.1
+    }
+
+    /// The path of the one trust that he has given.
+    async fn trust(&self) -> String {
+        let path = format!("/OS-TRUST/trusts?trustor_user_id={}", self.id);
+        let all = &self.ask_keystone(Method::GET, &path, Value::Null).await["trusts"];
+        assert_eq!(all.as_array().unwrap().len(), 1);
+        format!("/OS-TRUST/trusts/{}", all[0]["id"].as_str().unwrap())
+    }
+}
+
+/// Two segments, whose border lies within the range of [`serves`].
+pub fn segmented() -> Bytes {
+    random_bytes(2 * MIB, rand::random())
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn images_lie_with_their_owner_and_are_reached_by_any_trust_that_is_left() {
+    let service = User::new("trustee", &["member"]).await;
+    let first = User::of("team", "first", &["admin"]).await;
+    let second = User::of("team", "second", &["member"]).await;
+    let setup = service.setup(json!({})).await.set("log.level", "trace");
+    let (mut node, data) = (setup.start().await, segmented());
+
+    // An application credential can give no trust, and has to do with those of others.
+    let path = format!("/users/{}/application_credentials", second.id);
+    let body = json!({"application_credential": {"name": "robot", "secret": "s"}});
+    let made = second.ask_keystone(Method::POST, &path, body).await;
+    let credential = made["application_credential"]["id"].as_str().unwrap();
+    let token = (shared().await.keystone)
+        .token_of_credential(credential, "s")
+        .await;
+    let robot = |node: &Node| to(&node.client(), "swift").with("x-auth-token", &token);
+    let id = robot(&node).created(json!({})).await;
+    robot(&node).upload(&id, "data").await.expect(503);
+    robot(&node).reaches(&id, "queued").await;
+    let imported = everywhere(&node.client().with("x-auth-token", &first.token), &small()).await;
+    robot(&node).upload(&id, data.clone()).await.expect(204);
+    assert_eq!(location(&robot(&node), &id).await, first.location(&id));
+    let object = first.account.get(&format!("/glance_{id}/{id}")).await;
+    assert!(object.expect(200).body == data);
+
+    // Keystone has kept it, and it hands on no more than is needed.
+    chill(&mut node).await;
+    serves(&robot(&node), &id, &data).await;
+    first.at(&node).tag(&id, "again").await.expect(204);
+    let trust = first.trust().await;
+    let given = first.ask_keystone(Method::GET, &trust, Value::Null).await;
+    let roles = given["trust"]["roles"].to_string();
+    assert!(
+        roles.contains("member") && !roles.contains("admin"),
+        "{roles}"
+    );
+
+    first
+        .ask_keystone(Method::DELETE, &trust, Value::Null)
+        .await;
+    eventually("the node has no way in", async || {
+        let id = robot(&node).created(json!({})).await;
+        (robot(&node).upload(&id, "data").await.status == 503).then_some(())
+    })
+    .await;
+    for id in [id, imported] {
+        second.at(&node).remove(&id).await.expect(204);
+        second.loses(&id).await;
+    }
+    // As all tokens begin.
+    assert!(!node.log().contains(&token[..6]) && !node.log().contains(PASSWORD));
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn ossn_0025_acls_follow_the_image_across_outages_and_the_public_one_can_be_turned_off() {
+    let service = User::new("sharer", &["member"]).await;
+    let owner = User::new("sharing", &["admin"]).await;
+    let address = service.url.split('/').nth(2).unwrap();
+    let line = Line::start(address.to_owned(), Fault::Cut, 0, 0).await;
+    let endpoint = format!("{}/v1/KEY_{}", line.url(), service.project);
+    let keys = json!({"endpoint": endpoint, "admin_tenants": ["a", "b"]});
+    let mut node = service.setup(keys).await.start().await;
+    let client = owner.at(&node);
+    let id = client.active(json!({}), small()).await;
+    owner.grants(&id, "write", "a:*,b:*").await;
+    let member = Client::new(&owner.url).with("x-auth-token", &service.token);
+    let object = format!("/glance_{id}/{id}");
+    member.get(&object).await.expect(403);
+    client.share(&id, &service.project).await.expect(200);
+    owner
+        .grants(&id, "read", &format!("{}:*", service.project))
+        .await;
+    member.get(&object).await.expect(200);
+
+    line.fail_after(Fault::Cut, 0);
+    is_up(&node, "swift", false).await;
+    let membership = format!("/v2/images/{id}/members/{}", service.project);
+    client.delete(&membership).await.expect(204);
+    node.kill();
+    node.restart().await;
+    is_up(&node, "swift", false).await;
+    line.mend();
+    owner.grants(&id, "read", "").await;
+
+    let client = owner.at(&node);
+    client
+        .replace(&id, "visibility", json!("public"))
+        .await
+        .expect(200);
+    owner.grants(&id, "read", "*:*").await;
+    client.act(&id, "deactivate").await.expect(204);
+    owner.grants(&id, "read", "").await;
+
+    let keys = json!({"public_acl": false, "admin_tenants": ["a"]});
+    // In a cluster it is a duty.
+    let setup = service.setup(keys).await.member(&[free_port()], 0);
+    let node = setup.start().await;
+    let public = json!({"visibility": "public"});
+    let id = owner.at(&node).active(public, small()).await;
+    // Both are set by one request.
+    owner.grants(&id, "write", "a:*").await;
+    owner.grants(&id, "read", "").await;
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn a_killed_upload_leaves_no_container_even_where_its_image_is_deleted() {
+    let service = User::new("sweeper", &["member"]).await;
+    let owner = User::new("swept", &["member"]).await;
+    let setup = service.setup(json!({})).await;
+    let mut node = setup
+        .set("workers.reaper.orphan_grace", "1ms")
+        .start()
+        .await;
+    let client = owner.at(&node);
+    let begin = async || {
+        let id = client.created(json!({})).await;
+        let mut upload = Raw::connect(&node.address()).await;
+        let head = format!(
+            "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\nx-image-meta-store: swift\r\nx-auth-token: {}\r\n\
+             content-type: application/octet-stream\r\ncontent-length: 9999999\r\n\r\n",
+            owner.token
+        );
+        assert!(upload.send(head).await && upload.send(random_bytes(3 * MIB, 1)).await);
+        eventually("both segments", async || {
+            let listing = owner.account.get(&format!("/glance_{id}")).await;
+            (listing.text().matches(&id).count() == 2).then_some(())
+        })
+        .await;
+        (id, upload)
+    };
+    let ((queued, _one), (deleted, _other)) = tokio::join!(begin(), begin());
+    // As of one that was killed before its first segment, and of one that was killed before it was recorded.
+    let (empty, orphan) = (
+        client.created(json!({})).await,
+        client.created(json!({})).await,
+    );
+    let kept = client.active(json!({}), small()).await;
+    let object = format!("/glance_{kept}/{kept}");
+    let head = owner.account.get(&object).await;
+    let note = "x-object-meta-glimpse-put";
+    let mark = head.header(note).unwrap().replace(&kept, &orphan);
+    client.remove(&orphan).await.expect(204);
+    client.remove(&deleted).await.expect(204);
+    node.kill();
+    for id in [&empty, &orphan, "unknown"] {
+        owner.put(&format!("/glance_{id}"), &[], "").await;
+    }
+    owner
+        .put(
+            &format!("/glance_{orphan}/{orphan}"),
+            &[(note, &mark)],
+            "data",
+        )
+        .await;
+
+    node.configure("workers.reaper.sweep_interval", "1s");
+    node.restart().await;
+    for id in [&queued, &deleted, &empty, &orphan] {
+        owner.loses(id).await;
+    }
+    owner.at(&node).reaches(&queued, "queued").await;
+    owner.account.get(&object).await.expect(200);
+    owner.account.get("/glance_unknown").await.expect(200);
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn no_link_or_manifest_of_a_user_leads_the_rights_of_a_reseller_out_of_the_container() {
+    let service = User::new("reseller", &["admin", "ResellerAdmin"]).await;
+    let thief = User::new("thief", &["member"]).await;
+    let node = service
+        .setup(json!({"use_trusts": false}))
+        .await
+        .start()
+        .await;
+    let check = node.command(&["store", "check", "swift"]).await;
+    assert_eq!(check.code, Some(0), "{}", check.stdout);
+    let (admin, client) = (service.at(&node), thief.at(&node));
+    for user in [&service, &thief] {
+        user.put("/private", &[], "").await;
+        user.put("/private/secret", &[], "secret").await;
+    }
+    let own = admin.active(json!({"owner": thief.project}), small()).await;
+    assert_eq!(location(&admin, &own).await, thief.location(&own));
+
+    // Images that are taken over have no hashes that other data would fail.
+    let taken_over = async || {
+        let id = client.created(json!({})).await;
+        let object = format!("/glance_{id}/{id}");
+        thief.put(&format!("/glance_{id}"), &[], "").await;
+        thief.put(&object, &[], "honest").await;
+        add(&client, &id, "swift", &thief.location(&id))
+            .await
+            .expect(400);
+        add(&admin, &id, "swift", &thief.location(&id))
+            .await
+            .expect(200);
+        (id, object)
+    };
+    let account = format!("KEY_{}", service.project);
+    let link = [
+        ("x-symlink-target", "private/secret"),
+        ("x-symlink-target-account", &account),
+    ];
+    let (linked, object) = taken_over().await;
+    thief.put(&object, &link, "").await;
+    let (dynamic, object) = taken_over().await;
+    thief.put(&format!("{object}-1"), &link, "").await;
+    thief.put(&format!("{object}-2"), &[], "filler").await;
+    thief
+        .put(
+            &object,
+            &[("x-object-manifest", &format!("{}-", &object[1..]))],
+            "",
+        )
+        .await;
+    let (outward, object) = taken_over().await;
+    let manifest = r#"[{"path": "/private/secret"}]"#;
+    thief
+        .put(&format!("{object}?multipart-manifest=put"), &[], manifest)
+        .await;
+    for (id, expected) in [(linked, None), (dynamic, Some("filler")), (outward, None)] {
+        let answer = client
+            .call("GET", &format!("/v2/images/{id}/file"))
+            .attempt()
+            .await
+            .ok();
+        let data = answer.filter(|answer| answer.status == 200);
+        assert_eq!(data.map(|answer| answer.text()).as_deref(), expected);
+        client.remove(&id).await.expect(204);
+        thief.loses(&id).await;
+    }
+    for user in [&service, &thief] {
+        user.account.get("/private/secret").await.expect(200);
+    }
+}
