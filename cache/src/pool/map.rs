@@ -1,6 +1,7 @@
 //! Segment files, mapped: the only module with `unsafe` code, and the ownership that makes it sound.
 //!
-//! A segment is a file of slots, mapped read-only, and written with pwrite. A [`Place`] is the
+//! A segment is a file of slots, mapped read-only and written with pwrite; that of the memory tier is written
+//! through its mapping too. A [`Place`] is the
 //! right to one slot: it is made once, cannot be cloned, reads through `&self` and writes through
 //! `&mut self`. So the borrow checker itself sees to it that no slot is written while a slice of it
 //! lives, as if the place owned its bytes.
@@ -11,7 +12,7 @@
 
 use std::{
     fs::{self, File, OpenOptions},
-    io,
+    io::{self, Write as _},
     num::NonZeroU64,
     os::{
         fd::AsRawFd,
@@ -48,6 +49,8 @@ struct Segment {
     file: Arc<File>,
     /// The same file, to write past the page cache; `None` where that cannot be.
     direct: Option<File>,
+    /// It is that of the memory tier, and its mapping can be written.
+    is_memory: bool,
     shared: Shared,
 }
 
@@ -108,7 +111,13 @@ pub(super) fn open_segment(
             let mut options = OpenOptions::new();
             options.write(true).custom_flags(libc::O_DIRECT).open(path)
         });
-        let segment = map_segment(file, direct.and_then(Result::ok), slots, shared)?;
+        let segment = Arc::new(Segment {
+            map: mapping(slots).map_raw_read_only(&file)?,
+            file: Arc::new(file),
+            direct: direct.and_then(Result::ok),
+            is_memory: false,
+            shared: shared.clone(),
+        });
         let file = Arc::clone(&segment.file);
         shared
             .mappings
@@ -135,7 +144,13 @@ pub(super) fn open_memory(slots: u32) -> io::Result<Vec<Place>> {
         sendfile: false,
         mappings: Mappings::default(),
     };
-    let segment = map_segment(file, None, slots, &shared)?;
+    let segment = Arc::new(Segment {
+        map: mapping(slots).map_raw(&file)?,
+        file: Arc::new(file),
+        direct: None,
+        is_memory: true,
+        shared,
+    });
     // SAFETY: the range is this live mapping. Its pages are locked as they are first used; no byte changes.
     let locked = unsafe {
         let address = segment.map.as_ptr().cast();
@@ -148,22 +163,9 @@ pub(super) fn open_memory(slots: u32) -> io::Result<Vec<Place>> {
     Ok(places(&segment, 0, slots))
 }
 
-/// Maps a file, which has room for so many slots.
-fn map_segment(
-    file: File,
-    direct: Option<File>,
-    slots: u32,
-    shared: &Shared,
-) -> io::Result<Arc<Segment>> {
-    let map = MmapOptions::new()
-        .len(slots as usize * SLOT)
-        .map_raw_read_only(&file)?;
-    Ok(Arc::new(Segment {
-        map,
-        file: Arc::new(file),
-        direct,
-        shared: shared.clone(),
-    }))
+/// Of a file that has room for so many slots.
+fn mapping(slots: u32) -> MmapOptions {
+    MmapOptions::new().len(slots as usize * SLOT).clone()
 }
 
 /// The places of a new segment, each once.
@@ -350,16 +352,32 @@ impl Place {
     /// Writes the slot, which was let go of, from its beginning, and has the bytes in memory after it; what is
     /// longer than a slot is an error.
     pub(super) fn write<T: AsRef<[u8]>>(&mut self, pieces: &[T]) -> io::Result<()> {
-        let mut at = 0;
-        for piece in pieces.iter().map(AsRef::as_ref) {
-            if at + piece.len() > SLOT {
-                return Err(Errno::FBIG.into());
-            }
-            let offset = (self.offset() + at) as u64;
-            self.segment.file.write_all_at(piece, offset)?;
-            at += piece.len();
+        let len: usize = pieces.iter().map(|piece| piece.as_ref().len()).sum();
+        let len = u32::try_from(len).ok().filter(|len| *len <= CHUNK_SIZE);
+        let len = len.ok_or(Errno::FBIG)?;
+        let mut pieces = pieces.iter().map(AsRef::as_ref);
+        if let Some(mut room) = self.pages_to_reuse(len) {
+            return pieces.try_for_each(|piece| room.write_all(piece));
         }
-        self.populate(u32::try_from(at).unwrap_or(CHUNK_SIZE))
+        let mut offset = self.offset() as u64;
+        for piece in pieces {
+            self.segment.file.write_all_at(piece, offset)?;
+            offset += piece.len() as u64;
+        }
+        self.populate(len)
+    }
+
+    /// The first `len` bytes (at most a slot) of a slot of the memory tier that has its pages: the kernel would look each
+    /// of them up, which costs more than the copy. New pages come by pwrite, where a lack of them is an error and no signal.
+    fn pages_to_reuse(&mut self, len: u32) -> Option<&mut [u8]> {
+        if !self.segment.is_memory || self.residency(len) != Residency::All {
+            return None;
+        }
+        // SAFETY: as in `bytes`, and this mapping can be written. `&mut self` says that no other slice of the slot lives.
+        unsafe {
+            let start = self.segment.map.as_mut_ptr().add(self.offset());
+            Some(slice::from_raw_parts_mut(start, (len as usize).min(SLOT)))
+        }
     }
 
     /// Writes the slot, which was let go of, with the first `len` bytes of another: past the page cache
