@@ -4,7 +4,13 @@
 //! the others take theirs from that answer. Who comes early reads up to his chunk and leaves those before it for their
 //! fills, so that nobody waits for a fill that has not begun.
 
-use std::{collections::HashMap, mem, ops::Range, sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, VecDeque},
+    mem,
+    ops::Range,
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -24,7 +30,11 @@ const KEPT: Duration = Duration::from_secs(10);
 
 /// Those that are under way.
 #[derive(Default)]
-pub(super) struct Runs(Arc<Mutex<Vec<Arc<Run>>>>);
+pub(super) struct Runs {
+    open: Arc<Mutex<Vec<Arc<Run>>>>,
+    /// Where the last reads began, runs or not. Fills begin in any order: a run ends before what another has read already.
+    begun: Mutex<VecDeque<(String, u64)>>,
+}
 
 struct Run {
     url: String,
@@ -61,7 +71,7 @@ impl Runs {
         }
         let chunk = answer.left.remove(&offset);
         if answer.failure.is_some() || answer.rest.is_empty() && answer.left.is_empty() {
-            self.0.lock().retain(|other| !Arc::ptr_eq(other, &run));
+            self.open.lock().retain(|other| !Arc::ptr_eq(other, &run));
         }
         match (chunk, &answer.failure) {
             (Some(chunk), _) => Some(Ok(chunk)),
@@ -72,15 +82,18 @@ impl Runs {
     }
 
     fn join(&self, store: &Arc<dyn Store>, url: &str, mut range: Range<u64>) -> Option<Arc<Run>> {
-        let mut runs = self.0.lock();
-        for run in runs.iter().filter(|run| run.url == url) {
-            if run.range.contains(&range.start) {
-                return Some(Arc::clone(run));
-            }
-            if range.contains(&run.range.start) {
-                range.end = run.range.start;
-            }
+        let mut runs = self.open.lock();
+        let has_it = |run: &&Arc<Run>| run.url == url && run.range.contains(&range.start);
+        if let Some(run) = runs.iter().find(has_it) {
+            return Some(Arc::clone(run));
         }
+        let mut begun = self.begun.lock();
+        let later = begun
+            .iter()
+            .filter(|(of, at)| of == url && *at > range.start);
+        range.end = later.map(|(_, at)| *at).fold(range.end, u64::min);
+        begun.truncate(2 * MOST);
+        begun.push_front((url.to_owned(), range.start));
         if runs.len() >= MOST || range.end - range.start <= CHUNK_SIZE.into() {
             return None;
         }
@@ -88,7 +101,7 @@ impl Runs {
         let url = url.to_owned();
         let run = Arc::new(Run { url, range, answer });
         runs.push(Arc::clone(&run));
-        let (all, this) = (Arc::clone(&self.0), Arc::downgrade(&run));
+        let (all, this) = (Arc::clone(&self.open), Arc::downgrade(&run));
         tokio::spawn(async move {
             tokio::time::sleep(KEPT).await;
             all.lock().retain(|run| Arc::as_ptr(run) != this.as_ptr());
@@ -171,9 +184,11 @@ mod tests {
             (readings["get"].calls, readings["read"].bytes),
             (2, data.len() as u64)
         );
-        assert!(runs.0.lock().is_empty());
+        assert!(runs.open.lock().is_empty());
 
         assert!(read(0, MIB).await.is_none(), "one chunk is no run");
+        assert!(read(1, 2 * MIB).await.is_none());
+        assert!(read(0, 4 * MIB).await.is_none(), "the next was read alone");
         assert!(read(4, 8 * MIB).await.unwrap().is_ok());
         assert!(
             read(4, 8 * MIB).await.is_none(),
@@ -183,6 +198,6 @@ mod tests {
             read(6, 8 * MIB).await.is_none(),
             "damage is found chunk by chunk"
         );
-        assert!(runs.0.lock().is_empty());
+        assert!(runs.open.lock().is_empty());
     }
 }
