@@ -66,6 +66,7 @@ functions! {
     fn rados_ioctx_create(Handle, Text, *mut Handle) -> c_int;
     fn rados_set_pool_full_try(Handle);
     fn rados_append(Handle, Text, Text, usize) -> c_int;
+    fn rados_stat(Handle, Text, *mut u64, *mut c_void) -> c_int;
     fn rados_ioctx_destroy(Handle);
     fn rbd_image_options_create(*mut Handle);
     fn rbd_image_options_set_uint64(Handle, c_int, u64) -> c_int;
@@ -255,7 +256,16 @@ impl Pool {
         check(unsafe { (self.ceph.rados_append)(self.io, c"rbd_trash".as_ptr(), c"".as_ptr(), 0) })
     }
 
-    /// Of all images.
+    /// `ENOENT` unless the name of an image is taken, which is the first step of making one.
+    pub(super) fn find_name(&self, name: &str) -> io::Result<()> {
+        let (object, mut size) = (CString::new(format!("rbd_id.{name}"))?, 0);
+        // SAFETY: see the module. The time may be left out.
+        check(unsafe {
+            (self.ceph.rados_stat)(self.io, object.as_ptr(), &raw mut size, ptr::null_mut())
+        })
+    }
+
+    /// Of all images, half removed ones too.
     pub(super) fn names(&self) -> io::Result<Vec<String>> {
         let mut needed = 64 << 10;
         loop {
@@ -426,15 +436,16 @@ impl Image {
         offset: u64,
         len: usize,
     ) -> impl Future<Output = io::Result<Bytes>> + use<> {
-        let mut memory = vec![0; len];
+        let mut memory = Vec::with_capacity(len);
         let room = memory.as_mut_ptr();
         // SAFETY: `room` is `len` bytes on the heap, which stay where they are, untouched, until the call has ended.
         let read = self.begin(memory, |call| unsafe {
             (self.ceph.rbd_aio_read)(self.handle, offset, len, room, call)
         });
-        async {
-            let (mut memory, len) = read.await?;
-            memory.truncate(len);
+        async move {
+            let (mut memory, filled) = read.await?;
+            // SAFETY: there is room for so many, and librbd has written all that it counts, zeros for holes too.
+            unsafe { memory.set_len(filled.min(len)) };
             Ok(memory.into())
         }
     }

@@ -38,10 +38,13 @@ pub(super) fn mark_of(image: &Image) -> io::Result<Option<String>> {
     )
 }
 
-/// The image under a key if this owner has begun it and not finished it.
+/// The image under a key if this owner has begun it and not finished it; or, without an id, the remains of one
+/// whose maker or remover was killed: they cannot be opened, but take room or keep the name.
 pub(super) fn attempt(pool: &Arc<Pool>, owner: &str, key: &str) -> io::Result<Option<Attempt>> {
     let Some(image) = found(pool.view(key, None))? else {
-        return Ok(None);
+        let (key, id) = (key.to_owned(), String::new());
+        let remains = found(pool.find_name(&key))?.is_some() || pool.names()?.contains(&key);
+        return Ok(remains.then_some(Attempt { key, id }));
     };
     if image.has_snapshot(SNAPSHOT)? {
         return Ok(None);

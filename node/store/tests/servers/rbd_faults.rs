@@ -192,3 +192,21 @@ fn a_hung_osd_fails_every_call_and_holds_only_the_threads_of_its_store() {
         pool.assert_empty().await;
     });
 }
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn what_is_left_of_an_image_that_was_half_made_is_found_and_frees_its_key() {
+    let pool = Pool::new().await;
+    let store = pool.store();
+    // Ceph takes the name, enters it into the directory, and makes the header.
+    for missing in ["rbd_header", "rbd_header|rbd_directory"] {
+        let remove = format!("rados -p $POOL ls | grep -E '{missing}' | xargs rados -p $POOL rm");
+        pool.run(&format!(
+            "rbd create --size 0 --image-feature layering $POOL/image; {remove}"
+        ))
+        .await;
+        fails!(upload(&*store, "image", &sample(9, 0)), StoreError::Exists);
+        discard_attempts(&*store, "image").await.unwrap();
+        pool.assert_empty().await;
+    }
+}
