@@ -45,7 +45,7 @@ impl Default for Settings {
             timeout: Duration::from_secs(30),
             retry: Retry::default(),
             part_size: 16 << 20,
-            parallel_parts: 4,
+            parallel_parts: 8,
             upload_memory: 256 << 20,
             checksums: true,
             insecure: false,
