@@ -21,7 +21,7 @@ use std::{
 };
 
 use glimpse_replication::{
-    planted::plant,
+    planted::{is_planted, plant},
     testing::{Random, number_from},
 };
 use parking_lot::Mutex;
@@ -136,6 +136,13 @@ const BUGS: &[&str] = &[
 fn every_planted_bug_is_found() {
     /// Clusters in which each may hide.
     const MOST: u64 = 300;
+    // What is found panics, and would bury the true failures of a run.
+    let tell = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        if !BUGS.iter().any(|bug| is_planted(bug)) {
+            tell(panic);
+        }
+    }));
     let found = with_each(BUGS, |bug| {
         let began = Instant::now();
         plant(Some(bug));

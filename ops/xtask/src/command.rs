@@ -47,7 +47,9 @@ pub(crate) fn run_tests(
             if text == "failures:" {
                 failures.get_or_insert_default();
             }
-            if let Some(lines) = failures.as_mut().filter(|lines| lines.len() < LAST_WORDS.0) {
+            if let Some(lines) = failures.as_mut().filter(|lines| lines.len() < LAST_WORDS.0)
+                && !is_of_backtrace(&text)
+            {
                 lines.push(text.chars().take(LAST_WORDS.1).collect());
             }
             if text.starts_with("test ") {
@@ -71,6 +73,12 @@ pub(crate) fn run_tests(
         return Err(format!("no test is named after {}", unseen.join(", ")));
     }
     Ok(())
+}
+
+/// Such lines would leave no room for the node's log, which comes after them.
+fn is_of_backtrace(text: &str) -> bool {
+    let first = text.split([' ', ':']).find(|word| !word.is_empty());
+    text.starts_with("  ") && first.is_some_and(|word| word == "at" || word.parse::<u32>().is_ok())
 }
 
 /// The count in a line such as `test result: ok. 5 passed; 0 failed; ...`.

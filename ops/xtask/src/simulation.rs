@@ -24,10 +24,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     let names = ["every_planted_bug_is_found", "the_same_seed_gives"];
     let mut others = rust_tests::crates(workspace);
     others.arg("--").args(names);
-    others
-        .args(["--include-ignored", "--nocapture"])
-        // What is found panics, a hundred times.
-        .env("RUST_BACKTRACE", "0");
+    others.args(["--include-ignored", "--nocapture"]);
     command::run_tests(&mut others, 2, &names)?;
     Ok(Outcome::Passed)
 }
