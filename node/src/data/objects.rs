@@ -125,7 +125,13 @@ pub async fn remove_key(named: &NamedStore, key: &str) -> Result<bool, StoreErro
     }
     let mut removed = false;
     for url in store.urls(key)? {
-        removed |= remove_put(named, &url).await?;
+        match remove_put(named, &url).await {
+            // There may never be a way into that account; if one comes, the search for orphans takes it.
+            Err(error @ StoreError::Denied(_)) if store.projects().is_some() => {
+                tracing::warn!(store = named.name, key, %error, "an upload's object may stay");
+            }
+            outcome => removed |= outcome?,
+        }
     }
     Ok(removed)
 }

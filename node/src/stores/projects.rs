@@ -1,6 +1,6 @@
 //! What a store that keeps images with their projects needs of the node: whose an image is, and the trust of its users.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use glimpse_registry::{
     Error, Registry,
@@ -11,6 +11,7 @@ use glimpse_store::{
     projects::{Owners, Projects, User},
 };
 use http::HeaderMap;
+use tokio::time::timeout;
 
 use crate::{
     app::{App, NamedStore, Stores},
@@ -19,6 +20,9 @@ use crate::{
 
 /// Images that are read from the registry at once.
 pub(crate) const PAGE: usize = 1024;
+
+/// A request that may not need a trust waits so long for it.
+const PATIENCE: Duration = Duration::from_secs(1);
 
 impl Stores {
     /// Those that are such.
@@ -75,16 +79,24 @@ pub(crate) async fn entrust(
 }
 
 /// The same for those that hold something of an image: it may have been taken over, or its trustors may have left.
+/// Where Keystone is slow this goes on beside the request, and a store that has no other way in waits for it.
 pub(crate) async fn entrust_holders(
-    app: &App,
-    context: &Context,
+    app: &Arc<App>,
+    context: &Arc<Context>,
     headers: &HeaderMap,
     id: ImageId,
 ) {
-    if let Ok(Some(image)) = app.registry.image_local(id) {
+    let Ok(Some(image)) = app.registry.image_local(id) else {
+        return;
+    };
+    let (app, context, headers) = (Arc::clone(app), Arc::clone(context), headers.clone());
+    let mut giving = Box::pin(async move {
         let mut stores = Vec::from_iter(image.locations.iter().map(|copy| copy.store.clone()));
         stores.extend(image.upload.iter().map(|upload| upload.store.clone()));
-        entrust(app, context, headers, &image, &stores).await;
+        entrust(&app, &context, &headers, &image, &stores).await;
+    });
+    if timeout(PATIENCE, &mut giving).await.is_err() {
+        tokio::spawn(giving);
     }
 }
 
@@ -111,8 +123,7 @@ impl Owners for Registered {
         let mut owners = BTreeSet::new();
         for page in self.registry.read_local().pages(PAGE) {
             for image in page.map_err(away)? {
-                let copies = &image.locations;
-                if copies.is_empty() || copies.iter().any(|copy| copy.store == self.store) {
+                if image.locations.is_empty() || image.is_in(&self.store) {
                     owners.extend(image.attributes.owner.clone());
                 }
             }

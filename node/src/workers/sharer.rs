@@ -4,12 +4,12 @@
 //! and whoever was away. One node does it for all, or an older list could overtake a newer one. It begins with all images,
 //! and tells each again every `sweep_interval`.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use glimpse_registry::{
     Error, View,
-    image::{Image, ImageId, Visibility},
+    image::{Image, ImageId, Location, Visibility},
     status::Status,
 };
 use glimpse_store::{
@@ -18,11 +18,14 @@ use glimpse_store::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{Progress, StepError, Worker, duty::Duty};
-use crate::{app::App, stores::projects::PAGE};
+use super::{Progress, StepError, Worker, backoff, duty::Duty};
+use crate::{app::App, config::WorkersConfig, stores::projects::PAGE};
 
 /// Requests at once.
 const AT_ONCE: usize = 8;
+
+/// After a look at all images the next one waits so many times as long as that took.
+const REST: u32 = 9;
 
 /// An image at one location.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,6 +39,8 @@ struct Wanted {
     readers: Readers,
     /// When its store is to be told; `None`: before all others, since it has changed.
     due: Option<Instant>,
+    /// In a row.
+    failures: u32,
 }
 
 /// The worker.
@@ -45,6 +50,7 @@ pub struct Sharer {
     wanted: BTreeMap<Object, Wanted>,
     /// The entry of the log that this is as of.
     as_of: Option<u64>,
+    next_look: Instant,
 }
 
 impl Sharer {
@@ -57,6 +63,7 @@ impl Sharer {
             duty: Duty::new(Self::NAME, lease),
             wanted: BTreeMap::new(),
             as_of: None,
+            next_look: Instant::now(),
         })
     }
 
@@ -64,7 +71,8 @@ impl Sharer {
     async fn look(&mut self) -> Result<(), Error> {
         let (view, app) = (self.app.registry.read().await?, Arc::clone(&self.app));
         let index = Some(view.applied_index());
-        if index == self.as_of {
+        let began = Instant::now();
+        if index == self.as_of || began < self.next_look {
             return Ok(());
         }
         // An error: the runtime is stopping.
@@ -72,33 +80,46 @@ impl Sharer {
             return Ok(());
         };
         let wanted = all?.into_iter().map(|(object, readers)| {
-            let due = match self.wanted.get(&object) {
-                _ if self.as_of.is_none() => Some(Instant::now()),
-                Some(before) if before.readers == readers => before.due,
-                _ => None,
+            let (due, failures) = match self.wanted.get(&object) {
+                _ if self.as_of.is_none() => (Some(began), 0),
+                Some(before) if before.readers == readers => (before.due, before.failures),
+                _ => (None, 0),
             };
-            (object, Wanted { readers, due })
+            (
+                object,
+                Wanted {
+                    readers,
+                    due,
+                    failures,
+                },
+            )
         });
         (self.wanted, self.as_of) = (wanted.collect(), index);
+        self.next_look = Instant::now() + began.elapsed() * REST;
         Ok(())
     }
 }
 
-/// All in such stores.
-fn objects(app: &App, view: &View) -> Result<Vec<(Object, Readers)>, Error> {
-    let mut all = Vec::new();
+/// All in such stores, also what is deleted: its removal may take long.
+fn objects(app: &App, view: &View) -> Result<BTreeMap<Object, Readers>, Error> {
+    let object = |image, location: &Location| {
+        app.stores.get(&location.store)?.store.projects()?;
+        let (store, url) = (location.store.clone(), location.url.clone());
+        Some(Object { image, store, url })
+    };
+    let mut all = BTreeMap::new();
+    let mut queue = view.pending_deletes(0, PAGE)?;
+    while let Some(last) = queue.last() {
+        let deleted = queue
+            .iter()
+            .filter_map(|one| object(one.image_id, &one.location));
+        all.extend(deleted.map(|object| (object, Readers::Projects(Vec::new()))));
+        queue = view.pending_deletes(last.sequence, PAGE)?;
+    }
     for page in view.pages(PAGE) {
         for image in page? {
-            for location in &image.locations {
-                let named = app.stores.get(&location.store);
-                if named.is_some_and(|named| named.store.projects().is_some()) {
-                    let object = Object {
-                        image: image.id,
-                        store: location.store.clone(),
-                        url: location.url.clone(),
-                    };
-                    all.push((object, readers(view, &image)?));
-                }
+            for object in image.locations.iter().filter_map(|at| object(image.id, at)) {
+                all.insert(object, readers(view, &image)?);
             }
         }
     }
@@ -121,15 +142,26 @@ async fn tell(app: &App, object: &Object, wanted: &mut Wanted) {
     let Some(projects) = reachable(app, object) else {
         return;
     };
-    let config = &app.config.workers;
-    let pause = match projects.share(&object.url, &wanted.readers).await {
-        Ok(()) | Err(StoreError::NotFound) => config.reaper.sweep_interval,
-        Err(error) => {
-            tracing::warn!(image.id = %object.image, store = object.store, %error, "who may read an image in its store is not set yet");
-            config.max_backoff
-        }
+    let told = projects.share(&object.url, &wanted.readers).await;
+    if let Err(error) = &told
+        && !matches!(error, StoreError::NotFound)
+    {
+        tracing::warn!(image.id = %object.image, store = object.store, %error, "who may read an image in its store is not set yet");
+    }
+    wanted.due = Some(Instant::now() + pause(&app.config.workers, &told, &mut wanted.failures));
+}
+
+/// Until a store is told the same again.
+fn pause(config: &WorkersConfig, told: &Result<(), StoreError>, failures: &mut u32) -> Duration {
+    let before = std::mem::take(failures);
+    let most = match told {
+        Ok(()) => return config.reaper.sweep_interval,
+        // It may be gone for good, but servers that stand in for others say so too.
+        Err(StoreError::NotFound) => config.reaper.sweep_interval,
+        Err(_) => config.max_backoff,
     };
-    wanted.due = Some(Instant::now() + pause);
+    *failures = before.saturating_add(1);
+    backoff(before, config.first_backoff, most)
 }
 
 fn reachable<'a>(app: &'a App, object: &Object) -> Option<&'a dyn Projects> {
@@ -176,5 +208,20 @@ impl Worker for Sharer {
 
     async fn woken(&mut self) {
         std::future::pending().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_has_failed_or_found_no_container_is_soon_told_again() {
+        let (config, mut failures) = (WorkersConfig::default(), 0);
+        let mut after = |told| pause(&config, &told, &mut failures);
+        assert_eq!(after(Err(StoreError::NotFound)), config.first_backoff);
+        assert_eq!(after(Err(StoreError::Full)), config.first_backoff * 2);
+        assert_eq!(after(Ok(())), config.reaper.sweep_interval);
+        assert_eq!(after(Err(StoreError::Full)), config.first_backoff);
     }
 }

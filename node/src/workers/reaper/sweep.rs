@@ -114,7 +114,13 @@ impl Reaper {
                     if let Ok(id) = place.1.parse::<ImageId>()
                         && self.app.registry.read_local().image(id)?.is_some()
                     {
-                        self.leftover(name, id).await?;
+                        // Anybody can put one into his own account: that is not in the image's way, and waits for its end.
+                        let store = named.own();
+                        if store.projects().is_none()
+                            || store.urls(&place.1).map_err(failed)?.contains(&url)
+                        {
+                            self.leftover(name, id).await?;
+                        }
                         continue;
                     }
                     // Where it was found: the place of a key may go by an owner, and it has none any more.

@@ -99,7 +99,7 @@ impl Request {
 #[derive(Debug)]
 pub(crate) struct Web {
     client: Client,
-    timeout: Duration,
+    pub(crate) timeout: Duration,
     /// Until when the server has asked to be left alone.
     not_before: Mutex<Instant>,
 }

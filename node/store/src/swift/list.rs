@@ -21,6 +21,12 @@ use crate::{
     remote::{pages, web::Request},
 };
 
+/// Names of one listing at most, where users can make as many as they like: the largest image and its segments.
+const MOST_CONFINED: usize = 10_001;
+
+/// Attempts of one key at most, likewise: each costs requests.
+const MOST_ATTEMPTS: usize = 8;
+
 /// A line of a listing, or of the manifest of a static large object, which Ceph's gateway has other names for.
 #[derive(Deserialize)]
 pub(super) struct Entry {
@@ -39,6 +45,14 @@ pub(super) struct Entry {
 }
 
 impl SwiftStore {
+    /// A bound that holds only in the accounts of projects.
+    fn confined_to(&self, most: usize) -> usize {
+        match self.config.multi_tenant {
+            true => most,
+            false => usize::MAX,
+        }
+    }
+
     /// What begins with `prefix` in a container, or without one in the account, by name. What is not there holds nothing.
     pub(super) fn entries(
         &self,
@@ -60,7 +74,8 @@ impl SwiftStore {
         });
         // What is listed may be deleted: nothing that was not asked for.
         let prefix = prefix.to_owned();
-        all.try_filter(move |entry| ready(entry.name.starts_with(&prefix)))
+        all.take(self.confined_to(MOST_CONFINED))
+            .try_filter(move |entry| ready(entry.name.starts_with(&prefix)))
             .boxed()
     }
 
@@ -124,7 +139,7 @@ impl SwiftStore {
         attempts.retain(|attempt| key.is_none_or(|key| key == attempt.key));
         let (attempts, mut unfinished) = (Vec::from_iter(attempts), Vec::new());
         for of_key in attempts.chunk_by(|one, other| one.key == other.key) {
-            for attempt in of_key {
+            for attempt in of_key.iter().take(self.confined_to(MOST_ATTEMPTS)) {
                 // The only one beside an object is taken for that one's, which spares a request for each image.
                 let is_own = objects.contains(&attempt.key)
                     && (of_key.len() == 1 || self.is_finished(attempt).await?);

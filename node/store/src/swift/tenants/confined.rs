@@ -24,6 +24,9 @@ use crate::{
     },
 };
 
+/// Bytes that the name of a segment has more than that of its object at most: layouts stay in memory.
+const MOST_SUFFIX: usize = 32;
+
 impl SwiftStore {
     pub(in crate::swift) async fn read_confined(
         &self,
@@ -66,7 +69,10 @@ impl SwiftStore {
             Manifest::Dynamic(prefix) if !prefix.path().starts_with(&path) => Vec::new(),
             Manifest::Dynamic(_) | Manifest::Static => self.segments(object, manifest).await?,
         };
-        segments.retain(|segment| segment.name.starts_with(&path) && !segment.sub_slo);
+        segments.retain(|segment| {
+            let suffix = segment.name.strip_prefix(&path);
+            suffix.is_some_and(|suffix| suffix.len() <= MOST_SUFFIX) && !segment.sub_slo
+        });
         Ok(segments)
     }
 
@@ -111,7 +117,7 @@ impl SwiftStore {
         Ok(first.chain(reads.try_flatten()).boxed())
     }
 
-    /// Removes an object, all that is named after it, and its container; these also where it is `NotFound`.
+    /// Removes an object, one listing of what is named after it, and its container; these also where it is `NotFound`.
     pub(in crate::swift) async fn remove_confined(&self, object: &Object) -> Result<()> {
         self.layouts.forget(&object.url(&self.config));
         let head = self.newest(object).await.found()?;

@@ -12,6 +12,9 @@ use crate::{
     swift::location::Object,
 };
 
+/// Containers of one account that one search looks into at most. The first ones: only what is seen twice is removed.
+const MOST_VACANT: usize = 8;
+
 /// No account keeps the others from being searched.
 pub(super) fn or_nothing<T: Default>(project: &str, found: Result<T>) -> T {
     found.unwrap_or_else(|error| {
@@ -24,9 +27,9 @@ pub(super) fn or_nothing<T: Default>(project: &str, found: Result<T>) -> T {
 }
 
 impl TenantStore {
-    /// Project and key of each container whose key is vacant.
+    /// Project and key of containers whose keys are vacant.
     pub(super) async fn vacant(&self) -> Result<Vec<(String, String)>> {
-        let (own, trusting) = (&self.site().await?.own, self.trusts.projects().await?);
+        let (own, trusting) = (&self.site().await?.own, self.trusts.projects().await);
         let mut found = self.vacant_in(own).await?;
         let Some(owners) = self.owners.get().map(Arc::clone) else {
             return Ok(found);
@@ -43,9 +46,11 @@ impl TenantStore {
 
     async fn vacant_in(&self, project: &str) -> Result<Vec<(String, String)>> {
         let prefix = format!("{}_", self.own.config.container);
-        let mut containers = self.of_project(project).await?.entries(None, &prefix);
+        let mut containers = self.within(project, false).await?.entries(None, &prefix);
         let mut found = Vec::new();
-        while let Some(container) = containers.try_next().await? {
+        while found.len() < MOST_VACANT
+            && let Some(container) = containers.try_next().await?
+        {
             let key = container.name.strip_prefix(&prefix).unwrap_or_default();
             if is_key(key) && (self.owners.get()).map_or(Ok(true), |all| all.is_vacant(key))? {
                 found.push((project.to_owned(), key.to_owned()));

@@ -5,6 +5,7 @@
 
 mod acl;
 mod confined;
+mod keystone;
 mod list;
 mod trusts;
 
@@ -99,6 +100,10 @@ impl TenantStore {
     }
 
     async fn of_project(&self, project: &str) -> Result<SwiftStore> {
+        self.within(project, true).await
+    }
+
+    async fn within(&self, project: &str, relists: bool) -> Result<SwiftStore> {
         if !is_project(project) {
             return Err(StoreError::BadLocation);
         }
@@ -106,7 +111,12 @@ impl TenantStore {
         let mut store = self.own.clone();
         Arc::make_mut(&mut store.config).endpoint.clone_from(&url);
         let (trusts, id) = (Arc::clone(&self.trusts), project.to_owned());
-        store.account.project = Some(Arc::new(Project { trusts, id, url }));
+        store.account.project = Some(Arc::new(Project {
+            trusts,
+            id,
+            url,
+            relists,
+        }));
         Ok(store)
     }
 

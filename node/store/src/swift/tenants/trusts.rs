@@ -4,7 +4,7 @@
 //! A trust ends with its trustor's place in the project. So each user gives one, and any that works is used.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -12,27 +12,23 @@ use std::{
     time::{Duration, Instant},
 };
 
-use http::Method;
 use parking_lot::Mutex;
 use reqwest::Response;
-use serde::Deserialize;
-use serde_json::json;
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, RwLock};
 
+use super::keystone::{self, Given};
 use crate::{
     Result, StoreError,
     projects::User,
-    remote::{
-        recent::Recent,
-        web::{self, Request},
-    },
+    remote::{recent::Recent, web::Request},
     swift::client::Client,
 };
 
-const TRUSTS: [&str; 2] = ["OS-TRUST", "trusts"];
+/// Keystone is not asked the same again for so long: tokens of application credentials never make a trust, and a project
+/// may have none for good.
+const ASKED_FOR: Duration = Duration::from_secs(10);
 
-/// A token that has made no trust is not tried again for so long: those of application credentials never can.
-const FAILED_FOR: Duration = Duration::from_secs(10);
+type Asked = Recent<OnceCell<Result<()>>>;
 
 /// By project and trustor: one token at most is held for each, and none for a trust that is gone.
 type Known = BTreeMap<String, BTreeMap<String, Arc<Trust>>>;
@@ -43,27 +39,30 @@ pub(super) struct Trusts {
     /// When the last listing began, and what came of it. Held during the next one.
     listed: tokio::sync::Mutex<Option<(Instant, Result<()>)>>,
     /// By token.
-    making: Recent<OnceCell<Result<()>>>,
+    making: Asked,
+    /// Listings after a denial, by project.
+    missing: Asked,
+    /// By project: read while one is made, for those to wait who need it.
+    giving: Recent<RwLock<()>>,
 }
 
 struct Trust {
     client: Client,
+    known_since: Instant,
     /// When it was used last.
     was_denied: AtomicBool,
 }
 
-#[derive(Deserialize)]
-struct Listing {
-    trusts: Vec<Listed>,
-}
-
-#[derive(Deserialize)]
-struct Listed {
-    id: String,
-    project_id: Option<String>,
-    trustor_user_id: String,
-    impersonation: bool,
-    expires_at: Option<String>,
+/// What came of it lately, or comes of it now.
+async fn once(asked: &Asked, name: &str, ask: impl Future<Output = Result<()>>) -> Result<()> {
+    let ask = || async {
+        let outcome = ask.await;
+        // It counts from its end: a Keystone that hangs would use up all of its time.
+        asked.forget(name);
+        let _ = asked.of(name).set(outcome.clone());
+        outcome
+    };
+    asked.of(name).get_or_init(ask).await.clone()
 }
 
 impl Trusts {
@@ -72,14 +71,18 @@ impl Trusts {
             own,
             known: Mutex::default(),
             listed: tokio::sync::Mutex::default(),
-            making: Recent::new(FAILED_FOR),
+            making: Recent::new(ASKED_FOR),
+            missing: Recent::new(ASKED_FOR),
+            giving: Recent::new(Duration::MAX),
         }
     }
 
-    /// Those that have given one, as of now.
-    pub(super) async fn projects(&self) -> Result<Vec<String>> {
-        self.refresh().await?;
-        Ok(self.known.lock().keys().cloned().collect())
+    /// Those that have given one, as of now if Keystone says so.
+    pub(super) async fn projects(&self) -> Vec<String> {
+        if let Err(error) = self.refresh().await {
+            tracing::warn!(%error, "only the trusts that are known already are used");
+        }
+        self.known.lock().keys().cloned().collect()
     }
 
     fn of(&self, project: &str) -> BTreeMap<String, Arc<Trust>> {
@@ -98,31 +101,36 @@ impl Trusts {
     }
 
     async fn list(&self) -> Result<()> {
-        let trustee = &self.own.login(None).await?.user;
-        let request = Request::new(Method::GET, TRUSTS).query("trustee_user_id", trustee);
-        let answer = self.own.send(Some(self.own.config.auth()), &request).await;
-        // Never `NotFound`: that would be said of an object.
-        let unlisted = |error| StoreError::unavailable(format!("listing its trusts: {error}"));
-        let Listing { trusts } = self.own.json(answer.map_err(unlisted)?).await?;
-        let mut known = self.known.lock();
-        let before = std::mem::take(&mut *known);
-        for listed in trusts {
-            // Others are not meant for this, as those that the reference makes for one transfer.
-            let is_ours = !listed.impersonation && listed.expires_at.is_none();
-            let Some(project) = listed.project_id.filter(|_| is_ours) else {
-                continue;
-            };
-            let trustor = listed.trustor_user_id;
-            let trust = match before.get(&project).and_then(|all| all.get(&trustor)) {
-                Some(old) if old.client.trust.as_ref() == Some(&listed.id) => Arc::clone(old),
-                _ => Arc::new(Trust {
-                    client: self.own.by_trust(listed.id),
-                    was_denied: AtomicBool::new(false),
-                }),
-            };
-            known.entry(project).or_default().insert(trustor, trust);
-        }
+        let began = Instant::now();
+        self.replace(began, keystone::all(&self.own).await?);
         Ok(())
+    }
+
+    /// Those stay that were given after the listing began.
+    fn replace(&self, began: Instant, all: Vec<Given>) {
+        let ids = BTreeSet::from_iter(all.iter().map(|given| Some(&given.id)));
+        self.known.lock().retain(|_, trusts| {
+            trusts.retain(|_, trust| {
+                trust.known_since >= began || ids.contains(&trust.client.trust.as_ref())
+            });
+            !trusts.is_empty()
+        });
+        all.into_iter().for_each(|given| self.note(given));
+    }
+
+    fn note(&self, given: Given) {
+        let Some(project) = given.project_id else {
+            return;
+        };
+        let mut known = self.known.lock();
+        let trusts = known.entry(project).or_default();
+        trusts.entry(given.trustor_user_id).or_insert_with(|| {
+            Arc::new(Trust {
+                client: self.own.by_trust(given.id),
+                known_since: Instant::now(),
+                was_denied: AtomicBool::new(false),
+            })
+        });
     }
 
     /// Makes that of a user, unless he has given it or has not the roles for it.
@@ -133,43 +141,16 @@ impl Trusts {
         if !config.use_trusts || !config.trust_roles.iter().all(has) || is_given() {
             return Ok(());
         }
-        let make = || async {
-            self.refresh().await?;
-            if is_given() {
-                return Ok(());
-            }
-            self.make(user).await?;
-            self.refresh().await
+        let make = async {
+            let giving = self.giving.of(user.project);
+            let _giving = giving.read().await;
+            self.note(keystone::of(&self.own, user).await?);
+            Ok(())
         };
         let token = user.token.reveal();
-        self.making.of(token).get_or_init(make).await.clone()?;
+        once(&self.making, token, make).await?;
         self.making.forget(token);
         Ok(())
-    }
-
-    async fn make(&self, user: &User<'_>) -> Result<()> {
-        let Client { config, web, .. } = &*self.own;
-        let trustee = &self.own.login(None).await?.user;
-        let roles = Vec::from_iter(config.trust_roles.iter().map(|name| json!({"name": name})));
-        let trust = json!({"trust": {
-            "trustor_user_id": user.id,
-            "trustee_user_id": trustee,
-            "project_id": user.project,
-            "impersonation": false,
-            "roles": roles,
-        }});
-        let request = Request::new(Method::POST, TRUSTS)
-            .header("x-auth-token", user.token.reveal())
-            .header("content-type", "application/json")
-            .body(vec![trust.to_string().into()]);
-        match web
-            .send(request.head(config.auth())?, &request)
-            .await?
-            .status()
-        {
-            status if status.is_success() => Ok(()),
-            status => Err(web::refusal(status, Some("to a new trust"))),
-        }
     }
 }
 
@@ -178,6 +159,8 @@ pub(in crate::swift) struct Project {
     pub(super) trusts: Arc<Trusts>,
     pub(super) id: String,
     pub(super) url: String,
+    /// Whether a denial has the trusts listed: a search of all accounts has just done that.
+    pub(super) relists: bool,
 }
 
 impl Project {
@@ -192,13 +175,22 @@ impl Project {
             Err(StoreError::Denied(why)) => why,
             answer => return answer,
         };
+        let trusts = &self.trusts;
+        drop(trusts.giving.of(&self.id).write().await);
+        if let Some(answer) = self.by_trust(request, false).await {
+            return answer;
+        }
         // Another node may have been given one, or a trustor may be back.
-        self.trusts.refresh().await?;
+        let listed = match self.relists {
+            true => once(&trusts.missing, &self.id, trusts.refresh()).await,
+            false => Ok(()),
+        };
         for was_denied in [false, true] {
             if let Some(answer) = self.by_trust(request, was_denied).await {
                 return answer;
             }
         }
+        listed?;
         Err(StoreError::Denied(format!(
             "{why}, and no trust lets it into the project's account"
         )))
@@ -217,5 +209,36 @@ impl Project {
             }
         }
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::remote::Settings;
+
+    #[tokio::test]
+    async fn a_failure_is_remembered_even_where_it_took_longer_than_that_lasts() {
+        let asked = Asked::new(Duration::MAX);
+        let outlasting = async {
+            asked.forget("a");
+            Err(StoreError::Full)
+        };
+        assert!(once(&asked, "a", outlasting).await.is_err());
+        assert!(once(&asked, "a", async { Ok(()) }).await.is_err());
+        assert!(once(&asked, "b", async { Ok(()) }).await.is_ok());
+    }
+
+    #[test]
+    fn a_listing_ends_only_trusts_that_were_known_before_it_began() {
+        let own = Client::new(Arc::default(), &Settings::default()).unwrap();
+        let (trusts, mut given) = (Trusts::new(Arc::new(own)), Given::default());
+        given.project_id = Some("p".to_owned());
+        let before = Instant::now();
+        trusts.note(given);
+        trusts.replace(before, Vec::new());
+        assert_eq!(trusts.of("p").len(), 1);
+        trusts.replace(Instant::now() + ASKED_FOR, Vec::new());
+        assert!(trusts.known.lock().is_empty());
     }
 }

@@ -1,0 +1,144 @@
+//! What Keystone is asked about trusts. It lists them without pages or limit, and any user can give the store's user as many
+//! as he likes, with any text in them. So a listing is read as it comes, and only the ids are kept.
+
+use std::io::{self, BufReader, Read};
+
+use bytes::{Buf as _, Bytes};
+use http::Method;
+use reqwest::Response;
+use serde::Deserialize;
+use serde_json::json;
+use tokio::{sync::mpsc, task::spawn_blocking, time::timeout};
+
+use crate::{
+    Result, StoreError,
+    projects::User,
+    remote::web::{self, Request},
+    swift::client::Client,
+};
+
+const TRUSTS: [&str; 2] = ["OS-TRUST", "trusts"];
+
+#[derive(Deserialize)]
+struct Listing {
+    trusts: Vec<Given>,
+}
+
+#[derive(Deserialize)]
+struct Made {
+    trust: Given,
+}
+
+/// A trust as Keystone has it.
+#[derive(Default, Deserialize)]
+pub(super) struct Given {
+    pub(super) id: String,
+    pub(super) project_id: Option<String>,
+    pub(super) trustor_user_id: String,
+    trustee_user_id: String,
+    impersonation: bool,
+    expires_at: Option<String>,
+}
+
+impl Given {
+    /// Others are not meant for the store, as those that the reference makes for one transfer.
+    fn is_for(&self, trustee: &str) -> bool {
+        self.trustee_user_id == trustee && !self.impersonation && self.expires_at.is_none()
+    }
+}
+
+/// All that the store has been given.
+pub(super) async fn all(own: &Client) -> Result<Vec<Given>> {
+    let trustee = &own.login(None).await?.user;
+    let request = Request::new(Method::GET, TRUSTS).query("trustee_user_id", trustee);
+    let answer = own.send(Some(own.config.auth()), &request).await;
+    // Never `NotFound`: that would be said of an object.
+    let unlisted = |error| StoreError::unavailable(format!("listing its trusts: {error}"));
+    let all = timeout(own.web.timeout, read(answer.map_err(unlisted)?)).await;
+    let mut all =
+        all.map_err(|_| StoreError::unavailable("the list of its trusts does not end"))??;
+    all.retain(|given| given.is_for(trustee));
+    Ok(all)
+}
+
+/// That of one user, which is made where there is none. What others have given does not matter to this.
+pub(super) async fn of(own: &Client, user: &User<'_>) -> Result<Given> {
+    let trustee = &own.login(None).await?.user;
+    let request = Request::new(Method::GET, TRUSTS).query("trustor_user_id", user.id);
+    let Listing { trusts } = own.json(send_as(own, user, request).await?).await?;
+    let fits =
+        |given: &Given| given.is_for(trustee) && given.project_id.as_deref() == Some(user.project);
+    if let Some(given) = trusts.into_iter().find(fits) {
+        return Ok(given);
+    }
+    let roles = own.config.trust_roles.iter();
+    let trust = json!({"trust": {
+        "trustor_user_id": user.id,
+        "trustee_user_id": trustee,
+        "project_id": user.project,
+        "impersonation": false,
+        "roles": Vec::from_iter(roles.map(|name| json!({"name": name}))),
+    }});
+    let request = Request::new(Method::POST, TRUSTS)
+        .header("content-type", "application/json")
+        .body(vec![trust.to_string().into()]);
+    let Made { trust } = own.json(send_as(own, user, request).await?).await?;
+    Ok(trust)
+}
+
+async fn send_as(own: &Client, user: &User<'_>, request: Request) -> Result<Response> {
+    let request = request.header("x-auth-token", user.token.reveal());
+    let head = request.head(own.config.auth())?;
+    let answer = own.web.send(head, &request).await?;
+    match answer.status() {
+        status if status.is_success() => Ok(answer),
+        status => Err(web::refusal(status, Some("to a new trust"))),
+    }
+}
+
+async fn read(mut answer: Response) -> Result<Vec<Given>> {
+    let ((sender, rest), piece) = (mpsc::channel(1), Bytes::new());
+    let body = BufReader::new(Arriving { piece, rest });
+    let parsing = spawn_blocking(|| serde_json::from_reader(body));
+    // What breaks off is no JSON.
+    while let Ok(Some(piece)) = answer.chunk().await
+        && sender.send(piece).await.is_ok()
+    {}
+    drop(sender);
+    let parsed = parsing.await.map_err(StoreError::unavailable)?;
+    let Listing { trusts } = parsed.map_err(|_| web::unreadable())?;
+    Ok(trusts)
+}
+
+/// A body, for a thread that may block.
+struct Arriving {
+    piece: Bytes,
+    rest: mpsc::Receiver<Bytes>,
+}
+
+impl Read for Arriving {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        while self.piece.is_empty()
+            && let Some(next) = self.rest.blocking_recv()
+        {
+            self.piece = next;
+        }
+        (&mut self.piece).reader().read(into)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_listing_may_be_longer_than_any_document_but_not_cut_off() {
+        let ids = r#""id": "a", "trustor_user_id": "b", "trustee_user_id": "c""#;
+        let text = "x".repeat(17 << 20);
+        let long = format!(r#"{{"trusts": [{{{ids}, "impersonation": false, "x": "{text}"}}]}}"#);
+        let all = read(http::Response::new(long).into()).await.unwrap();
+        assert!(all[0].is_for("c") && !all[0].is_for("b"));
+        let cut = http::Response::new(r#"{"trusts": ["#);
+        assert!(read(cut.into()).await.is_err());
+    }
+}
