@@ -125,7 +125,7 @@ pub async fn read_only(store: &dyn Store, url: &str, missing: &str, data: &Bytes
 
 async fn what_is_put_is_got(store: &dyn Store, part: usize) {
     let mut sizes = vec![0, 1, 4095, 4096, 4097, MIB - 1, MIB, MIB + 1];
-    sizes.extend([part, part + 1, (2 * part).max(5 * MIB) + 12_345]);
+    sizes.extend([part - 1, part, part + 1, (2 * part).max(5 * MIB) + 12_345]);
     sizes.sort_unstable();
     sizes.dedup();
     let one = async |size: usize, declared: Option<u64>, piece| {

@@ -1,6 +1,6 @@
 //! The suite of all drivers on each server, and what only stores on servers have: attempts, and objects of others.
 
-use std::mem;
+use std::{mem, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
@@ -10,12 +10,14 @@ use glimpse_store::{
     testing::{collect, conformance, sample},
 };
 use glimpse_tests::eventually;
+use tokio::sync::Barrier;
 
 use crate::{
     MIB, assert_has,
     place::{Driver, GATEWAY, Place, SWIFT},
     pool::{PIECE, Pool},
-    upload,
+    round_trip, upload,
+    web::{self, Reply, Request},
 };
 
 #[tokio::test]
@@ -72,6 +74,28 @@ async fn conforms(mut place: Place) {
     assert_ne!(place.held().await, [""; 0]);
     discard_attempts(&*store, "begun").await.unwrap();
     place.end().await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn parts_go_side_by_side() {
+    for (server, driver) in [(GATEWAY, Driver::S3), (SWIFT, Driver::Swift)] {
+        let mut place = Place::new(server, driver).await;
+        // No part is sent twice: neither for want of a container, nor when it has waited in vain.
+        round_trip(&*place.store()).await.unwrap();
+        place.settings.retry.retries = 0;
+        let (origin, part, both) = (place.origin(), place.part(), Arc::new(Barrier::new(2)));
+        let in_pairs = move |request: Request| async move {
+            if request.body().len() >= part {
+                both.wait().await;
+            }
+            Reply::Close(web::forward(&origin, request).await)
+        };
+        let store = place.behind(&web::serve(None, in_pairs).await).store();
+        let url = upload(&*store, "pair", &sample(2 * part, 0)).await.unwrap();
+        store.delete(&url).await.unwrap();
+        place.end().await;
+    }
 }
 
 #[tokio::test]

@@ -6,9 +6,10 @@ use std::{ops::Range, sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, future::join_all};
 use glimpse_store::{Result, Store, StoreError, testing::sample};
+use tokio::time::Instant;
 
 use crate::{
-    assert_has,
+    assert_has, clock,
     place::{Driver, GATEWAY, Place, SWIFT},
     proxy::{Aim, Fault, Proxy},
     upload,
@@ -102,6 +103,7 @@ async fn swift_bears_every_wrong_answer() {
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn swift_bears_every_wrong_answer_with_dynamic_large_objects() {
+    clock::start();
     let mut place = Place::new(SWIFT, Driver::SwiftDynamic).await;
     // So long a segment that was lost is waited for.
     place.settings.timeout = Duration::from_secs(4);
@@ -111,6 +113,7 @@ async fn swift_bears_every_wrong_answer_with_dynamic_large_objects() {
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn s3_and_swift_bear_every_delay() {
+    clock::start();
     let both = [(GATEWAY, Driver::S3), (SWIFT, Driver::Swift)].map(async |(server, driver)| {
         let mut place = Place::new(server, driver).await;
         place.settings.timeout = Duration::from_secs(2);
@@ -179,6 +182,8 @@ impl Rig {
         }
         let store = place.behind(&origin).store();
         place.settings = crate::settings(place.part());
+        // The clock does not stand for what goes past the proxy.
+        place.settings.timeout = Duration::from_secs(120);
         // Only in Swift do the parts of an object outlast its upload.
         let is_large = matches!(call, Call::Part | Call::Join)
             || call != Call::Small && place.driver != Driver::S3;
@@ -218,6 +223,7 @@ impl Rig {
             upload(direct, KEY, &self.data).await.unwrap();
         }
         self.proxy.spoil(fault, self.aim);
+        let began = Instant::now();
         let ended = self.make_call().await;
         let lasts = matches!(self.aim, Aim::Lasting(_));
         let case = format!(
@@ -225,6 +231,8 @@ impl Rig {
             self.place.driver
         );
         assert!(self.proxy.mend(), "nothing was spoiled: {case}");
+        let has_waited = began.elapsed() >= Duration::from_secs(1);
+        assert!(has_waited || fault != Fault::RetryAfter, "too soon: {case}");
         let name = ended
             .as_ref()
             .map_or_else(|error| format!("{error:?}"), |()| "Ok".to_owned());

@@ -15,6 +15,7 @@ macro_rules! fails {
     }};
 }
 
+mod clock;
 mod conformance;
 mod connections;
 mod faults;
@@ -39,6 +40,9 @@ use glimpse_store::{
 use tokio::{process::Command, sync::RwLock};
 
 const MIB: usize = 1 << 20;
+
+/// The key of [`round_trip`].
+const ROUND_TRIP: &str = "round-trip";
 
 /// Read by each test that needs the servers to answer, written by who stops one.
 static SERVERS: RwLock<()> = RwLock::const_new(());
@@ -92,7 +96,7 @@ async fn assert_has(store: &dyn Store, url: &str, data: &[u8]) {
 /// Puts a small object, reads it and deletes it.
 async fn round_trip(store: &dyn Store) -> Result<()> {
     let data = sample(1000, 0);
-    let url = upload(store, "round-trip", &data).await?;
+    let url = upload(store, ROUND_TRIP, &data).await?;
     assert_eq!(collect(store, &url, 0..1000).await?, data);
     store.delete(&url).await
 }

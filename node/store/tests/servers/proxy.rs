@@ -6,7 +6,10 @@ use bytes::Bytes;
 use glimpse_tests::md5_hex;
 use parking_lot::Mutex;
 
-use crate::web::{self, Reply, Request, Response};
+use crate::{
+    clock,
+    web::{self, Reply, Request, Response},
+};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
@@ -73,7 +76,7 @@ impl Proxy {
         let proxy = Self { server, state };
         (
             proxy.clone(),
-            web::serve(None, |request| proxy.reply(request)).await,
+            web::serve(None, |request| clock::stands_for(proxy.reply(request))).await,
         )
     }
 

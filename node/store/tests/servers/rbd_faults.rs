@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::{
-    MIB, assert_has, env,
+    MIB, ROUND_TRIP, assert_has, env,
     pool::{PIECE, Pool},
     round_trip, upload,
 };
@@ -26,9 +26,24 @@ fn configure(pool: &mut Pool, folder: &TempDir, line: &str) {
 
 async fn recovers(store: &dyn Store) {
     eventually("the store works again", || async {
+        // What a try before has left would keep the key.
+        for url in store.urls(ROUND_TRIP).unwrap_or_default() {
+            store.delete(&url).await.ok();
+        }
+        discard_attempts(store, ROUND_TRIP).await.ok();
         round_trip(store).await.ok()
     })
     .await;
+}
+
+async fn is_unavailable(store: &dyn Store, url: &str) {
+    tokio::join!(
+        async { fails!(collect(store, url, 0..9), StoreError::Unavailable(_)) },
+        async { fails!(store.stat(url), StoreError::Unavailable(_)) },
+        async { fails!(store.list(), StoreError::Unavailable(_)) },
+        async { fails!(store.delete(url), StoreError::Unavailable(_)) },
+        async { fails!(store.put("new", None), StoreError::Unavailable(_)) },
+    );
 }
 
 #[tokio::test]
@@ -82,15 +97,16 @@ async fn a_reader_cannot_write_a_wrong_key_is_denied_and_a_new_one_is_taken_up()
 #[ignore = "needs servers"]
 async fn without_pool_configuration_or_monitor_no_image_is_said_to_be_missing() {
     let (mut pool, folder) = (Pool::new().await, TempDir::new().unwrap());
-    let is_unavailable = async |store: &dyn Store| {
-        fails!(store.stat("rbd://image"), StoreError::Unavailable(_));
-        fails!(store.delete("rbd://image"), StoreError::Unavailable(_));
-    };
+    let url = "rbd://image";
     pool.config.pool = "missing".to_owned();
-    is_unavailable(&*pool.store()).await;
+    is_unavailable(&*pool.store(), url).await;
     pool.config.pool = pool.name.clone();
     pool.config.ceph_conf = "/missing".to_owned();
-    is_unavailable(&*pool.store()).await;
+    is_unavailable(&*pool.store(), url).await;
+    // Too long for a label: the resolver fails without asking anybody.
+    let unknown = format!("mon host = {}.invalid", "x".repeat(64));
+    configure(&mut pool, &folder, &unknown);
+    is_unavailable(&*pool.store(), url).await;
 
     configure(
         &mut pool,
@@ -99,7 +115,7 @@ async fn without_pool_configuration_or_monitor_no_image_is_said_to_be_missing() 
     );
     (pool.settings.timeout, pool.settings.retry.retries) = (Duration::from_secs(1), 0);
     let store = pool.store();
-    is_unavailable(&*store).await;
+    is_unavailable(&*store, url).await;
     configure(&mut pool, &folder, "");
     eventually("the monitor is found", || async {
         store.attempts(None).await.ok()
@@ -154,7 +170,7 @@ fn a_hung_osd_fails_every_call_and_holds_only_the_threads_of_its_store() {
         (pool.settings.threads, pool.settings.retry.retries) = (THREADS, 0);
         let (patient, data) = (pool.store(), sample(MIB, 0));
         let url = upload(&*patient, "image", &data).await.unwrap();
-        let alone = pool.alone().await;
+        let _alone = pool.alone().await;
 
         let stopped = Stopped::osd();
         let mut waiting = Box::pin(join_all((0..3 * THREADS).map(|_| patient.stat(&url))));
@@ -168,22 +184,26 @@ fn a_hung_osd_fails_every_call_and_holds_only_the_threads_of_its_store() {
 
         pool.settings.timeout = Duration::from_secs(2);
         let store = pool.store();
-        assert_has(&*store, &url, &data).await;
-        let mut write = store.put("begun", None).await.unwrap();
-        write.write(sample(PIECE + 1, 0)).await.unwrap();
+        // So short a timeout may also pass on a busy machine.
+        let read = || async {
+            let size = store.stat(&url).await.ok()?.size;
+            collect(&*store, &url, 0..size).await.ok()
+        };
+        let begin = || async {
+            discard_attempts(&*patient, "begun").await.ok()?;
+            let mut write = store.put("begun", None).await.ok()?;
+            write.write(sample(PIECE + 1, 0)).await.ok()?;
+            Some(write)
+        };
+        assert!(eventually("it is read", read).await == data);
+        let write = eventually("a write is begun", begin).await;
         let stopped = Stopped::osd();
-        tokio::join!(
-            async { fails!(collect(&*store, &url, 0..9), StoreError::Unavailable(_)) },
-            async { fails!(store.stat(&url), StoreError::Unavailable(_)) },
-            async { fails!(store.list(), StoreError::Unavailable(_)) },
-            async { fails!(store.delete(&url), StoreError::Unavailable(_)) },
-            async { fails!(store.put("new", None), StoreError::Unavailable(_)) },
-            async { fails!(write.finish(), StoreError::Unavailable(_)) },
-        );
-        drop((stopped, alone));
+        let finish = async { fails!(write.finish(), StoreError::Unavailable(_)) };
+        tokio::join!(is_unavailable(&*store, &url), finish);
+        drop(stopped);
 
         recovers(&*store).await;
-        assert_has(&*store, &url, &data).await;
+        assert!(eventually("it is read again", read).await == data);
         patient.delete(&url).await.unwrap();
         for key in ["begun", "new"] {
             let discard = || async { discard_attempts(&*patient, key).await.ok() };
