@@ -51,6 +51,10 @@ impl Random {
     pub fn bytes(&mut self, length: usize) -> Bytes {
         let mut bytes = vec![0; length];
         self.source.fill(&mut bytes[..]);
+        // By these two they would be a partition table, which is refused as unsafe.
+        if let Some([first @ 0x55, 0xaa]) = bytes.get_mut(510..512) {
+            *first = 0;
+        }
         Bytes::from(bytes)
     }
 }

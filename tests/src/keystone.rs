@@ -94,6 +94,13 @@ impl Keystone {
         .await;
     }
 
+    /// Restarts it with tokens of so many seconds. Those that were given out keep their time.
+    pub async fn shorten_tokens(&mut self, token_seconds: u32) {
+        self.kill();
+        self.token_seconds = token_seconds;
+        self.restart().await;
+    }
+
     /// kill -9, and waits for the process to be gone.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.process.take() {

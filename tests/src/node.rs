@@ -422,7 +422,7 @@ impl Node {
     /// Writes the configuration as it was configured meanwhile, for a reload.
     pub fn rewrite(&self) {
         let path = self.folder().join("glimpse.toml");
-        write_config(&path, &self.setup.config, self.api, self.admin);
+        write_config(&path, &self.setup, self.api, self.admin);
     }
 
     /// Runs `glimpse` with these words and this node's configuration.
@@ -542,7 +542,7 @@ impl Node {
     pub async fn start_second(&self) -> (Option<i32>, String) {
         let path = self.folder().join("second.toml");
         let log = self.folder().join("second.log");
-        write_config(&path, &self.setup.config, free_port(), free_port());
+        write_config(&path, &self.setup, free_port(), free_port());
         let child = command(&self.setup, &path, &log)
             .spawn()
             .expect("the node starts");
@@ -566,7 +566,7 @@ impl Node {
     /// Starts it again and does not wait.
     pub fn spawn(&mut self) {
         let path = self.folder().join("glimpse.toml");
-        write_config(&path, &self.setup.config, self.api, self.admin);
+        write_config(&path, &self.setup, self.api, self.admin);
         let child = command(&self.setup, &path, &self.log_path()).spawn();
         self.process = Some(child.expect("the node starts"));
     }
@@ -578,8 +578,14 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
+        let ended = self.process.as_mut().map(Child::try_wait);
         self.kill();
         if std::thread::panicking() {
+            match ended {
+                Some(Ok(Some(status))) => eprintln!("--- the node had ended by itself: {status}"),
+                Some(_) => eprintln!("--- the node was still running"),
+                None => eprintln!("--- the node was stopped, or never started"),
+            }
             let log = self.log();
             let from = log.len().saturating_sub(16 * 1024);
             let from = (from..log.len())
@@ -676,16 +682,22 @@ pub(crate) fn clean(mut command: Command) -> Command {
     command
 }
 
-fn write_config(path: &Path, config: &Table, api: u16, admin: u16) {
-    let mut config = config.clone();
-    for (section, port) in [("api", api), ("admin", admin)] {
+fn write_config(path: &Path, setup: &Setup, api: u16, admin: u16) {
+    let mut config = setup.config.clone();
+    let mut defaults = vec![
+        ("api", "listen", format!("127.0.0.1:{api}")),
+        ("admin", "listen", format!("127.0.0.1:{admin}")),
+    ];
+    // No download is refused because other tests keep the machine busy. An earlier program lacks the key.
+    if setup.binary.is_none() {
+        defaults.push(("limits", "max_lateness", "0s".to_owned()));
+    }
+    for (section, key, value) in defaults {
         let table = config
             .entry(section)
             .or_insert_with(|| Value::Table(Table::new()));
         let table = table.as_table_mut().expect("a table");
-        table
-            .entry("listen")
-            .or_insert_with(|| format!("127.0.0.1:{port}").into());
+        table.entry(key).or_insert_with(|| value.into());
     }
     std::fs::write(path, toml::to_string(&config).expect("TOML")).expect("the config is written");
 }

@@ -83,8 +83,7 @@ async fn ended(clients: Vec<JoinHandle<()>>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_clients_at_once_cost_one_reading_of_an_origin_that_cuts() {
     take_all_files();
-    let setup = Setup::new().set("limits.max_lateness", "0s");
-    let (node, origin) = (patient(setup).await, Origin::start().await);
+    let (node, origin) = (patient(Setup::new()).await, Origin::start().await);
     let client = node.client();
     let data = random_bytes(3 * MIB + 77, 10);
     origin.put("image", &data);
@@ -117,7 +116,6 @@ async fn a_thousand_clients_at_once_cost_one_reading_of_an_origin_that_cuts() {
 async fn an_origin_that_errs_cuts_and_stalls_is_read_once_though_those_leave_who_began_it() {
     take_all_files();
     let setup = web(Setup::new())
-        .set("limits.max_lateness", "0s")
         .set("cache.manifest_rebuild_pause", "100ms")
         .set("outbound.idle_timeout", "4s");
     let (node, origin) = (setup.start().await, Origin::start().await);
@@ -153,7 +151,6 @@ async fn a_node_that_is_killed_while_it_reads_for_all_costs_what_it_had_read() {
     take_all_files();
     let set = |setup: Setup| {
         setup
-            .set("limits.max_lateness", "0s")
             .set("cache.manifest_rebuild_pause", "100ms")
             .set("outbound.idle_timeout", "4s")
     };
