@@ -151,7 +151,7 @@ swift_store_large_object_chunk_size = 1
         .with("x-auth-token", &owner.token)
         .with("x-service-catalog", &catalog.to_string());
     let ours = owner.at(&node);
-    for (writer, reader) in [(&ours, &theirs), (&theirs, &ours)] {
+    for (writer, reader, has_ranges) in [(&ours, &theirs, false), (&theirs, &ours, true)] {
         for data in [small(), segmented()] {
             let id = writer.created(json!({"visibility": "community"})).await;
             upload(writer, &id, "swift", &data).await;
@@ -160,7 +160,10 @@ swift_store_large_object_chunk_size = 1
             assert_eq!(url, owner.location(&id));
             reader.created(json!({"id": id})).await;
             add(reader, &id, "swift", &url).await.expect(200);
-            assert!(reader.download(&id).await.expect(200).body == data);
+            match has_ranges {
+                true => serves(reader, &id, &data).await,
+                false => assert!(reader.download(&id).await.expect(200).body == data),
+            }
             reader.remove(&id).await.expect(204);
             owner.loses(&id).await;
         }

@@ -118,15 +118,10 @@ async fn the_account_is_that_of_one_service_region_and_interface_of_the_catalog(
 }
 
 /// An upload of which one segment is stored before `meanwhile`, and two after it.
-async fn upload_across(tenant: &Tenant<'_>, meanwhile: impl AsyncFnOnce()) {
-    let (place, data) = (tenant.place().await, large());
-    let mut node = setup([&place]).start().await;
+async fn upload_across(tenant: &Tenant<'_>, place: &Place, meanwhile: impl AsyncFnOnce()) {
+    let (mut node, data) = (setup([place]).start().await, large());
     let (id, upload) = begin(&node, "swift", &data, 8 * MIB).await;
-    eventually("a segment", async || {
-        let listing = tenant.login().await.get(&format!("/{}", place.name)).await;
-        listing.text().contains(&id).then_some(())
-    })
-    .await;
+    place.has(&id, true).await;
     // Younger than that of the node, so it does not end sooner.
     let witness = tenant.login().await;
     // Nor does Swift forget sooner that it was good.
@@ -146,7 +141,7 @@ async fn upload_across(tenant: &Tenant<'_>, meanwhile: impl AsyncFnOnce()) {
 async fn an_upload_outlasts_the_revocation_of_its_token() {
     let tenant = Tenant::new(shared().await, "revoked").await;
     // Setting a password revokes all tokens of its user.
-    upload_across(&tenant, async || {
+    upload_across(&tenant, &tenant.place().await, async || {
         let (keystone, path) = (&tenant.swift.keystone, format!("/users/{}", tenant.user));
         let (admin, body) = (
             keystone.admin().await,
@@ -160,6 +155,17 @@ async fn an_upload_outlasts_the_revocation_of_its_token() {
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn an_upload_outlasts_the_time_of_its_token() {
-    let swift = Swift::behind(Keystone::with_tokens_of(10).await).await;
-    upload_across(&Tenant::new(&swift, "expired").await, async || {}).await;
+    let mut swift = Swift::behind(Keystone::start().await).await;
+    let tenant = Tenant::new(&swift, "expired").await;
+    let place = tenant.place().await;
+    let (name, user, project) = ("expired", tenant.user, tenant.project);
+    // Only now: servers that have just started may take longer than that.
+    swift.keystone.shorten_tokens(10).await;
+    let tenant = Tenant {
+        swift: &swift,
+        name,
+        user,
+        project,
+    };
+    upload_across(&tenant, &place, async || {}).await;
 }

@@ -67,8 +67,10 @@ async fn kill_within_uploads(place: &Place) {
     let answers = uploads
         .iter_mut()
         .map(|(_, upload)| Box::pin(upload.head()));
-    let through = select_all(answers).await.1;
+    let (answer, through, _) = select_all(answers).await;
     node.kill();
+    let answer = answer.unwrap();
+    assert!(answer.starts_with("HTTP/1.1 204"), "{answer}");
 
     node.restart().await;
     for (number, (id, _)) in uploads.iter().enumerate() {
@@ -87,7 +89,9 @@ async fn kill_within_uploads(place: &Place) {
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_node_that_is_killed_within_uploads_leaves_whole_images_or_nothing() {
-    join_all(Place::all().await.iter().map(kill_within_uploads)).await;
+    // Servers may refuse some of so many uploads at once for a moment.
+    let places = Place::all().await.map(|place| place.with("retries", 8));
+    join_all(places.iter().map(kill_within_uploads)).await;
 }
 
 #[tokio::test]

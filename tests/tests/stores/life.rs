@@ -1,12 +1,12 @@
 //! An image in one store, from its upload to its end.
 
 use futures_util::stream;
-use glimpse_tests::{md5_hex, random_bytes};
+use glimpse_tests::{Origin, md5_hex, random_bytes};
 use serde_json::json;
 
 use crate::{
     place::{Place, run, tool},
-    rig::{MIB, chill, large, read_from, serves, setup, small, to, was_read_once},
+    rig::{MIB, add, chill, large, read_from, serves, setup, small, to, was_read_once},
 };
 
 async fn life(place: Place) {
@@ -65,13 +65,21 @@ async fn an_image_in_swift_is_served_cold_and_deleted_without_a_rest() {
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn qemu_reads_a_cold_image_from_each_store() {
     let places = Place::all().await;
-    let mut node = setup(&places).start().await;
+    let mut node = setup(&places).http_store("web").start().await;
     let [raw, qcow2] = ["raw", "qcow2"].map(|name| node.folder().join(name).display().to_string());
     std::fs::write(&raw, random_bytes(6 * MIB, 1)).unwrap();
     run("qemu-img", &["convert", "-O", "qcow2", &raw, &qcow2]).await;
-    for Place { kind, .. } in &places {
-        let (client, data) = (to(&node.client(), kind), std::fs::read(&qcow2).unwrap());
-        let id = client.active(json!({"disk_format": "qcow2"}), data).await;
+    let (origin, data) = (Origin::start().await, std::fs::read(&qcow2).unwrap());
+    origin.put("image", &data);
+    for kind in ["rbd", "s3", "swift", "local", "web"] {
+        let client = to(&node.client(), kind);
+        let id = client.created(json!({"disk_format": "qcow2"})).await;
+        match kind {
+            "web" => add(&client, &id, kind, &origin.url("image"))
+                .await
+                .expect(200),
+            _ => client.upload(&id, data.clone()).await.expect(204),
+        };
         chill(&mut node).await;
         let url = format!("http://{}/v2/images/{id}/file", node.address());
         run("qemu-img", &["compare", "-f", "qcow2", &url, &raw]).await;

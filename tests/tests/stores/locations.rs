@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use glimpse_tests::{Persona, free_port, random_bytes, sha512_hex};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     place::{Place, tool},
@@ -12,17 +12,28 @@ use crate::{
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn a_clone_keeps_its_image_from_being_deleted_and_becomes_an_image_itself() {
-    let rbd = Place::rbd().await;
+    let (rbd, vms) = tokio::join!(Place::rbd(), Place::rbd());
     let (mut node, data) = (setup([&rbd]).start().await, random_bytes(5 * MIB, 1));
     let (client, pool) = (node.client(), &rbd.name);
     let base = everywhere(&client, &data).await;
-    let snapshot = client.created(json!({})).await;
-    tool(&format!("rbd clone {pool}/{base}@snap {pool}/{snapshot}")).await;
+    let url = rbd.url(&base).await;
+    let stat = async || {
+        let output = node.command(&["store", "stat", &url, "-o", "json"]).await;
+        let found: Value = output.stdout.parse().expect(&output.stderr);
+        json!([found["store"], found["size"], found["clones"]])
+    };
+    assert_eq!(stat().await, json!(["rbd", data.len(), false]));
+    tool(&format!("rbd clone {pool}/{base}@snap {}/disk", vms.name)).await;
+    assert_eq!(stat().await, json!(["rbd", data.len(), true]));
     client.remove(&base).await.expect(409);
     let copy = format!("/v2/stores/rbd/{base}");
     client.delete(&copy).await.expect(409);
     serves(&client, &base, &data).await;
 
+    let snapshot = client.created(json!({})).await;
+    tool(&format!("rbd clone {pool}/{base}@snap {pool}/{snapshot}")).await;
+    tool(&format!("rbd rm {}/disk", vms.name)).await;
+    client.remove(&base).await.expect(409);
     tool(&format!("rbd flatten {pool}/{snapshot}")).await;
     rbd.seal(&snapshot).await;
     let url = rbd.url(&snapshot).await;

@@ -1,7 +1,7 @@
 //! Servers that go away, hang, and come back.
 
 use glimpse_tests::{Fault, eventually};
-use serde_json::json;
+use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
 use crate::{
@@ -54,6 +54,19 @@ async fn a_pool_that_hangs_holds_up_neither_downloads_nor_the_end_of_the_node() 
     for key in ["size", "min_size"] {
         tool(&format!("ceph osd pool set {} {key} 2", rbd.name)).await;
     }
+    let ask = async |words: &str, field: &str| {
+        let told: Value = tool(&format!("ceph {words} -f json"))
+            .await
+            .parse()
+            .unwrap();
+        told[field].as_str().unwrap().to_owned()
+    };
+    let group = ask(&format!("osd map {} any", rbd.name), "pgid").await;
+    eventually("the OSD has heard of that", async || {
+        let state = ask(&format!("pg {group} query"), "state").await;
+        state.contains("peered").then_some(())
+    })
+    .await;
     serves(&client, &id, &data).await;
     assert!(read_from(&node, "rbd").await < data.len());
     assert_eq!(node.metric("store_failures_total").await, 0.0);
@@ -88,12 +101,28 @@ async fn a_node_starts_without_its_servers_and_takes_each_up_when_it_is_back() {
             _ => place.line().mend(),
         }
         is_up(&node, place.kind, true).await;
-        // So short a timeout may also pass on a busy machine.
-        eventually("the upload is taken", async || {
+        client.reaches(&id, "queued").await;
+        // So short a timeout may also pass on a busy machine, and leave an image `saving` for a while.
+        eventually("an upload is taken", async || {
+            let id = client.created(json!({})).await;
             (client.upload(&id, "data").await.status == 204).then_some(())
         })
         .await;
     }
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn a_node_starts_without_cephs_library_and_says_so() {
+    let (rbd, folder) = (Place::rbd().await, tempfile::tempdir().unwrap());
+    // The loader looks no further.
+    std::fs::write(folder.path().join("librbd.so.1"), "").unwrap();
+    let setup = setup([&rbd]).env("LD_LIBRARY_PATH", folder.path().to_str().unwrap());
+    let node = setup.start().await;
+    is_up(&node, "rbd", false).await;
+    node.logs("librbd.so.1 of Ceph 15 or later is not installed")
+        .await;
+    node.client().active(json!({}), small()).await;
 }
 
 #[tokio::test]

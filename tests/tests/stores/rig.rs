@@ -22,6 +22,9 @@ pub fn large() -> Bytes {
 pub fn setup<'a>(places: impl IntoIterator<Item = &'a Place>) -> Setup {
     let setup = Setup::new()
         .set("api.show_multiple_locations", true)
+        // The servers keep the same disk busy, and uploads stand while a test waits for other things.
+        .set("registry.timeout", "1m")
+        .set("limits.upload_idle_timeout", "10m")
         .set("workers.max_backoff", "1s")
         .set("workers.reaper.max_backoff", "1s");
     let keys = |place: &Place| toml::Table::try_from(&place.store).unwrap();
@@ -43,15 +46,19 @@ pub fn to(client: &Client, store: &str) -> Client {
 
 /// A new image whose upload stands after so many bytes of the data.
 pub async fn begin(node: &Node, store: &str, data: &[u8], sent: usize) -> (String, Raw) {
-    let id = node.client().created(json!({})).await;
+    let client = node.client();
+    let id = client.created(json!({})).await;
     let mut upload = Raw::connect(&node.address()).await;
     let head = format!(
         "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\nx-image-meta-store: {store}\r\n\
          content-type: application/octet-stream\r\ncontent-length: {}\r\n\r\n",
         data.len()
     );
-    assert!(upload.send(head).await && upload.send(&data[..sent]).await);
-    node.client().reaches(&id, "saving").await;
+    let is_sent = upload.send(head).await && upload.send(&data[..sent]).await;
+    tokio::select! {
+        () = client.reaches(&id, "saving"), if is_sent => {}
+        answer = upload.head() => panic!("the upload of {id} to {store} has ended early: {answer:?}"),
+    }
     (id, upload)
 }
 

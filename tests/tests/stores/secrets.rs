@@ -2,6 +2,7 @@
 
 use glimpse_tests::Fault;
 use serde_json::json;
+use tempfile::NamedTempFile;
 
 use crate::{
     place::{Place, tool},
@@ -11,17 +12,22 @@ use crate::{
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
-    let places = Place::all()
+    let mut places = Place::all()
         .await
         .map(|place| place.with("probe_interval", "300ms"));
+    let ceph_conf = NamedTempFile::new().unwrap();
+    let usual = std::fs::read_to_string(places[0].key("ceph_conf")).unwrap();
+    std::fs::write(&ceph_conf, &usual).unwrap();
+    places[0].set_key("ceph_conf", ceph_conf.path().to_str().unwrap());
     let [rbd, s3, swift] = &places;
     let setup = setup(&places).set("api.show_image_direct_url", true);
     let mut node = setup.set("log.level", "trace").start().await;
     let (client, mut answers) = (node.client(), Vec::new());
     everywhere(&client, &small()).await;
+    let in_rbd = to(&client, "rbd").active(json!({}), small()).await;
 
     // URLs of old have credentials. By both ways, of objects that are there and that are not.
-    let mut located = Vec::new();
+    let mut located = vec![in_rbd];
     for (place, is_there) in [(s3, true), (s3, false), (swift, true), (swift, false)] {
         let (patched, posted) = (
             client.created(json!({})).await,
@@ -41,9 +47,12 @@ async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
         assert_eq!(task["status"] == "success", is_there, "{task}");
     }
 
+    let wrong_cephx = tool("ceph-authtool --gen-print-key").await;
+    std::fs::write(&ceph_conf, format!("{usual}key = {wrong_cephx}\n")).unwrap();
     let client = chill(&mut node).await;
-    for (place, id) in [s3, swift].into_iter().zip(&located) {
-        place.line().fail_after(Fault::Cut, 0);
+    s3.line().fail_after(Fault::Cut, 0);
+    swift.line().fail_after(Fault::Cut, 0);
+    for (place, id) in places.iter().zip(&located) {
         is_up(&node, place.kind, false).await;
         answers.push(client.download(id).await.expect(503));
         let (client, id) = (to(&client, place.kind), client.created(json!({})).await);
@@ -71,6 +80,7 @@ async fn no_secret_is_in_the_log_an_answer_a_task_or_a_metric() {
     // Swift's tokens begin so.
     for secret in [
         cephx.as_str(),
+        wrong_cephx.as_str(),
         s3.key("secret_key"),
         swift.key("key"),
         "AUTH_tk",

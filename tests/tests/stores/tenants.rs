@@ -262,11 +262,23 @@ async fn a_killed_upload_leaves_no_container_even_where_its_image_is_deleted() {
     let note = "x-object-meta-glimpse-put";
     let mark = head.header(note).unwrap().replace(&kept, &orphan);
     client.remove(&orphan).await.expect(204);
+    // The node may clear away after `deleted` before it is killed. This is as if it had not.
+    let missed = client.created(json!({})).await;
+    let listing = owner
+        .account
+        .get(&format!("/glance_{deleted}"))
+        .await
+        .json();
+    let segment = format!("/glance_{deleted}/{}", listing[0]["name"].as_str().unwrap());
+    client.remove(&missed).await.expect(204);
     client.remove(&deleted).await.expect(204);
     node.kill();
-    for id in [&empty, &orphan, "unknown"] {
+    for id in [&empty, &orphan, &missed, "unknown"] {
         owner.put(&format!("/glance_{id}"), &[], "").await;
     }
+    owner
+        .put(&segment.replace(&deleted, &missed), &[], "data")
+        .await;
     owner
         .put(
             &format!("/glance_{orphan}/{orphan}"),
@@ -277,7 +289,7 @@ async fn a_killed_upload_leaves_no_container_even_where_its_image_is_deleted() {
 
     node.configure("workers.reaper.sweep_interval", "1s");
     node.restart().await;
-    for id in [&queued, &deleted, &empty, &orphan] {
+    for id in [&queued, &deleted, &missed, &empty, &orphan] {
         owner.loses(id).await;
     }
     owner.at(&node).reaches(&queued, "queued").await;

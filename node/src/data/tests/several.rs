@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use glimpse_cache::{ChunkName, Damage, Source as _};
 use glimpse_registry::{
     command::Command,
@@ -10,6 +11,7 @@ use glimpse_registry::{
     status::Status,
 };
 use glimpse_store::{
+    StoreError,
     file::{self, FileStore},
     layers::{Operation, around},
     testing::{Fault, Faults, put},
@@ -19,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::rig::{Rig, named_store};
 use crate::{
     data::{locations::Locations, source::ChunkSource},
+    stores::health::watch,
     workers::spawn_all,
 };
 
@@ -92,4 +95,32 @@ async fn a_damaged_copy_is_not_asked_beside_one_that_is_late() {
         .await
         .unwrap_err();
     assert_eq!((late.left(), damaged.left()), (0, 1));
+}
+
+#[tokio::test]
+async fn a_store_whose_probe_has_failed_is_asked_last_also_by_downloads_that_have_begun() {
+    let (rig, faults) = hanging(Rig::new(), Operation::Get);
+    let id = rig.image().await;
+    rig.put(id, "data").await.unwrap();
+    let url = rig.record(id).locations[0].url.clone();
+    rig.locate(id, &[("slow", "any"), ("local", &url)]).await;
+    let locations = || Arc::new(Locations::of(&rig.record(id), &rig.app.stores, &[]));
+    assert_eq!(locations().list[0].name, "slow");
+    let begun = ChunkSource::new(
+        Arc::clone(&rig.app),
+        locations(),
+        ChunkName::of(["data"]),
+        0,
+    );
+
+    let slow = rig.app.stores.get("slow").unwrap();
+    // One probe, which fails at once.
+    faults.plan(
+        Operation::Stat,
+        [Fault::Fails(StoreError::Unavailable("away".to_owned()))],
+    );
+    watch(slow.clone()).now_or_never();
+    assert_eq!(locations().list[0].name, "local");
+    begun.read(4).await.unwrap();
+    assert_eq!(faults.left(), 1);
 }
