@@ -1,6 +1,8 @@
 //! The read-only `http` store: data that lies at other servers (image-api 7.2, 7.3).
 
-use glimpse_tests::{Client, Node, Origin, Setup, eventually, random_bytes, samples, sha512_hex};
+use glimpse_tests::{
+    Client, Fault, Line, Node, Origin, Setup, eventually, random_bytes, samples, sha512_hex,
+};
 use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
@@ -195,13 +197,18 @@ async fn a_copy_of_what_was_never_read_is_judged_and_compared_with_its_hash() {
 
 #[tokio::test]
 async fn an_origin_that_knows_no_ranges_is_not_read_from_the_start_for_each_part() {
-    let (node, origin) = (start(Setup::new()).await, Origin::start().await);
+    let (node, origin) = (patient(Setup::new()).await, Origin::start().await);
     let client = node.client();
     let data = random_bytes(24 * MIB, 4);
     origin.put("image", &data);
-    let id = located(&client, &origin.faulty("ignorerange", "image")).await;
+    // The origin itself does not count answers that are broken off.
+    let address = origin.faulty("", "").split('/').nth(2).unwrap().to_owned();
+    let line = Line::start(address, Fault::Cut, 0, 0).await;
+    let id = located(&client, &format!("{}/ignorerange/image", line.url())).await;
     let answer = client.download(&id).await.expect(200);
     assert!(answer.body == data);
+    let moved = line.moved();
+    assert!(moved < (data.len() + MIB) as u64, "{moved} bytes");
     // Its size, once whole, and one reading for each chunk that is fetched at once.
     let asked = origin.seen().await.len();
     assert!(asked <= 10, "{asked} requests for 24 chunks");
