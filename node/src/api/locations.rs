@@ -25,6 +25,7 @@ use crate::{
     app::App,
     auth::Context,
     data::{hashes::Algorithm, learn, objects},
+    outbound::without_credentials,
 };
 
 /// `GET /v2/images/{id}/locations`
@@ -80,7 +81,7 @@ pub(super) async fn add(
         })?;
     let input = json!({
         "image_id": image.id.to_string(),
-        "loc_url": url,
+        "loc_url": without_credentials(&url),
         "validation_data": members.get("validation_data").unwrap_or(&json!({})),
     });
     let location = Location {

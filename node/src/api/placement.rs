@@ -15,6 +15,7 @@ use crate::{
     api::{attribute, namer::Namer},
     app::App,
     data::{hashes::Algorithm, learn, objects},
+    outbound::without_credentials,
     stores::elsewhere::HOLDER,
 };
 
@@ -290,21 +291,20 @@ impl Placement {
     }
 }
 
-/// The same URLs, in another order or with other metadata. The store of each one stays.
+/// The same URLs, as they are kept or shown, in another order or with other metadata. The store of each one stays.
 fn restated(before: &[Location], wanted: &[Wanted]) -> Result<Vec<Location>, BadLocation> {
-    let old: BTreeSet<&str> = before
-        .iter()
-        .map(|location| location.url.as_str())
-        .collect();
     let new: BTreeSet<&str> = wanted.iter().map(|wanted| wanted.url.as_str()).collect();
     if new.len() != wanted.len() {
         return Err(BadLocation::Duplicate);
     }
-    if old != new {
+    if wanted.len() != before.len() {
         return Err(BadLocation::NotTheSame);
     }
+    let mut left = Vec::from_iter(before);
     let restate = |wanted: &Wanted| {
-        let location = before.iter().find(|location| location.url == wanted.url)?;
+        let is_it =
+            |at: &&Location| at.url == wanted.url || without_credentials(&at.url) == wanted.url;
+        let location = left.swap_remove(left.iter().position(is_it)?);
         let mut metadata = wanted.metadata.clone();
         metadata.insert("store".to_owned(), location.store.clone());
         metadata.remove(HOLDER);
@@ -315,7 +315,8 @@ fn restated(before: &[Location], wanted: &[Wanted]) -> Result<Vec<Location>, Bad
             ..location.clone()
         })
     };
-    Ok(wanted.iter().filter_map(restate).collect())
+    let all: Option<_> = wanted.iter().map(restate).collect();
+    all.ok_or(BadLocation::NotTheSame)
 }
 
 /// Takes hashes over: equal ones at any time, new ones for a queued image only.

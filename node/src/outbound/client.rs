@@ -312,16 +312,19 @@ pub fn shown(url: &str) -> String {
     url.into()
 }
 
-/// A location without the credentials of a store that other services wrote into those of S3, Swift and VMware. They may
-/// have any character, slashes too.
+/// A location without user and password. Those that other services wrote into the URLs of S3, Swift and VMware may have any
+/// character, slashes too.
 pub fn without_credentials(url: &str) -> Cow<'_, str> {
-    if let Some((scheme, rest)) = url.split_once("://")
-        && matches!(scheme.split('+').next(), Some("s3" | "swift" | "vsphere"))
-        && let Some((_, place)) = rest.rsplit_once('@')
-    {
-        return format!("{scheme}://{place}").into();
-    }
-    url.into()
+    let clean = || {
+        let (scheme, rest) = url.split_once("://")?;
+        let authority = match scheme.split('+').next()? {
+            "s3" | "swift" | "vsphere" => rest,
+            _ => rest.split(['/', '?', '#']).next()?,
+        };
+        let place = rest.get(authority.rfind('@')? + 1..)?;
+        Some(format!("{scheme}://{place}").into())
+    };
+    clean().unwrap_or(url.into())
 }
 
 /// Refuses an answer without success.

@@ -484,3 +484,17 @@ async fn what_is_secret_in_a_url_is_in_no_log_error_message_of_a_task_or_metric(
     told += &node.log();
     assert_eq!(told.lines().find(|line| line.contains("hunter2")), None);
 }
+
+#[tokio::test]
+async fn a_location_is_shown_without_its_password_and_can_be_restated_so() {
+    let node = patient(Setup::new()).await;
+    let (client, origin) = (node.client(), Origin::start().await);
+    origin.put("image", "data");
+    let plain = origin.url("image?for=a@b");
+    let id = located(&client, &plain.replace("://", "://user:hunter2@")).await;
+    let shown = client.show(&id).await.json()["locations"].take();
+    assert_eq!(shown[0]["url"], plain);
+    let same = json!([{"op": "replace", "path": "/locations", "value": shown}]);
+    let image = client.patch(&id, same).await.expect(200);
+    assert!(!image.text().contains("hunter2"));
+}
