@@ -114,7 +114,7 @@ pub async fn finish(
 /// object at all, was not put and stays.
 pub async fn remove_key(named: &NamedStore, key: &str) -> Result<bool, StoreError> {
     let store = named.own().as_ref();
-    // Nobody waits for a store that is known to be away: the reaper has others to see to.
+    // Nobody waits for a store that is known to be away.
     named.health.check()?;
     match glimpse_store::discard_attempts(store, key).await {
         // They keep no upload out, and the right to list them may be missing for good.

@@ -30,10 +30,18 @@ mod deletes;
 mod manifests;
 mod sweep;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use glimpse_registry::image::{ImageId, Timestamp, UploadId};
-use tokio::{sync::watch, time::Instant};
+use glimpse_store::{Attempt, StoreError};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout_at},
+};
 
 use self::{
     decide::{Fate, Removal, Upload},
@@ -68,6 +76,8 @@ pub struct Reaper {
     resume: u64,
     /// Objects that look like orphans, by store and key, since when.
     suspects: BTreeMap<(String, String), Instant>,
+    /// The unfinished uploads that the last search of its store found.
+    attempts: BTreeSet<Attempt>,
     /// Where the next look at the manifests begins.
     manifests_after: Option<glimpse_cache::ManifestName>,
     /// When each store is to be searched again; those that are not in it: now.
@@ -110,6 +120,7 @@ impl Reaper {
             failed: BTreeMap::new(),
             resume: 0,
             suspects: BTreeMap::new(),
+            attempts: BTreeSet::new(),
             manifests_after: None,
             next_sweep: BTreeMap::new(),
             next_manifests: Instant::now(),
@@ -259,17 +270,25 @@ impl Reaper {
         };
         let upload = UploadId(rand::random());
         let registry = &self.app.registry;
+        // Once its lease is over, what lies under the key may be the next upload's.
+        let time = self.app.config.limits.upload_lease / 2;
+        let until = Instant::now() + time;
         let begun = registry.begin_upload(id, upload, name.to_owned(), 0, None);
         match begun.await {
             Ok(_) => {}
             Err(glimpse_registry::Error::Rejected(_)) => return Ok(()),
             Err(error) => return Err(error.into()),
         }
-        // After an error the removal may still happen: then the upload stays until its lease is
-        // over, and is resolved as any dead one.
-        let removed = objects::remove_key(named, &id.to_string())
-            .await
-            .map_err(|error| StepError::store(name, error))?;
+        let removed = timeout_at(until, objects::remove_key(named, &id.to_string())).await;
+        let removed = match removed.unwrap_or_else(|_| Err(StoreError::silent(time))) {
+            Ok(removed) => removed,
+            Err(error @ (StoreError::InUse | StoreError::Denied(_))) => {
+                tracing::warn!(image.id = %id, store = name, %error, "what keeps uploads out stays");
+                false
+            }
+            // The removal may still happen: the upload stays until its lease is over, and is resolved as any dead one.
+            Err(error) => return Err(StepError::store(name, error)),
+        };
         if removed {
             self.app.data.counters.orphans_reaped.add(1);
             tracing::warn!(image.id = %id, store = name, "removed what kept an upload out");

@@ -126,3 +126,14 @@ async fn a_delete_that_was_queued_under_an_old_name_waits_for_the_end_of_its_ima
     reap(&rig).await;
     assert_eq!((rig.files().len(), rig.queued_deletes()), (0, 0));
 }
+
+#[tokio::test]
+async fn a_queued_delete_spares_what_its_image_has_again_under_another_name_of_the_store() {
+    let rig = Rig::new();
+    let (id, url) = uploaded(&rig).await;
+    rig.locate(id, &[("", VSPHERE)]).await;
+    rig.locate(id, &[("", VSPHERE), ("renamed", &url)]).await;
+    assert_eq!(rig.queued_deletes(), 1);
+    reap(&rig).await;
+    assert_eq!((rig.files().len(), rig.queued_deletes()), (1, 0));
+}

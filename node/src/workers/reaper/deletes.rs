@@ -32,11 +32,18 @@ enum Errand<'a> {
 
 impl<'a> Errand<'a> {
     fn of(app: &'a App, pending: &PendingDelete) -> Result<Self, StepError> {
-        let Location { url, store, .. } = &pending.location;
+        let Location {
+            url,
+            store,
+            metadata,
+        } = &pending.location;
         let image = app.registry.image_local(pending.image_id)?;
         let mut kept = image.iter().flat_map(|image| &image.locations);
-        let is_respelled = healing::cleaned(url).is_some_and(|url| kept.any(|at| at.url == url));
-        if is_respelled || healing::has_no_driver(url) {
+        // Without its credentials, or under another name of its store.
+        let (same, holder) = (healing::cleaned(url), metadata.get(HOLDER));
+        let same = same.as_ref().unwrap_or(url);
+        let is_kept = kept.any(|at| at.url == *same && at.metadata.get(HOLDER) == holder);
+        if is_kept || healing::has_no_driver(url) {
             return Ok(Self::Forget);
         }
         // An image that is still there may have got a new copy under the store's new name.

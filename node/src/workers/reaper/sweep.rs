@@ -52,7 +52,7 @@ impl Reaper {
     }
 
     /// Removes what uploads left on a server that was away when they failed.
-    async fn sweep_attempts(&self, named: &NamedStore) -> Result<(), StepError> {
+    async fn sweep_attempts(&mut self, named: &NamedStore) -> Result<(), StepError> {
         let (name, store) = (&named.name, named.own());
         let failed = |error| StepError::store(name, error);
         let attempts = store.attempts(None).await.map_err(failed)?;
@@ -61,7 +61,9 @@ impl Reaper {
             drop(self.app.registry.read().await?);
         }
         let mut outcome = Ok(());
-        for attempt in attempts {
+        // Only what two searches have seen: the clone that Nova is just making for an image looks the same for a moment.
+        let before = std::mem::replace(&mut self.attempts, attempts.into_iter().collect());
+        for attempt in self.attempts.intersection(&before) {
             // Beside an image's data nothing is touched: a server that is behind may not know that they belong together.
             if matches!(self.object(&attempt.key)?, Object::Leftover) {
                 tracing::info!(
@@ -69,7 +71,7 @@ impl Reaper {
                     store = name,
                     "removing an unfinished upload"
                 );
-                outcome = outcome.and(store.discard(&attempt).await);
+                outcome = outcome.and(store.discard(attempt).await);
             }
         }
         outcome.map_err(failed)
