@@ -16,6 +16,9 @@ use crate::{app::NamedStore, config::StoreConfig};
 /// No image has it: to be told so proves server and credentials, and costs it nothing.
 const PROBE_KEY: &str = "00000000-glimpse-probe";
 
+/// One that is away is asked at least so often: deletes and clean-ups wait for its return.
+const WHILE_AWAY: Duration = Duration::from_secs(10);
+
 /// Of one store; always well for those that have no server.
 #[derive(Debug, Default)]
 pub struct Health {
@@ -97,12 +100,16 @@ pub(crate) async fn watch(named: NamedStore) {
         if failure.is_none() {
             health.reached.get_or_init(|| ());
         }
+        let pause = match failure {
+            Some(StoreError::Unavailable(_)) => health.probe_interval.min(WHILE_AWAY),
+            _ => health.probe_interval,
+        };
         let before = std::mem::replace(&mut *health.failure.lock(), failure.clone());
         match (before, failure) {
             (None, Some(error)) => tracing::error!(store = name, %error, "a store cannot be used"),
             (Some(_), None) => tracing::info!(store = name, "a store is back"),
             (None, None) | (Some(_), Some(_)) => {}
         }
-        sleep(health.probe_interval).await;
+        sleep(pause).await;
     }
 }
