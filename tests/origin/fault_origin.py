@@ -57,9 +57,11 @@ class Origin(socketserver.StreamRequestHandler):
         self.wfile.write(("\r\n".join(lines) + "\r\n\r\n").encode())
 
     def give(self, part):
-        self.wfile.write(part)
+        # Counted before its end goes out: who has all of it finds it counted.
+        self.wfile.write(part[:-65536])
         with lock:
             sent[0] += len(part)
+        self.wfile.write(part[-65536:])
 
     def plain(self, status):
         self.head(status, Content_Length=0)

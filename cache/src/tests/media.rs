@@ -145,6 +145,8 @@ impl Opened {
     async fn is_whole(&mut self) {
         self.store.restore();
         for number in 0..CHUNKS {
+            // Or what is still to be written might take its slot.
+            self.is_quiet().await;
             self.read(number, false).await;
             let (data, nothing) = (data(number, LEN), Arc::new(Nothing));
             // It is held again.

@@ -33,6 +33,7 @@ async fn what_memory_was_filled_with_comes_to_the_disk_and_is_there_after_a_star
     }
     assert!(readers[0] == whole(0).1 && readers[1] == whole(1).1);
     drop(readers);
+    until("no fill is under way", || Arc::strong_count(&cache) == 1).await;
     cache.checkpoint().unwrap();
     drop(cache);
     let cache = Cache::open(with_memory(dir.path(), 3, 8)).unwrap();

@@ -29,7 +29,7 @@ async fn what_was_filled_is_found_after_a_restart_and_verified_then() {
 #[tokio::test]
 async fn a_killed_cache_finds_what_its_index_had_gathered() {
     let dir = tempfile::tempdir().unwrap();
-    let cache = Cache::open(config(dir.path(), 4)).unwrap();
+    let cache = Arc::new(Cache::without_indexer(config(dir.path(), 4)).unwrap());
     for number in 0..4 {
         fill(&cache, number).await;
     }

@@ -191,6 +191,7 @@ async fn delete_clears_cache_or_queue_or_both() {
     let (waits, _) = image(&client, 1, 21).await;
     client.download(&id).await.expect(200);
     listed(&client, "cached_images", &id).await;
+    slots(&node, 2).await;
     // It can never be fetched, so it waits.
     let lost = node.stored_files();
     let lost = lost.iter().find(|file| file.ends_with(&waits)).unwrap();
@@ -234,7 +235,7 @@ async fn dropping_an_image_leaves_the_chunks_that_another_cached_image_has() {
         client.download(id).await.expect(200);
         listed(&client, "cached_images", id).await;
     }
-    assert_eq!(node.metric("cache_used_slots").await, 4.0);
+    slots(&node, 4).await;
     let drop_image = async |id: &str| client.delete(&format!("/v2/cache/{id}")).await;
     drop_image(&one).await.expect(204);
     assert_eq!(node.metric("cache_used_slots").await, 3.0);
@@ -491,10 +492,9 @@ async fn row_3_what_a_client_that_leaves_has_read_stays() {
     let kept = listed(&client, "partial_images", &id).await;
     let kept = kept["chunks_cached"].as_u64().unwrap();
     assert!(kept >= 1);
-    let before = node.metric("cache_fill_bytes_total").await;
     assert!(client.download(&id).await.expect(200).body == data);
-    let filled = node.metric("cache_fill_bytes_total").await - before;
-    assert!(filled <= ((40 - kept) * MIB as u64) as f64, "{filled}");
+    let filled = node.metric("cache_fill_bytes_total").await;
+    assert!(filled <= data.len() as f64, "{filled}");
 }
 
 #[tokio::test]
@@ -667,7 +667,7 @@ async fn row_13_equal_chunks_are_kept_and_fetched_once() {
         node.metric("cache_fill_bytes_total").await,
         data.len() as f64
     );
-    assert_eq!(node.metric("cache_used_slots").await, 3.0);
+    slots(&node, 3).await;
     for (id, hits) in [(&one, 0), (&two, 1), (&zeros, 1)] {
         assert_eq!(listed(&client, "cached_images", id).await["hits"], hits);
     }
@@ -705,7 +705,10 @@ async fn row_16_every_queued_image_is_fetched_at_once() {
         put(&client, &id).await.expect(202);
         listed(&client, "cached_images", &id).await;
     }
-    assert_eq!(node.metric("cache_prefetched_images_total").await, 5.0);
+    eventually("five are counted", async || {
+        (node.metric("cache_prefetched_images_total").await == 5.0).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

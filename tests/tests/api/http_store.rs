@@ -361,31 +361,39 @@ async fn who_waits_for_a_part_is_served_before_a_download_of_the_whole_goes_on()
     let setup = Setup::new().set("cache.max_fills", 1);
     let (node, origin) = (patient(setup).await, Origin::start().await);
     let client = node.client();
-    let data = random_bytes(24 * MIB, 8);
+    origin.put("open", "");
     let mut images = Vec::new();
-    for name in ["whole", "part"] {
-        origin.put(name, &data[images.len() * MIB..]);
-        let id = located(&client, &origin.faulty("delay:250", name)).await;
+    for (seed, name) in (0..).zip(["a", "b", "c", "d", "part"]) {
+        origin.put(name, random_bytes(9 * MIB, seed));
+        let id = located(&client, &origin.faulty("held", name)).await;
         client.download(&id).await.expect(200);
-        images.push(id);
+        images.push((name, id));
     }
-    client.delete("/v2/cache").await.expect(204);
-    let whole = tokio::spawn({
-        let (client, id) = (client.clone(), images[0].clone());
-        async move { client.download(&id).await.expect(200).body }
-    });
-    // By then it asks for many chunks at once.
-    let before = origin.seen().await.len();
-    let asked = eventually("it is under way", async || {
-        let seen = origin.seen().await.len();
-        (seen > before + 6).then_some(seen)
+    eventually("the pool is written", async || {
+        (node.metric("cache_behind_chunks").await == 0.0).then_some(())
     })
     .await;
-    let part = client.range(&images[1], "bytes=100-199").await.expect(206);
-    assert!(part.body == data[MIB + 100..MIB + 200]);
-    let meanwhile = origin.seen().await.len() - asked;
-    assert!(meanwhile <= 4, "{meanwhile} reads came first");
-    assert!(whole.await.unwrap() == data);
+    client.delete("/v2/cache").await.expect(204);
+    origin.remove("open");
+    let (before, mut readers) = (origin.seen().await.len(), tokio::task::JoinSet::new());
+    for (name, id) in images {
+        let (client, misses) = (client.clone(), node.metric("cache_misses_total").await);
+        readers.spawn(async move {
+            match name {
+                "part" => client.range(&id, "bytes=100-199").await.expect(206),
+                _ => client.download(&id).await.expect(200),
+            }
+        });
+        eventually("he waits for the one place", async || {
+            (node.metric("cache_misses_total").await > misses).then_some(())
+        })
+        .await;
+    }
+    origin.put("open", "");
+    readers.join_all().await;
+    // One had the place already, and one place in eight goes to those behind.
+    let first = &origin.seen().await[before..][..3];
+    assert!(first.iter().any(|path| path.ends_with("part")), "{first:?}");
 }
 
 #[tokio::test]

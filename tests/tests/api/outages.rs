@@ -39,7 +39,9 @@ async fn a_hundred_requests_for_what_is_gone_short_or_damaged_cost_its_origin_fe
         let before = origin.seen().await.len();
         refused(&client, &id, cause).await;
         let asked = origin.seen().await.len() - before;
-        assert!((1..=30).contains(&asked), "{name}: {asked} requests");
+        // Wrong bytes are read three times at each attempt.
+        let most = if name == "other" { 60 } else { 30 };
+        assert!((1..=most).contains(&asked), "{name}: {asked} requests");
         origin.put(name, &data);
         eventually("the image is served again", async || {
             let answer = client.range(&id, "bytes=1048576-1048585").await;

@@ -2,8 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
+use futures_util::FutureExt as _;
 use glimpse_cache::{CHUNK_SIZE, ChunkName, Turn};
-use parking_lot::Mutex;
+use tokio::time::timeout;
 
 use super::rig::{MIB, Rig, bytes, random};
 use crate::data::{locations::Locations, places::Reader, source::ChunkSource};
@@ -11,7 +12,6 @@ use crate::data::{locations::Locations, places::Reader, source::ChunkSource};
 /// Chunks that the copy of the whole waits for.
 const WHOLE: usize = 6;
 
-/// In one thread: who was served first says so first.
 #[tokio::test]
 async fn a_range_is_verified_before_the_rest_of_a_copy_that_came_earlier() {
     let rig = Rig::with(|config| {
@@ -29,43 +29,44 @@ async fn a_range_is_verified_before_the_rest_of_a_copy_that_came_earlier() {
     let image = app.registry.read().await.unwrap().image(id).unwrap();
     let locations = Locations::of(&image.unwrap(), &app.stores, &[]);
     let locations = Arc::new(locations.wanted_by(Reader::default()));
-    let served = Arc::new(Mutex::new(Vec::new()));
     // Nothing is verified until all wait.
-    let busy = checks.take(&Reader::default()).await;
+    let copier = Reader::default();
+    let busy = checks.take(&copier).await;
+    // The first of the copy keeps its place once it has it: the range gets through before it, or not at all.
+    let mut first = Box::pin(checks.take(&copier));
+    assert!(first.as_mut().now_or_never().is_none());
     let mut copy = Vec::new();
     for number in 0..WHOLE {
         let offset = number * MIB;
         let name = ChunkName::of([&data[offset..][..MIB]]);
         let (app, locations) = (Arc::clone(app), Arc::clone(&locations));
         let source = ChunkSource::new(Arc::clone(&app), locations, name, offset as u64);
-        let served = Arc::clone(&served);
         copy.push(tokio::spawn(async move {
             let chunk = app
                 .cache
                 .chunk(name, CHUNK_SIZE, Arc::new(source), Turn::Due);
             chunk.await.unwrap();
-            served.lock().push("copy");
         }));
     }
-    rig.until("the copy waits", async || checks.waiting() == WHOLE)
+    rig.until("the copy waits", async || checks.waiting() == WHOLE + 1)
         .await;
     let range = format!("bytes={}-", WHOLE * MIB);
     let boot = async {
         let range = rig.get(id, &[("range", &range)]).await.unwrap();
         assert!(bytes(range).await == data[WHOLE * MIB..]);
-        served.lock().push("range");
     };
     let go = async {
-        rig.until("the range waits", async || checks.waiting() == WHOLE + 1)
+        rig.until("the range waits", async || checks.waiting() == WHOLE + 2)
             .await;
         drop(busy);
     };
-    tokio::join!(boot, go);
+    let (booted, ()) = tokio::join!(timeout(Duration::from_secs(60), boot), go);
+    booted.expect("the range waits behind the copy");
+    assert!(!copy.iter().any(|chunk| chunk.is_finished()));
+    drop(first);
     for chunk in copy {
         chunk.await.unwrap();
     }
-    let served = served.lock();
-    assert_eq!((served.len(), served[0]), (WHOLE + 1, "range"));
     assert_eq!(
         app.cache.stats().misses,
         filled,
