@@ -3,11 +3,11 @@
 
 use glimpse_registry::{
     Error, Registry,
-    cluster::{Cluster as Known, Node},
+    cluster::{Cluster as Known, FEATURES, Node},
     outcome::Rejection,
 };
 
-use super::members::Members;
+use super::members::{Member, Members};
 
 /// All nodes: those that the registry knows, and the first ones that have not come yet.
 pub(super) fn with_absent(members: &Members, registry: &Registry) -> Result<Known, Error> {
@@ -15,18 +15,24 @@ pub(super) fn with_absent(members: &Members, registry: &Registry) -> Result<Know
     for peer in registry.status().members.iter() {
         let is_known = known.nodes.iter().any(|node| node.raft_id == peer.raft_id);
         if let Some(member) = members.get(peer.raft_id).filter(|_| !is_known) {
-            known.nodes.push(Node {
-                raft_id: member.raft_id,
-                name: member.name,
-                address: member.address,
-                disk: String::new(),
-                version: String::new(),
-                removed: false,
-                features: known.features,
-            });
+            known.nodes.push(absent(member));
         }
     }
     Ok(known)
+}
+
+/// What stands for a first node that has said nothing of itself.
+fn absent(member: Member) -> Node {
+    Node {
+        raft_id: member.raft_id,
+        name: member.name,
+        address: member.address,
+        disk: String::new(),
+        version: String::new(),
+        removed: false,
+        // Not what the cluster needs at this moment: that rises when the first node makes itself known.
+        features: FEATURES,
+    }
 }
 
 /// Makes one that has not come yet known, as it must be before it is removed.
@@ -38,5 +44,26 @@ pub(super) async fn make_known(registry: &Registry, node: &Node) -> Result<(), E
         // It has come meanwhile.
         Err(Error::Rejected(Rejection::NodeHasOtherDisk)) => Ok(()),
         noted => noted,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::data::tests::rig::Rig;
+
+    #[tokio::test]
+    async fn one_that_is_absent_can_be_made_known_after_another_has_come() {
+        let rig = Rig::new();
+        let registry = &rig.app.registry;
+        let away = absent(Member::new(7, "away", "a:1"));
+        let came = Node {
+            disk: "its own".to_owned(),
+            features: FEATURES,
+            ..absent(Member::new(8, "came", "b:1"))
+        };
+        registry.put_node(came, false).await.unwrap();
+        make_known(registry, &away).await.unwrap();
+        registry.remove_node(away.raft_id).await.unwrap();
     }
 }
