@@ -10,13 +10,14 @@ use std::{
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use reqwest::{Certificate, Client, Proxy, Response, Url, redirect::Policy};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::{
     dns::{Dns, Filtered, SystemDns},
     error::{FetchError, chain},
     fetch::Fetch,
     filter::{Filter, Refused},
+    pauses::Pauses,
 };
 use crate::config::{Config, OutboundConfig, values::Secret};
 
@@ -52,6 +53,7 @@ pub struct Outbound {
     tls: Tls,
     /// For `http` and for `https`.
     clients: [OnceLock<Result<Client, String>>; 2],
+    pauses: Pauses,
 }
 
 /// What a source said of its data.
@@ -85,6 +87,7 @@ impl Outbound {
             bounds: config.outbound.clone(),
             tls,
             clients: Default::default(),
+            pauses: Pauses::default(),
         }
     }
 
@@ -172,6 +175,9 @@ impl Outbound {
     ) -> Result<Response, FetchError> {
         let mut url = self.filter.url(url)?;
         for _ in 0..=self.bounds.redirects {
+            if let Some(end) = self.pauses.end(&url) {
+                sleep_until(end.min(deadline)).await;
+            }
             let request = self
                 .client(url.scheme())?
                 .request(method.clone(), url.clone())
@@ -183,6 +189,8 @@ impl Outbound {
                 Ok(Err(error)) => return Err(FetchError::no_answer(error)),
                 Err(_) => return Err(FetchError::Unreachable("no answer in time".to_owned())),
             };
+            let longest = self.bounds.max_retry_after;
+            self.pauses.heed(&url, &response, longest);
             if !response.status().is_redirection() || response.status() == StatusCode::NOT_MODIFIED
             {
                 return Ok(response);

@@ -11,6 +11,7 @@ mod dns;
 mod error;
 mod fetch;
 mod filter;
+mod pauses;
 #[cfg(test)]
 mod tests;
 

@@ -48,6 +48,9 @@ pub struct OutboundConfig {
     pub redirects: u32,
     /// How often one fetch that was cut goes on where it was.
     pub resumes: u32,
+    /// How long a URL is left alone at most whose server has asked for it by `Retry-After`.
+    #[serde(with = "values::duration")]
+    pub max_retry_after: Duration,
     /// Through which proxy `http` URLs are fetched; empty: none. It may hold a password.
     pub http_proxy: Secret,
     /// The same for `https` URLs.
@@ -63,6 +66,7 @@ impl Default for OutboundConfig {
             timeout: Duration::from_secs(6 * 3600),
             redirects: 5,
             resumes: 5,
+            max_retry_after: Duration::from_secs(5),
             http_proxy: Secret::default(),
             https_proxy: Secret::default(),
         }

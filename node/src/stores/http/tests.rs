@@ -102,6 +102,18 @@ async fn every_wrong_answer_is_survived_or_is_the_right_error_after_few_requests
 }
 
 #[tokio::test]
+async fn a_server_that_asks_for_a_pause_gets_it() {
+    let (store, origin) = (store(PATIENT), Origin::start().await);
+    origin.put("image", "data");
+    let (url, began) = (
+        origin.faulty("once:503", "image"),
+        std::time::Instant::now(),
+    );
+    assert_eq!(collect(&*store, &url, 0..4).await.unwrap(), b"data");
+    assert!(began.elapsed() >= Duration::from_secs(1));
+}
+
+#[tokio::test]
 async fn a_server_that_stalls_resets_or_is_not_there_is_unavailable() {
     let (store, origin) = (store(Duration::from_millis(50)), Origin::start().await);
     origin.put("image", sample(SIZE, 0));
