@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, time::Duration};
 
-use futures_util::future::join_all;
+use futures_util::{TryStreamExt as _, future::join_all};
 use glimpse_store::{
     Store, StoreError, discard_attempts,
     testing::{collect, sample},
@@ -211,6 +211,41 @@ fn a_hung_osd_fails_every_call_and_holds_only_the_threads_of_its_store() {
         }
         pool.assert_empty().await;
     });
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn reads_and_writes_do_not_wait_for_the_answer_to_those_before() {
+    let (mut pool, folder) = (Pool::new().await, TempDir::new().unwrap());
+    let socket = folder.path().join("socket").display().to_string();
+    // With an object map, librbd holds a write back until the map has its object.
+    let lines = format!("admin socket = {socket}\nrbd default features = layering");
+    configure(&mut pool, &folder, &lines);
+    let (store, data) = (pool.store(), sample(4 * PIECE, 0));
+    let url = upload(&*store, "read", &data).await.unwrap();
+    let _alone = pool.alone().await;
+
+    // Both images are open, and have their sizes, before the OSD stops.
+    let size = data.len() as u64;
+    let mut write = store.put("written", Some(size)).await.unwrap();
+    write.write(data.slice(..PIECE + 1)).await.unwrap();
+    let pieces = store.get(&url, 0..size).await.unwrap();
+    let stopped = Stopped::osd();
+    let watch = async {
+        eventually("several of each are on their way", || async {
+            let asking = format!("ceph daemon {socket} objecter_requests");
+            let calls = pool.json(&asking).await["ops"].to_string();
+            let several = |call| calls.matches(call).count() >= 3;
+            (several("read ") && several("write ")).then_some(())
+        })
+        .await;
+        drop(stopped);
+    };
+    let writing = write.write(data.slice(PIECE + 1..));
+    let (read, written, ()) = tokio::join!(pieces.try_collect::<Vec<_>>(), writing, watch);
+    assert!(read.unwrap().concat() == data);
+    written.unwrap();
+    assert_has(&*store, &write.finish().await.unwrap().url, &data).await;
 }
 
 #[tokio::test]
