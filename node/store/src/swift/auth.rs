@@ -20,7 +20,7 @@ pub(super) struct Login {
     /// `None`: until it is refused.
     pub(super) lasts: Option<Duration>,
     pub(super) account: String,
-    /// Version 3: the ids of who has logged in, and where.
+    /// Version 3: the ids of who has logged in, and where. Version 1 has only the name of the account.
     pub(super) user: String,
     pub(super) project: String,
 }
@@ -62,11 +62,12 @@ impl Asking<'_> {
         let answer = self.send(request).await?;
         let told = |name| web::header(&answer, name);
         let lasts = told("x-auth-token-expires").and_then(|seconds| seconds.parse().ok());
-        self.login(
-            told("x-auth-token"),
-            lasts.map(Duration::from_secs),
-            told("x-storage-url"),
-        )
+        let (project, _) = self.config.user.split_once(':').unwrap_or_default();
+        let lasts = lasts.map(Duration::from_secs);
+        Ok(Login {
+            project: project.to_owned(),
+            ..self.login(told("x-auth-token"), lasts, told("x-storage-url"))?
+        })
     }
 
     async fn version_2(&self) -> Result<Login> {

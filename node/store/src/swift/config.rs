@@ -61,6 +61,9 @@ pub struct Config {
     pub admin_tenants: Vec<String>,
     /// Multi-tenant: whoever can log in may read the containers of public and community images (OSSN-0025).
     pub public_acl: bool,
+    /// Multi-tenant: leftover containers of an account, and unfinished uploads in each, that one search looks into. The
+    /// first ones: only what is seen twice is removed.
+    pub max_leftovers: usize,
 }
 
 impl Default for Config {
@@ -90,6 +93,7 @@ impl Default for Config {
             trust_roles: vec!["member".to_owned()],
             admin_tenants: Vec::new(),
             public_acl: true,
+            max_leftovers: 8,
         }
     }
 }
@@ -150,6 +154,10 @@ impl Config {
             (
                 self.multi_tenant && self.use_trusts && is_application,
                 ("use_trusts", "needs a user, not an application credential"),
+            ),
+            (
+                self.max_leftovers == 0,
+                ("max_leftovers", "must be 1 at least"),
             ),
             (
                 self.trust_roles.is_empty(),

@@ -24,9 +24,6 @@ use crate::{
 /// Names of one listing at most, where users can make as many as they like: the largest image and its segments.
 const MOST_CONFINED: usize = 10_001;
 
-/// Attempts of one key at most, likewise: each costs requests.
-const MOST_ATTEMPTS: usize = 8;
-
 /// A line of a listing, or of the manifest of a static large object, which Ceph's gateway has other names for.
 #[derive(Deserialize)]
 pub(super) struct Entry {
@@ -139,7 +136,10 @@ impl SwiftStore {
         attempts.retain(|attempt| key.is_none_or(|key| key == attempt.key));
         let (attempts, mut unfinished) = (Vec::from_iter(attempts), Vec::new());
         for of_key in attempts.chunk_by(|one, other| one.key == other.key) {
-            for attempt in of_key.iter().take(self.confined_to(MOST_ATTEMPTS)) {
+            for attempt in of_key
+                .iter()
+                .take(self.confined_to(self.config.max_leftovers))
+            {
                 // The only one beside an object is taken for that one's, which spares a request for each image.
                 let is_own = objects.contains(&attempt.key)
                     && (of_key.len() == 1 || self.is_finished(attempt).await?);

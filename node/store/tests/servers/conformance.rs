@@ -54,6 +54,12 @@ async fn swift_conforms_with_several_containers() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
+async fn swift_conforms_with_a_container_for_each_image() {
+    conforms(Place::new(SWIFT, Driver::SwiftTenants).await).await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
 async fn swift_conforms_on_cephs_gateway() {
     for driver in [Driver::Swift, Driver::SwiftDynamic] {
         conforms(Place::new(GATEWAY, driver).await).await;

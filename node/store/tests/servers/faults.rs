@@ -112,14 +112,25 @@ async fn swift_bears_every_wrong_answer_with_dynamic_large_objects() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
+async fn swift_bears_every_wrong_answer_with_a_container_for_each_image() {
+    bears(&Place::new(SWIFT, Driver::SwiftTenants).await, QUICK).await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
 async fn s3_and_swift_bear_every_delay() {
     clock::start();
-    let both = [(GATEWAY, Driver::S3), (SWIFT, Driver::Swift)].map(async |(server, driver)| {
+    let all = [
+        (GATEWAY, Driver::S3),
+        (SWIFT, Driver::Swift),
+        (SWIFT, Driver::SwiftTenants),
+    ];
+    let all = all.map(async |(server, driver)| {
         let mut place = Place::new(server, driver).await;
         place.settings.timeout = Duration::from_secs(2);
         bears(&place, SLOW).await;
     });
-    join_all(both).await;
+    join_all(all).await;
 }
 
 /// The calls side by side, each in a place of its own.
@@ -149,7 +160,7 @@ impl Call {
             Self::Part => |request| {
                 let target = request.uri().to_string();
                 request.method() == "PUT"
-                    && (target.contains("partNumber=2") || target.ends_with("-00002"))
+                    && (target.contains("partNumber=2") || request.uri().path().ends_with("-00002"))
             },
             Self::Download | Self::Range => |request| request.headers().contains_key("range"),
             Self::Delete => |request| request.method() == "DELETE",

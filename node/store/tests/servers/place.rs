@@ -7,7 +7,7 @@ use glimpse_store::{
     Secret, Store,
     remote::Settings,
     s3::{self, S3Store},
-    swift::{self, SwiftStore},
+    swift::{self, SwiftStore, TenantStore},
 };
 use http::Method;
 use reqwest::{Client, RequestBuilder, Response, Url};
@@ -28,6 +28,8 @@ pub(crate) enum Driver {
     Swift,
     /// With dynamic large objects.
     SwiftDynamic,
+    /// With a container for each object. All are in one account: trusts are tested with the node.
+    SwiftTenants,
 }
 
 /// Tests change its fields, and then open a store.
@@ -56,7 +58,14 @@ impl Place {
             user: told(server.0, "USER"),
             key: Secret::new(told(server.0, "KEY")),
             create_container: true,
-            max_manifest_segments: if driver == Driver::Swift { 1000 } else { 0 },
+            max_manifest_segments: if driver == Driver::SwiftDynamic {
+                0
+            } else {
+                1000
+            },
+            multi_tenant: driver == Driver::SwiftTenants,
+            use_trusts: false,
+            max_leftovers: 100,
             ..swift::Config::default()
         };
         let s3 = s3::Config {
@@ -121,10 +130,14 @@ impl Place {
             settings,
             ..
         } = self.clone();
-        if self.driver == Driver::S3 {
-            guarded(S3Store::open(s3, settings).unwrap(), &self.settings)
-        } else {
-            guarded(SwiftStore::open(swift, settings).unwrap(), &self.settings)
+        match self.driver {
+            Driver::S3 => guarded(S3Store::open(s3, settings).unwrap(), &self.settings),
+            Driver::Swift | Driver::SwiftDynamic => {
+                guarded(SwiftStore::open(swift, settings).unwrap(), &self.settings)
+            }
+            Driver::SwiftTenants => {
+                guarded(TenantStore::open(swift, settings).unwrap(), &self.settings)
+            }
         }
     }
 

@@ -147,7 +147,8 @@ impl Proxy {
                 };
                 let size = told.to_str().ok()?.rsplit('/').next()?.parse().ok()?;
                 if fault == Fault::IgnoredRange {
-                    return Some(web::response(200, zeros(size)));
+                    let etag = answer.headers().get("etag")?.to_str().ok()?;
+                    return Some(with(web::response(200, zeros(size)), "etag", etag));
                 }
                 let other = format!("bytes 0-{}/{size}", answer.body().len() - 1);
                 with(answer, "content-range", other).map(|body| zeros(body.len()))

@@ -12,21 +12,21 @@ use crate::{
     swift::location::Object,
 };
 
-/// Containers of one account that one search looks into at most. The first ones: only what is seen twice is removed.
-const MOST_VACANT: usize = 8;
-
-/// No account keeps the others from being searched.
-pub(super) fn or_nothing<T: Default>(project: &str, found: Result<T>) -> T {
-    found.unwrap_or_else(|error| {
-        // So it is with owners that have never used the store.
-        if !matches!(error, StoreError::Denied(_) | StoreError::BadLocation) {
-            tracing::warn!(project, %error, "an account is not searched");
-        }
-        T::default()
-    })
-}
-
 impl TenantStore {
+    /// No user's account keeps the others from being searched. What fails in the store's own is the store's failure.
+    pub(super) fn or_nothing<T: Default>(&self, project: &str, found: Result<T>) -> Result<T> {
+        match found {
+            Err(error) if self.site.get().is_some_and(|site| site.own != project) => {
+                // So it is with owners that have never used the store.
+                if !matches!(error, StoreError::Denied(_) | StoreError::BadLocation) {
+                    tracing::warn!(project, %error, "an account is not searched");
+                }
+                Ok(T::default())
+            }
+            found => found,
+        }
+    }
+
     /// Project and key of containers whose keys are vacant.
     pub(super) async fn vacant(&self) -> Result<Vec<(String, String)>> {
         let (own, trusting) = (&self.site().await?.own, self.trusts.projects().await);
@@ -39,7 +39,7 @@ impl TenantStore {
         projects.extend(trusting);
         projects.remove(own);
         for project in projects {
-            found.extend(or_nothing(&project, self.vacant_in(&project).await));
+            found.extend(self.or_nothing(&project, self.vacant_in(&project).await)?);
         }
         Ok(found)
     }
@@ -48,7 +48,7 @@ impl TenantStore {
         let prefix = format!("{}_", self.own.config.container);
         let mut containers = self.within(project, false).await?.entries(None, &prefix);
         let mut found = Vec::new();
-        while found.len() < MOST_VACANT
+        while found.len() < self.own.config.max_leftovers
             && let Some(container) = containers.try_next().await?
         {
             let key = container.name.strip_prefix(&prefix).unwrap_or_default();

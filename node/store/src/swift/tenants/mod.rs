@@ -21,7 +21,7 @@ use futures_util::{
 };
 
 pub(super) use self::trusts::Project;
-use self::{list::or_nothing, trusts::Trusts};
+use self::trusts::Trusts;
 use super::{
     Config, SwiftStore,
     location::{Object, is_project},
@@ -193,7 +193,7 @@ impl Store for TenantStore {
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
         let mut all = Vec::new();
         for (project, key) in self.vacant().await? {
-            all.extend(or_nothing(&project, self.listed(&project, key).await));
+            all.extend(self.or_nothing(&project, self.listed(&project, key).await)?);
         }
         Ok(stream::iter(all).map(Ok).boxed())
     }
@@ -205,7 +205,7 @@ impl Store for TenantStore {
         }
         let mut all = Vec::new();
         for (project, key) in self.vacant().await? {
-            all.extend(or_nothing(&project, self.unfinished(&project, &key).await));
+            all.extend(self.or_nothing(&project, self.unfinished(&project, &key).await)?);
         }
         Ok(all)
     }
