@@ -687,6 +687,8 @@ fn write_config(path: &Path, setup: &Setup, api: u16, admin: u16) {
     let mut defaults = vec![
         ("api", "listen", format!("127.0.0.1:{api}")),
         ("admin", "listen", format!("127.0.0.1:{admin}")),
+        // No idle connection is closed just as a client takes it for its next request.
+        ("limits", "header_timeout", "5m".to_owned()),
     ];
     // No download is refused because other tests keep the machine busy. An earlier program lacks the key.
     if setup.binary.is_none() {

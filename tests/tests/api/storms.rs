@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use glimpse_tests::{Client, Node, Origin, Setup, eventually, random_bytes};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::task::JoinHandle;
+use tokio::{sync::Mutex, task::JoinHandle};
 
 use crate::{
     http_store::{located, patient, web},
@@ -15,6 +15,9 @@ use crate::{
 
 const MIB: usize = 1 << 20;
 const CLIENTS: usize = 1000;
+
+/// Held for so many clients. The sockets of twice as many take all memory that the kernel has for TCP, from all tests.
+static CROWD: Mutex<()> = Mutex::const_new(());
 
 /// Lets this process have a connection for each client.
 fn take_all_files() {
@@ -82,6 +85,7 @@ async fn ended(clients: Vec<JoinHandle<()>>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_clients_at_once_cost_one_reading_of_an_origin_that_cuts() {
+    let _alone = CROWD.lock().await;
     take_all_files();
     let (node, origin) = (patient(Setup::new()).await, Origin::start().await);
     let client = node.client();
@@ -114,6 +118,7 @@ async fn a_thousand_clients_at_once_cost_one_reading_of_an_origin_that_cuts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_origin_that_errs_cuts_and_stalls_is_read_once_though_those_leave_who_began_it() {
+    let _alone = CROWD.lock().await;
     take_all_files();
     let setup = web(Setup::new())
         .set("cache.manifest_rebuild_pause", "100ms")
