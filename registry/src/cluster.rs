@@ -9,7 +9,10 @@ use crate::image::Timestamp;
 ///
 /// Nodes of a cluster are updated one by one, so something new may be proposed only once [`Cluster::features`] says that
 /// all of them know it.
-pub const FEATURES: u32 = 1;
+pub const FEATURES: u32 = NOTES;
+
+/// From these [`FEATURES`] on there is [`ClusterCommand::PutNote`].
+pub(crate) const NOTES: u32 = 2;
 
 /// A node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,5 +93,12 @@ pub enum ClusterCommand {
         name: String,
         /// Whose it is.
         incarnation: u128,
+    },
+    /// Keeps what a worker has to remember. It means nothing to the registry.
+    PutNote {
+        /// What it is found by.
+        key: String,
+        /// `None` removes it.
+        note: Option<String>,
     },
 }

@@ -117,6 +117,8 @@ pub enum Change {
     Metadef(MetadefChange),
     /// Replaces nodes and duties.
     PutCluster(Cluster),
+    /// Replaces or removes the note under a key.
+    PutNote(String, Option<String>),
     /// Sets the counters.
     PutCounters(Counters),
     /// Remembers a command.

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use crate::{
     Config, Error, OpenError, Result,
-    cluster::{ClusterCommand, Duty, Node},
+    cluster::{ClusterCommand, Duty, NOTES, Node},
     command::{Bounds, Command, CommandId, Envelope, ImageData, UploadedData},
     encoding::{encode_envelope, fault},
     image::{Attributes, Image, ImageId, Member, MemberStatus, Timestamp, UploadId, Version},
@@ -586,6 +586,17 @@ impl Registry {
             incarnation: self.proposer.incarnation,
         })
         .await
+    }
+
+    /// Keeps a worker's note; `None` removes it. `NodeTooOld` while a node of the cluster could not read the command.
+    pub async fn put_note(&self, key: &str, note: Option<String>) -> Result<()> {
+        let known = self.read().await?.cluster()?;
+        let is_alone = known.live().next().is_none() && self.status().members.len() <= 1;
+        if known.features < NOTES && !is_alone {
+            return Err(Rejection::NodeTooOld.into());
+        }
+        let key = key.to_owned();
+        self.cluster(ClusterCommand::PutNote { key, note }).await
     }
 
     async fn cluster(&self, command: ClusterCommand) -> Result<()> {

@@ -60,7 +60,8 @@ impl Definition {
 /// The version of this page. Another one is refused at open.
 pub const TABLE_FORMAT: u32 = 2;
 
-/// [`FORMAT_KEY`] → [`TABLE_FORMAT`], 4 bytes; [`META_KEY`] → [`Meta`]; [`CLUSTER_KEY`] → [`Cluster`].
+/// [`FORMAT_KEY`] → [`TABLE_FORMAT`], 4 bytes; [`META_KEY`] → [`Meta`]; [`CLUSTER_KEY`] → [`Cluster`];
+/// [`note_key`] → text.
 pub(crate) const META: Definition = Definition::new(0, "meta", "reading the state");
 /// Image id → row, 4 bytes, and its checksum.
 pub(crate) const IDS: Definition = Definition::new(1, "ids", "reading an image id");
@@ -120,6 +121,11 @@ pub(crate) const FORMAT_KEY: &[u8] = b"format";
 pub(crate) const META_KEY: &[u8] = b"state";
 /// Key of the [`Cluster`]; a node that was always alone has none.
 pub(crate) const CLUSTER_KEY: &[u8] = b"cluster";
+
+/// Key of a worker's note.
+pub(crate) fn note_key(key: &str) -> Vec<u8> {
+    [b"note/", key.as_bytes()].concat()
+}
 
 /// What the registry knows of itself.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

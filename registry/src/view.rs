@@ -281,6 +281,11 @@ impl View {
         Ok(tables::cluster(&self.0)?)
     }
 
+    /// What [`crate::Registry::put_note`] has kept under a key.
+    pub fn note(&self, key: &str) -> Result<Option<String>> {
+        Ok(self.0.get(tables::META, &tables::note_key(key))?)
+    }
+
     /// The machine's time: the largest time in the log.
     pub fn time(&self) -> Timestamp {
         self.0.meta().counters.time

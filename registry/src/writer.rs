@@ -95,6 +95,10 @@ pub(crate) fn carry_out(
         Change::PutCluster(cluster) => {
             state.put(tables::META, tables::CLUSTER_KEY, Some(encode(&cluster)?));
         }
+        Change::PutNote(key, note) => {
+            let note = note.as_ref().map(encode).transpose()?;
+            state.put(tables::META, &tables::note_key(&key), note);
+        }
         Change::PutCounters(counters) => state.meta_mut().counters = counters,
         Change::Remember(id, remembered) => {
             memory.put(state, index, (id, remembered))?;

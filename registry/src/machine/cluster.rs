@@ -24,6 +24,10 @@ impl<V: StateView> Draft<'_, V> {
             ClusterCommand::LeaveDuty { name, incarnation } => cluster
                 .duties
                 .retain(|duty| (&duty.name, duty.incarnation) != (name, *incarnation)),
+            ClusterCommand::PutNote { key, note } => {
+                self.changes
+                    .push(Change::PutNote(key.clone(), note.clone()));
+            }
         }
         let known = cluster.live().map(|node| node.features).min();
         cluster.features = cluster.features.max(known.unwrap_or(0));

@@ -706,6 +706,10 @@ fn what_logs_and_tables_hold_is_encoded_as_ever() {
             features: 87,
         },
     );
+    golden.command(Command::Cluster(ClusterCommand::PutNote {
+        key: "key".to_owned(),
+        note: Some("note".to_owned()),
+    }));
     if std::env::var("GLIMPSE_GOLDEN").as_deref() == Ok("write") {
         std::fs::write(FILE, &golden.0).unwrap();
     }
