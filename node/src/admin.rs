@@ -1,9 +1,11 @@
-//! The admin listener: `/metrics`, `/live`, `/ready` with reasons, `/status`, and
+//! The admin listener: `/metrics`, `/live`, `/ready` with reasons, `/status`, `/workers`, and
 //! `POST /reload` and `/snapshot`, by which nothing comes in but what the operator's own files say, and nothing goes
 //! out but into the data directory.
 //!
 //! It is separate from the API, on loopback by default, and has connections of its own: it answers
 //! while the API is at its bounds and while it drains.
+
+mod workers;
 
 use std::{
     net::SocketAddr,
@@ -29,6 +31,7 @@ use crate::{
     config::Problem,
     data_dir::Identity,
     readiness::{Disks, Found},
+    workers::Control,
 };
 
 /// A node whose handler panicked is not ready for so long: long enough to be seen, and short enough
@@ -53,6 +56,8 @@ pub struct Admin {
     pub disks: Disks,
     /// Held while a snapshot is written.
     pub saving: tokio::sync::Mutex<()>,
+    /// Those of this node.
+    pub workers: Vec<Arc<Control>>,
 }
 
 /// What `/status` says, and `glimpse status` shows.
@@ -241,6 +246,9 @@ impl Admin {
             .route("/status", get(status))
             .route("/reload", post(reload))
             .route("/snapshot", post(snapshot))
+            .route("/workers", get(workers::list))
+            .route("/workers/{name}", get(workers::show))
+            .route("/workers/{name}/{order}", post(workers::order))
             .with_state(Arc::new(self))
     }
 }
@@ -253,8 +261,10 @@ async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
     admin.app.metrics.cache_pool_lost.set(pool_lost.into());
     // Observing reads the tables and /proc: not for the threads that serve.
     let text = tokio::task::spawn_blocking(move || {
-        admin.app.metrics.observe(&admin.app);
-        admin.app.metrics.encode()
+        let app = &admin.app;
+        app.metrics.observe(app);
+        app.metrics.observe_workers(&admin.workers, &app.registry);
+        app.metrics.encode()
     });
     match text.await {
         Ok(text) => {
@@ -303,16 +313,9 @@ async fn status(State(admin): State<Arc<Admin>>) -> Response {
 }
 
 async fn reload(State(admin): State<Arc<Admin>>) -> Response {
-    #[derive(Serialize)]
-    struct Refused {
-        error: String,
-    }
     match tokio::task::spawn_blocking(move || crate::reload::reload(&admin.app)).await {
         Ok(Ok(done)) => json(StatusCode::OK, &done),
-        Ok(Err(cause)) => {
-            let error = cause.to_string();
-            json(StatusCode::BAD_REQUEST, &Refused { error })
-        }
+        Ok(Err(cause)) => refusal(StatusCode::BAD_REQUEST, cause),
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
 }
@@ -320,10 +323,7 @@ async fn reload(State(admin): State<Arc<Admin>>) -> Response {
 /// Writes a backup of the registry into the data directory, where only the node's own user can read it. One at a
 /// time; the last one is overwritten.
 async fn snapshot(State(admin): State<Arc<Admin>>) -> Response {
-    let refused = |error: String| {
-        let error = serde_json::json!({ "error": error });
-        json(StatusCode::SERVICE_UNAVAILABLE, &error)
-    };
+    let refused = |error: String| refusal(StatusCode::SERVICE_UNAVAILABLE, error);
     let Ok(_one) = admin.saving.try_lock() else {
         return refused("another snapshot is being written".to_owned());
     };
@@ -350,6 +350,10 @@ async fn snapshot(State(admin): State<Arc<Admin>>) -> Response {
         Ok(Err(error)) => refused(error.to_string()),
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
+}
+
+fn refusal(status: StatusCode, why: impl ToString) -> Response {
+    json(status, &serde_json::json!({"error": why.to_string()}))
 }
 
 fn json(status: StatusCode, value: &impl Serialize) -> Response {

@@ -6,6 +6,7 @@
 //! [`Metrics::document`], asserted by a test.
 
 mod stores;
+mod workers;
 
 use std::{
     fmt::Write as _,
@@ -21,7 +22,10 @@ use prometheus_client::{
 };
 use rustix::time::{ClockId, clock_gettime};
 
-use self::stores::{CallLabels, StoreLabel};
+use self::{
+    stores::{CallLabels, StoreLabel},
+    workers::WorkerLabels,
+};
 use crate::{app::App, auth::keystone::Tokens};
 
 /// Upper bounds of the request durations, seconds: from a metadata read to a large transfer.
@@ -314,6 +318,23 @@ metrics! {
         "Objects without an image that were removed from stores";
     reaper_manifests: Counter = "reaper_manifests_total",
         "Manifests that no image names any more and that were removed";
+
+    worker_steps: Family<WorkerLabels, Counter> = "worker_steps_total",
+        "Steps of a worker that went well";
+    worker_failures: Family<WorkerLabels, Counter> = "worker_failures_total",
+        "Those that failed";
+    worker_paused: Family<WorkerLabels, Gauge> = "worker_paused",
+        "1: an operator has paused it";
+    audit_bytes: Counter = "audit_bytes_total",
+        "Bytes that the auditor of stores has read";
+    audit_suspected: Gauge = "audit_suspected_copies",
+        "Stored copies that were defective at one look, and wait for the second";
+    audit_defective: Gauge = "audit_defective_copies",
+        "Stored copies that were missing, of the wrong size, corrupt or unreadable at two looks";
+    audit_unchecked: Gauge = "audit_unchecked_copies",
+        "Copies that the last pass left out: their store stayed away, or is not configured";
+    audit_last_pass: Gauge = "audit_last_pass_timestamp_seconds",
+        "When this node's last pass through the stores ended; 0: none has";
 
     cache_hits: Counter = "cache_hits_total",
         "Chunks found in the cache";

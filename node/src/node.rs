@@ -227,6 +227,7 @@ impl Node {
             AbortOnDropHandle::new(tokio::spawn(runs))
         });
         let stopping = CancellationToken::new();
+        let workers = workers::spawn_all(&app, &stopping);
         let admin = admin.map(|server| {
             let routes = Admin {
                 app: Arc::clone(&app),
@@ -237,6 +238,7 @@ impl Node {
                 stopping: stopping.clone(),
                 disks: Disks::of(&app.config).and(&app.stores),
                 saving: tokio::sync::Mutex::default(),
+                workers: workers.controls(),
             };
             Running::start(
                 server,
@@ -251,7 +253,6 @@ impl Node {
             let interval = app.config.api.tls.reload_interval;
             tokio::spawn(certificate.watch(interval, stopping.clone()));
         }
-        let workers = workers::spawn_all(&app, &stopping);
         let mappings = app.cache.mappings().clone();
         let api = Running::start(api, service, mappings, stopping.clone());
         let node = Self {

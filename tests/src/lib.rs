@@ -23,6 +23,7 @@ mod script;
 mod swift;
 mod tls;
 mod web;
+mod workers;
 
 pub use answer::Answer;
 pub use balancer::Balancer;

@@ -131,6 +131,7 @@ fn page(command: &Command, out: &mut impl io::Write) -> io::Result<()> {
         .any(|part| name.starts_with(&format!("glimpse-{part}")));
     let sections: &[Section] = match command.get_name() {
         _ if asks_a_cloud => &[EXIT_STATUS, CLOUD],
+        _ if name.starts_with("glimpse-worker") => &[EXIT_STATUS, ENVIRONMENT, FILES],
         "glimpse" | "serve" => &[EXIT_STATUS, ENVIRONMENT, FILES, SIGNALS],
         "check" | "status" | "reload" | "list" | "explain" | "store" | "stat" => {
             &[EXIT_STATUS, ENVIRONMENT, FILES]

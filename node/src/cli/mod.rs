@@ -20,6 +20,7 @@ pub(crate) mod surroundings;
 mod task;
 #[cfg(test)]
 mod tests;
+mod worker;
 
 use std::{path::PathBuf, process::ExitCode, sync::Arc};
 
@@ -85,6 +86,8 @@ enum Command {
     Cache(cache::CacheCommand),
     /// List the stores of a configuration, prove that they work, or look at a location; no node has to run
     Store(store::StoreCommand),
+    /// Show the background work of a running node, have it done now, or pause it
+    Worker(worker::WorkerCommand),
     /// List, show and cancel tasks
     Task(task::TaskCommand),
     /// Load metadata definitions from files into a running node, or write them to files
@@ -156,6 +159,7 @@ pub fn run(cli: &Cli) -> ExitCode {
         Command::Image(command) => image::run(command),
         Command::Cache(command) => cache::run(command),
         Command::Store(command) => store::run(command),
+        Command::Worker(command) => worker::run(command),
         Command::Task(command) => task::run(command),
         Command::Metadefs(command) => metadefs::run(command),
         Command::Config(ConfigCommand::FromGlance { files }) => from_glance::run(files),

@@ -43,12 +43,10 @@ pub(super) fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCo
 
 /// What the node says, with `ready` in front, or why there is no answer.
 fn look(config: &Config) -> Result<Value, String> {
-    let listen = &config.admin.listen;
-    let address = listen
-        .parse()
-        .map_err(|_| "admin.listen is empty: there is nobody to ask".to_owned())?;
-    let mut status =
-        ask(address).map_err(|cause| format!("no answer from {listen} (admin.listen): {cause}"))?;
+    let mut status = match call(config, "GET /status", PATIENCE)? {
+        (200, status) => status,
+        (other, _) => return Err(format!("{} answered {other}", config.admin.listen)),
+    };
     let ready = status
         .get("not_ready")
         .and_then(Value::as_array)
@@ -63,17 +61,23 @@ fn is_ready(status: &Value) -> bool {
     status.get("ready") == Some(&Value::Bool(true))
 }
 
-/// What `/status` says.
-pub(crate) fn ask(address: SocketAddr) -> io::Result<Value> {
-    match exchange(address, "GET /status", PATIENCE)? {
-        (200, status) => Ok(status),
-        (other, _) => Err(io::Error::other(format!("it answered {other}"))),
-    }
+/// [`exchange`] with the admin listener of a configuration.
+pub(super) fn call(
+    config: &Config,
+    request: &str,
+    patience: Duration,
+) -> Result<(u16, Value), String> {
+    let listen = &config.admin.listen;
+    let address = listen
+        .parse()
+        .map_err(|_| "admin.listen is empty: there is nobody to ask")?;
+    exchange(address, request, patience)
+        .map_err(|cause| format!("no answer from {listen} (admin.listen): {cause}"))
 }
 
 /// One request (method and path) in HTTP/1.0, whose answer ends with the connection: no client
 /// library is needed. Gives status and JSON; `patience`: for the answer.
-pub(super) fn exchange(
+pub(crate) fn exchange(
     address: SocketAddr,
     request: &str,
     patience: Duration,

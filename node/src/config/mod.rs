@@ -41,7 +41,7 @@ pub(crate) use schema::{changed_keys, nearest};
 pub use sections::{
     AdminConfig, ApiConfig, AuthConfig, AuthMode, CacheConfig, ClusterConfig, ClusterTls,
     ImageFormatConfig, Limits, LocationsConfig, LogConfig, LogFormat, NodeConfig, OutboundConfig,
-    ReaperConfig, RegistryConfig, StoreCache, StoreConfig, WorkersConfig,
+    ReaperConfig, RegistryConfig, StoreAuditorConfig, StoreCache, StoreConfig, WorkersConfig,
 };
 pub use unbuilt::{EdgeConfig, UriFilter};
 

@@ -52,8 +52,9 @@ async fn a_node_starts_answers_and_stops_and_starts_again() {
                 .await
                 .contains("\nhttp_accepted_connections_total 1\n")
         );
-        let status = tokio::task::spawn_blocking(move || crate::cli::status::ask(admin));
-        let status = status.await.unwrap().unwrap();
+        let ask =
+            move || crate::cli::status::exchange(admin, "GET /status", Duration::from_secs(60));
+        let (_, status) = tokio::task::spawn_blocking(ask).await.unwrap().unwrap();
         assert_eq!(status["name"], "node-1");
         assert_eq!(status["api"], node.api_address().to_string());
         assert_eq!(status["warnings"][0]["key"], "auth.mode");

@@ -1,4 +1,4 @@
-//! The auditor: compares what the cache has in memory with its names though nobody reads it. So damage is found
+//! The auditor of the cache: compares what the cache has in memory with its names though nobody reads it. So damage is found
 //! within `cache.audit_interval`, and no reader has to wait because the last check is too old.
 //!
 //! It walks through all places at an even pace, and gives way to everybody who waits for a chunk as long as the
@@ -18,7 +18,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 const PLACES: u32 = 4096;
 
 /// The worker.
-pub struct Auditor {
+pub struct CacheAuditor {
     app: Arc<App>,
     walk: Walk,
     /// Bytes a second.
@@ -27,7 +27,7 @@ pub struct Auditor {
     too_slow: bool,
 }
 
-impl Auditor {
+impl CacheAuditor {
     /// Of this node's cache; `None`: there is to be none.
     pub fn new(app: Arc<App>) -> Option<Self> {
         let CacheConfig {
@@ -80,8 +80,8 @@ impl Auditor {
     }
 }
 
-impl Worker for Auditor {
-    const NAME: &'static str = "auditor";
+impl Worker for CacheAuditor {
+    const NAME: &'static str = "cache-auditor";
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         let now = Instant::now();
@@ -99,10 +99,6 @@ impl Worker for Auditor {
 
     async fn wait(&mut self) {
         tokio::time::sleep(self.pause).await;
-    }
-
-    async fn woken(&mut self) {
-        std::future::pending().await
     }
 }
 

@@ -149,4 +149,8 @@ impl Worker for Importer {
     async fn woken(&mut self) {
         self.app.data.jobs.wake.notified().await;
     }
+
+    fn hurry(&mut self) {
+        self.next_sweep = Instant::now();
+    }
 }

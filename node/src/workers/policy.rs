@@ -22,6 +22,7 @@ impl PolicyReader {
 
 impl Worker for PolicyReader {
     const NAME: &'static str = "policy";
+    const CAN_PAUSE: bool = false;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         let policy = Arc::clone(&self.app.policy);
@@ -52,9 +53,5 @@ impl Worker for PolicyReader {
 
     async fn wait(&mut self) {
         tokio::time::sleep(self.interval).await;
-    }
-
-    async fn woken(&mut self) {
-        std::future::pending().await
     }
 }

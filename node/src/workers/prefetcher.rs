@@ -295,4 +295,8 @@ impl Worker for Prefetcher {
     async fn woken(&mut self) {
         self.app.data.cached.wake.notified().await;
     }
+
+    fn hurry(&mut self) {
+        self.next_save = Instant::now();
+    }
 }

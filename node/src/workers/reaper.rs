@@ -48,7 +48,7 @@ use self::{
     deletes::Failed,
     sweep::Part,
 };
-use super::{Progress, StepError, Worker, duty::Duty};
+use super::{Progress, StepError, Worker, duty::Duty, notes};
 use crate::{
     app::App,
     config::ReaperConfig,
@@ -78,6 +78,8 @@ pub struct Reaper {
     suspects: BTreeMap<(String, String), Instant>,
     /// The unfinished uploads that the last search of its store found.
     attempts: BTreeSet<Attempt>,
+    /// No search before this is their second look, however an operator hurries.
+    next_attempts: Instant,
     /// Where the next look at the manifests begins.
     manifests_after: Option<glimpse_cache::ManifestName>,
     /// When each store is to be searched again; those that are not in it: now.
@@ -121,11 +123,17 @@ impl Reaper {
             resume: 0,
             suspects: BTreeMap::new(),
             attempts: BTreeSet::new(),
+            next_attempts: Instant::now(),
             manifests_after: None,
             next_sweep: BTreeMap::new(),
             next_manifests: Instant::now(),
             next_deleted: Instant::now(),
         }
+    }
+
+    /// Asked within a step too: who pauses it wants to save what is next in a long queue.
+    fn is_paused(&self) -> bool {
+        notes::is_paused(&self.app.registry, Self::NAME)
     }
 
     fn sees_to(&self, store: &str) -> bool {
@@ -144,6 +152,9 @@ impl Reaper {
             let due = registry.read_local();
             let due = due.pending_delete_images(until, self.config.batch)?;
             for image in &due {
+                if self.is_paused() {
+                    return Ok(());
+                }
                 match registry.delete_image(image.id, Some(image.version)).await {
                     Ok(()) => {
                         tracing::info!(image.id = %image.id, "a deleted image's time is over")
@@ -175,7 +186,7 @@ impl Reaper {
             self.app.registry.data_reaped(Vec::new()).await?;
         }
         let mut outcome = Ok(());
-        for dead in dead {
+        for dead in dead.into_iter().take_while(|_| !self.is_paused()) {
             match resolve(&self.app, &dead, self.duty.until()).await {
                 Ok(resolved) => {
                     if resolved {
@@ -251,7 +262,9 @@ impl Reaper {
     async fn leftovers(&mut self) -> Result<(), StepError> {
         let mut outcome = Ok(());
         let mut left = self.app.data.take_leftovers(|store| self.sees_to(store));
-        while let Some((name, id)) = left.pop_first() {
+        while !self.is_paused()
+            && let Some((name, id)) = left.pop_first()
+        {
             match self.leftover(&name, id).await {
                 Err(error @ StepError::Registry(_)) => {
                     left.insert((name, id));
@@ -261,6 +274,7 @@ impl Reaper {
                 result => outcome = outcome.and(result),
             }
         }
+        self.app.data.return_leftovers(left);
         outcome
     }
 
@@ -312,6 +326,8 @@ impl Worker for Reaper {
         results.push(self.sweep(Part::Own).await);
         match self.duty.take(&self.app.registry).await {
             Ok(false) => {}
+            // A node that was away has heard of it only now.
+            Ok(true) if self.is_paused() => {}
             Ok(true) => results.extend([
                 self.delayed().await,
                 self.uploads().await,
@@ -334,5 +350,16 @@ impl Worker for Reaper {
     async fn woken(&mut self) {
         // The sender lives as long as `app`.
         let _ = self.wake.changed().await;
+    }
+
+    /// No grace is cut short by it.
+    fn hurry(&mut self) {
+        self.failed.clear();
+        self.next_sweep.clear();
+        (self.next_manifests, self.next_deleted) = (Instant::now(), Instant::now());
+    }
+
+    fn store(&self) -> Option<&str> {
+        self.store.as_deref()
     }
 }

@@ -171,6 +171,7 @@ fn reachable<'a>(app: &'a App, object: &Object) -> Option<&'a dyn Projects> {
 
 impl Worker for Sharer {
     const NAME: &'static str = "sharer";
+    const CAN_PAUSE: bool = false;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         if !self.duty.is_held() {
@@ -204,10 +205,6 @@ impl Worker for Sharer {
     async fn wait(&mut self) {
         let config = &self.app.config.workers;
         sleep(config.reaper.interval.min(config.duty_lease / 8)).await;
-    }
-
-    async fn woken(&mut self) {
-        std::future::pending().await
     }
 }
 

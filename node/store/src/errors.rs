@@ -65,7 +65,8 @@ impl<T> Found<T> for Result<T> {
 }
 
 impl StoreError {
-    pub(crate) fn unavailable(why: impl ToString) -> Self {
+    /// [`StoreError::Unavailable`] for this reason.
+    pub fn unavailable(why: impl ToString) -> Self {
         Self::Unavailable(why.to_string())
     }
 

@@ -66,3 +66,4 @@ mod versions;
 mod visibility;
 mod ways;
 mod web_download;
+mod workers;

@@ -96,10 +96,20 @@ async fn nodes_of_two_versions_are_one_service_and_each_can_go_back() {
     }
     nodes.extend([new, old]);
     work(&nodes, &mut known).await;
+    // Nothing gets into the log that the old ones could not read.
+    let pause = ["worker", "pause", "reaper"];
+    let refused = nodes[0].command(&pause).await;
+    assert!(refused.stderr.contains("updated"), "{}", refused.stderr);
+    assert_eq!(nodes[0].audit().await, json!({}));
+    work(&nodes, &mut known).await;
     for node in [2, 4] {
         nodes[node].stop().await;
         nodes[node].runs(None);
         nodes[node].restart().await;
     }
     work(&nodes, &mut known).await;
+    eventually("a pause is taken", async || {
+        (nodes[0].command(&pause).await.code == Some(0)).then_some(())
+    })
+    .await;
 }

@@ -3,6 +3,7 @@
 //!
 //! Stages `stores` and `exchange` start the servers. By hand: `up` and `env` of the scripts in `tests/servers`.
 
+mod audit;
 mod check;
 mod copies;
 mod exchange;

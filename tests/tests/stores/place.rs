@@ -199,6 +199,21 @@ impl Place {
         }
     }
 
+    /// Removes an object of one part as an operator would.
+    pub async fn remove(&self, object: &str) {
+        let path = format!("{}/{object}", self.name);
+        match &self.server {
+            Server::Rbd => {
+                for step in ["unprotect", "rm"] {
+                    tool(&format!("rbd snap {step} {path}@snap")).await;
+                }
+                tool(&format!("rbd rm {path}")).await;
+            }
+            Server::S3 => drop(ask_s3("-X DELETE", &path).await),
+            Server::Swift(account) => drop(account.delete(&format!("/{path}")).await.expect(204)),
+        }
+    }
+
     /// Gives an RBD image the snapshot that its location names.
     pub async fn seal(&self, image: &str) {
         for step in ["create", "protect"] {

@@ -26,6 +26,8 @@ pub struct WorkersConfig {
     pub duty_lease: Duration,
     /// `[workers.reaper]`
     pub reaper: ReaperConfig,
+    /// `[workers.store_auditor]`
+    pub store_auditor: StoreAuditorConfig,
 }
 
 impl Default for WorkersConfig {
@@ -37,6 +39,7 @@ impl Default for WorkersConfig {
             max_backoff: Duration::from_secs(60),
             duty_lease: Duration::from_secs(30),
             reaper: ReaperConfig::default(),
+            store_auditor: StoreAuditorConfig::default(),
         }
     }
 }
@@ -84,6 +87,49 @@ impl Default for ReaperConfig {
             sweep_interval: Duration::from_secs(3600),
             orphan_grace: Duration::from_secs(3600),
             max_suspects: 16 << 10,
+        }
+    }
+}
+
+/// `[workers.store_auditor]`
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoreAuditorConfig {
+    /// A pass begins so long after the one before began; 0s: only by `glimpse worker run`.
+    #[serde(with = "values::duration_or_zero")]
+    pub interval: Duration,
+    /// Bytes that a node reads in a second at most.
+    #[serde(with = "values::size")]
+    pub rate: u64,
+    /// Slices that it reads in a second at most: the bound for small images.
+    pub reads_per_second: u32,
+    /// Bytes that are read in one go.
+    #[serde(with = "values::size")]
+    pub slice: u64,
+    /// A defect is confirmed when it is seen again after so long.
+    #[serde(with = "values::duration")]
+    pub second_look: Duration,
+    /// A pass waits so long for a store that is away; then it leaves its copies unchecked.
+    #[serde(with = "values::duration_or_zero")]
+    pub outage_patience: Duration,
+    /// So often it is kept how far a pass is, and looked whether something is due.
+    #[serde(with = "values::duration")]
+    pub checkpoint_interval: Duration,
+    /// Defective copies that a node remembers, 1024 at most; further ones are only logged and counted.
+    pub max_findings: usize,
+}
+
+impl Default for StoreAuditorConfig {
+    fn default() -> Self {
+        Self {
+            interval: Duration::from_secs(30 * 86_400),
+            rate: 32 << 20,
+            reads_per_second: 20,
+            slice: 8 << 20,
+            second_look: Duration::from_secs(600),
+            outage_patience: Duration::from_secs(3600),
+            checkpoint_interval: Duration::from_secs(10),
+            max_findings: 256,
         }
     }
 }

@@ -10,10 +10,15 @@ const LEAST_PEER_TIMEOUT: Duration = Duration::from_millis(300);
 /// They take 80 MiB.
 const MOST_EXPLAINED: usize = 1_000_000;
 
+/// Findings of an auditor at most, and the bytes of one in its note.
+const MOST_FINDINGS: usize = 1024;
+const FINDING_BYTES: usize = 256;
+
 impl Config {
     pub(super) fn check_bounds(&self, found: &mut Vec<Problem>) {
         let (limits, registry) = (&self.limits, &self.registry);
         let (cache, reaper) = (&self.cache, &self.workers.reaper);
+        let auditor = &self.workers.store_auditor;
         for (key, count) in [
             ("admin.connections", self.admin.connections),
             ("cache.max_fills", cache.max_fills),
@@ -38,6 +43,10 @@ impl Config {
             ("workers.reaper.batch", reaper.batch),
             ("workers.reaper.max_failures", reaper.max_failures),
             ("workers.reaper.max_suspects", reaper.max_suspects),
+            (
+                "workers.store_auditor.reads_per_second",
+                auditor.reads_per_second as usize,
+            ),
             ("import.concurrent_jobs", self.import.concurrent_jobs),
             ("import.max_jobs", self.import.max_jobs),
             (
@@ -91,6 +100,8 @@ impl Config {
                 limits.resumable_max_append,
                 limits.resumable_min_append.max(1 << 20),
             ),
+            ("workers.store_auditor.rate", auditor.rate, 1 << 20),
+            ("workers.store_auditor.slice", auditor.slice, 1 << 20),
             ("log.buffer", bytes(self.log.buffer), 64 << 10),
             ("registry.max_batch_size", bytes(registry.max_batch_size), 1),
             (
@@ -115,6 +126,12 @@ impl Config {
         if cache.explained_downloads > MOST_EXPLAINED {
             let message = format!("must be at most {MOST_EXPLAINED}");
             found.push(Problem::new("cache.explained_downloads", message));
+        }
+        // All of them are in one command.
+        let most = (registry.max_command_size / FINDING_BYTES).clamp(256, MOST_FINDINGS);
+        if !(1..=most).contains(&auditor.max_findings) {
+            let message = format!("must be between 1 and {most}");
+            found.push(Problem::new("workers.store_auditor.max_findings", message));
         }
         if (1..1 << 20).contains(&cache.audit_rate) {
             let message = "must be 0 (nothing is audited but what is read) or at least 1MiB";

@@ -1,5 +1,6 @@
 //! Tests of the data paths.
 
+mod audit;
 mod faults;
 mod healing;
 mod lost;

@@ -14,12 +14,17 @@ use glimpse_registry::{
     image::{ImageId, Timestamp, UploadId},
     status::Status,
 };
+use glimpse_store::{
+    StoreError,
+    layers::{Call, Layer, Operation, around},
+};
 use http::StatusCode;
+use tokio::sync::Barrier;
 
 use super::rig::{MIB, Rig, bytes, open, random, refused};
 use crate::{
     config::ReaperConfig,
-    workers::{Worker, reaper::Reaper},
+    workers::{Worker, notes, reaper::Reaper},
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -259,4 +264,47 @@ async fn what_a_failed_upload_left_keeps_no_later_one_out() {
     reaper.step().await.unwrap();
     assert_eq!(bytes(rig.get(id, &[]).await.unwrap()).await, "data");
     assert_eq!(rig.files().len(), 1);
+}
+
+/// Each delete meets the test twice before it is made.
+struct Gate(Barrier);
+
+#[async_trait::async_trait]
+impl Layer for Gate {
+    async fn once<T: Send>(
+        &self,
+        operation: Operation,
+        call: Call<'_, T>,
+    ) -> Result<T, StoreError> {
+        if operation == Operation::Delete {
+            self.0.wait().await;
+            self.0.wait().await;
+        }
+        call.await
+    }
+}
+
+#[tokio::test]
+async fn a_pause_saves_the_rest_of_a_queue_that_the_reaper_is_in() {
+    let gate = Arc::new(Gate(Barrier::new(2)));
+    let rig = Rig::over(|store| around(store, Arc::clone(&gate)), |_| {});
+    for _ in 0..3 {
+        let id = rig.image().await;
+        rig.put(id, "data").await.unwrap();
+        rig.app.registry.delete_image(id, None).await.unwrap();
+    }
+    let pause = async {
+        gate.0.wait().await;
+        notes::set_paused(&rig.app.registry, Reaper::NAME, true)
+            .await
+            .unwrap();
+        gate.0.wait().await;
+        gate.0.wait().await;
+    };
+    let mut reaper = rig.reaper();
+    tokio::select! {
+        stepped = reaper.step() => assert!(stepped.is_ok()),
+        () = pause => panic!("it went on"),
+    }
+    assert_eq!((rig.files().len(), rig.queued_deletes()), (2, 2));
 }

@@ -95,6 +95,9 @@ impl Reaper {
                 if !self.sees_to(store) {
                     continue;
                 }
+                if self.is_paused() {
+                    return self.reaped(&mut done).await;
+                }
                 // How the account of one project is says nothing of the others.
                 let is_one =
                     (app.place(store)).is_none_or(|named| named.store.projects().is_none());

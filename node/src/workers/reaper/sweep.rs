@@ -31,6 +31,7 @@ impl Reaper {
             let theirs = named.elsewhere.is_some() != (part == Part::Own);
             let due = self.next_sweep.get(name);
             if theirs
+                || self.is_paused()
                 || !self.sees_to(name)
                 || !named.store.capabilities().writable
                 || due.is_some_and(|due| *due > Instant::now())
@@ -53,10 +54,15 @@ impl Reaper {
 
     /// Removes what uploads left on a server that was away when they failed.
     async fn sweep_attempts(&mut self, named: &NamedStore) -> Result<(), StepError> {
+        if self.next_attempts > Instant::now() {
+            return Ok(());
+        }
         let (name, store) = (&named.name, named.own());
         let failed = |error| StepError::store(name, error);
         let attempts = store.attempts(None).await.map_err(failed)?;
         if !attempts.is_empty() {
+            self.next_attempts =
+                Instant::now() + self.config.sweep_interval.min(self.config.max_backoff);
             // After the listing: an upload is recorded before it begins, so one that is not any more has ended.
             drop(self.app.registry.read().await?);
         }
@@ -65,7 +71,7 @@ impl Reaper {
         let before = std::mem::replace(&mut self.attempts, attempts.into_iter().collect());
         for attempt in self.attempts.intersection(&before) {
             // Beside an image's data nothing is touched: a server that is behind may not know that they belong together.
-            if matches!(self.object(&attempt.key)?, Object::Leftover) {
+            if matches!(self.object(&attempt.key)?, Object::Leftover) && !self.is_paused() {
                 tracing::info!(
                     image.id = attempt.key,
                     store = name,
@@ -106,6 +112,9 @@ impl Reaper {
                 OrphanFate::Remove => {
                     // The second look asks the group, not only this node.
                     drop(self.app.registry.read().await?);
+                    if self.is_paused() {
+                        return Ok(());
+                    }
                     let about = self.object(&place.1)?;
                     let fate = decide::orphan(&about, seen, self.config.orphan_grace);
                     if fate != OrphanFate::Remove {

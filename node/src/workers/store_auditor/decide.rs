@@ -1,0 +1,63 @@
+//! What a look at a stored copy means, given the look before.
+
+use serde::{Deserialize, Serialize};
+
+/// What is wrong with a copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Defect {
+    /// The store has no such object.
+    Missing,
+    /// It is shorter or longer than the image.
+    WrongSize,
+    /// It has the size, and not the bytes.
+    Corrupt,
+    /// The store answers, but fails or refuses to give this.
+    Unreadable,
+}
+
+/// How sure that is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Certainty {
+    /// Seen once: it may have been a store's bad moment, or a copy that was just replaced.
+    Suspected,
+    /// Seen twice, with `second_look` between.
+    Confirmed,
+}
+
+/// What holds of a copy that was found with a defect now. `is_apart`: the one before was first seen long enough ago.
+pub(super) fn verdict(
+    before: Option<(Defect, Certainty)>,
+    now: Defect,
+    is_apart: bool,
+) -> (Defect, Certainty) {
+    match before {
+        Some((defect, _)) if defect == now && is_apart => (now, Certainty::Confirmed),
+        // A read that fails says nothing against what one has shown.
+        Some(known) if known.0 == now || now == Defect::Unreadable => known,
+        Some(_) | None => (now, Certainty::Suspected),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Certainty::*, Defect::*, *};
+
+    #[test]
+    fn only_the_same_defect_seen_twice_and_apart_is_confirmed() {
+        #[rustfmt::skip]
+        let cases = [
+            (None,                          Missing,    true,  (Missing, Suspected)),
+            (Some((Missing, Suspected)),    Missing,    false, (Missing, Suspected)),
+            (Some((Missing, Suspected)),    Missing,    true,  (Missing, Confirmed)),
+            (Some((Missing, Confirmed)),    Missing,    false, (Missing, Confirmed)),
+            (Some((Unreadable, Confirmed)), Missing,    true,  (Missing, Suspected)),
+            (Some((Missing, Suspected)),    Unreadable, true,  (Missing, Suspected)),
+            (Some((Corrupt, Confirmed)),    Unreadable, true,  (Corrupt, Confirmed)),
+        ];
+        for (before, now, is_apart, expected) in cases {
+            assert_eq!(verdict(before, now, is_apart), expected, "{before:?}");
+        }
+    }
+}

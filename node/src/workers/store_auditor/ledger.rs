@@ -1,0 +1,164 @@
+//! What one node's audit of the stores has come to. It is kept as a note in the registry.
+
+use std::time::Duration;
+
+use glimpse_registry::image::{ImageId, Timestamp, Version};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::{
+    decide::{self, Certainty, Defect},
+    look::{Look, Seen},
+};
+use crate::{api::timestamp, config::StoreAuditorConfig};
+
+/// See the module.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Ledger {
+    /// The one that is under way.
+    pub(super) pass: Option<Pass>,
+    pub(super) last_pass: Option<Pass>,
+    /// How many have ended.
+    pub(super) passes: u64,
+    pub(super) findings: Vec<Finding>,
+}
+
+/// One walk through all images.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Pass {
+    pub(super) began: Timestamp,
+    pub(super) ended: Option<Timestamp>,
+    /// The row of the first image that is not done.
+    pub(super) cursor: u32,
+    /// Copies that were as they should be, and those that were not.
+    pub(super) sound: u64,
+    pub(super) defective: u64,
+    /// Those in a store that stayed away, or is not configured.
+    pub(super) unchecked: u64,
+    pub(super) bytes: u64,
+}
+
+/// A copy that was not as it should be at the last look.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Finding {
+    pub(super) image: ImageId,
+    pub(super) store: String,
+    pub(super) defect: Defect,
+    pub(super) certainty: Certainty,
+    /// When this defect was seen first.
+    since: Timestamp,
+    /// When the last look was, and at which version of the record.
+    pub(super) looked: Timestamp,
+    version: Version,
+}
+
+impl Finding {
+    /// Whether another look may tell more: it is not sure, may pass, or the copy may have been made anew.
+    pub(super) fn is_open(&self, version: Version) -> bool {
+        self.certainty == Certainty::Suspected
+            || self.defect == Defect::Unreadable
+            || self.version != version
+    }
+}
+
+/// Whether so much time lies between. Either way: what was noted while the clock was far ahead holds nothing up.
+pub(super) fn are_apart(then: Timestamp, now: Timestamp, time: Duration) -> bool {
+    Duration::from_micros(now.0.abs_diff(then.0)) >= time
+}
+
+impl Ledger {
+    pub(super) fn position(&self, image: ImageId, store: &str) -> Option<usize> {
+        let is_it = |one: &Finding| one.image == image && one.store == store;
+        self.findings.iter().position(is_it)
+    }
+
+    /// Takes note of a look, and tells the log what is news.
+    pub(super) fn note(
+        &mut self,
+        look: &Look,
+        seen: &Seen,
+        now: Timestamp,
+        config: &StoreAuditorConfig,
+    ) {
+        let (image, store) = (look.image.id, look.location.store.as_str());
+        let before = self
+            .position(image, store)
+            .map(|at| self.findings.remove(at));
+        let Seen::Defect(defect, cause) = seen else {
+            if before.is_some() {
+                tracing::info!(image.id = %image, store, "a stored copy is sound again");
+            }
+            return;
+        };
+        let known = before.as_ref().map(|one| (one.defect, one.certainty));
+        let is_apart = before
+            .as_ref()
+            .is_some_and(|one| are_apart(one.since, now, config.second_look));
+        let (defect, certainty) = decide::verdict(known, *defect, is_apart);
+        match certainty {
+            _ if known == Some((defect, certainty)) => {}
+            Certainty::Suspected => {
+                tracing::warn!(image.id = %image, store, cause, "a stored copy may be defective");
+            }
+            Certainty::Confirmed => {
+                tracing::error!(image.id = %image, store, cause, "a stored copy is defective");
+            }
+        }
+        let same = before.filter(|one| one.defect == defect);
+        self.findings.push(Finding {
+            image,
+            store: store.to_owned(),
+            defect,
+            certainty,
+            since: same.map_or(now, |one| one.since),
+            looked: now,
+            version: look.image.version,
+        });
+        if self.findings.len() > config.max_findings {
+            // What an outage has left takes no place from what is lost.
+            self.findings
+                .sort_by_key(|one| one.defect == Defect::Unreadable);
+            self.findings.truncate(config.max_findings);
+        }
+    }
+
+    pub(super) fn count(&self, certainty: Certainty) -> usize {
+        let those = self
+            .findings
+            .iter()
+            .filter(|one| one.certainty == certainty);
+        those.count()
+    }
+
+    /// For people: with times and ids as the API writes them.
+    pub(super) fn report(&self, next_pass: Option<Timestamp>) -> Value {
+        let pass = |pass: &Pass| {
+            let mut told = json!(pass);
+            told["began"] = json!(time(pass.began));
+            told["ended"] = json!(pass.ended.map(time));
+            told
+        };
+        let finding = |finding: &Finding| {
+            let mut told = json!(finding);
+            told["image"] = json!(finding.image.to_string());
+            told["looked"] = json!(time(finding.looked));
+            told["since"] = json!(time(finding.since));
+            told
+        };
+        json!({
+            "pass": self.pass.as_ref().map(pass),
+            "last_pass": self.last_pass.as_ref().map(pass),
+            "next_pass": next_pass.map(time),
+            "passes": self.passes,
+            "findings": Vec::from_iter(self.findings.iter().map(finding)),
+        })
+    }
+}
+
+fn time(at: Timestamp) -> String {
+    let mut text = Vec::new();
+    timestamp::write(&mut text, at);
+    String::from_utf8_lossy(&text).into_owned()
+}

@@ -1,0 +1,211 @@
+//! `glimpse worker`, and what the auditor finds in stores.
+
+use std::{fs, path::PathBuf};
+
+use glimpse_tests::{Node, Setup, eventually, random_bytes};
+use serde_json::{Value, json};
+
+use crate::cluster::{patient, start_each};
+
+const MIB: usize = 1 << 20;
+const AUDITOR: &str = "store-auditor";
+
+fn setup() -> Setup {
+    Setup::new()
+        .set("workers.reaper.interval", "50ms")
+        .set("workers.store_auditor.slice", "1MiB")
+        .set("workers.store_auditor.second_look", "50ms")
+        .set("workers.store_auditor.checkpoint_interval", "50ms")
+}
+
+fn file(node: &Node, id: &str) -> PathBuf {
+    let mut files = node.stored_files().into_iter();
+    files.find(|file| file.ends_with(id)).unwrap()
+}
+
+async fn order(node: &Node, order: &str, worker: &str) {
+    let told = node.command(&["worker", order, worker]).await;
+    assert_eq!(told.code, Some(0), "{}", told.stderr);
+}
+
+async fn rests(node: &Node, worker: &str) {
+    node.worker(worker, |status| status["activity"] == "paused")
+        .await;
+}
+
+#[tokio::test]
+async fn what_is_lost_cut_or_rotten_is_found_though_the_cache_has_it_and_is_left_alone() {
+    let mut node = setup().start().await;
+    let (client, data) = (node.client(), random_bytes(2 * MIB + 1, 1));
+    let image = async || client.active(json!({}), data.clone()).await;
+    let (lost, cut, rotten, _sound) = tokio::join!(image(), image(), image(), image());
+    client.active(json!({}), "").await;
+    client.created(json!({})).await;
+    client.download(&rotten).await.expect(200);
+    assert_eq!(node.audit().await, json!({}));
+
+    let mut changed = data.to_vec();
+    changed[2 * MIB] ^= 1;
+    fs::remove_file(file(&node, &lost)).unwrap();
+    fs::write(file(&node, &cut), &data[..MIB]).unwrap();
+    fs::write(file(&node, &rotten), changed).unwrap();
+    let expected = json!({&lost: "missing", &cut: "wrong_size", &rotten: "corrupt"});
+    assert_eq!(node.audit().await, expected);
+    assert_eq!(node.stored_files().len(), 4);
+
+    // Two steps later it is in the registry.
+    let steps = node.worker(AUDITOR, |_| true).await["steps"]
+        .as_u64()
+        .unwrap();
+    node.worker(AUDITOR, |status| status["steps"].as_u64() > Some(steps + 1))
+        .await;
+    order(&node, "pause", AUDITOR).await;
+    node.kill();
+    node.restart().await;
+    assert_eq!(node.metric("audit_defective_copies").await, 3.0);
+    let shown = node.command(&["worker", "show", AUDITOR]).await.stdout;
+    assert!(
+        shown.contains(&format!("{lost}  local  missing")),
+        "{shown}"
+    );
+
+    order(&node, "resume", AUDITOR).await;
+    fs::write(file(&node, &rotten), &data).unwrap();
+    node.client().remove(&lost).await.expect(204);
+    assert_eq!(node.audit().await, json!({&cut: "wrong_size"}));
+}
+
+#[tokio::test]
+async fn passes_come_by_themselves_and_confirm_nothing_too_soon_nor_remember_too_much() {
+    let setup = setup()
+        .set("workers.store_auditor.interval", "100ms")
+        .set("workers.store_auditor.second_look", "1h")
+        .set("workers.store_auditor.max_findings", 1);
+    let node = setup.start().await;
+    for _ in 0..2 {
+        let id = node.client().active(json!({}), "data").await;
+        fs::remove_file(file(&node, &id)).unwrap();
+    }
+    let passes = |status: &Value| status["report"]["passes"].as_u64().unwrap();
+    let before = passes(&node.worker(AUDITOR, |_| true).await);
+    let status = node
+        .worker(AUDITOR, |status| passes(status) > before + 2)
+        .await;
+    assert_eq!(status["report"]["last_pass"]["defective"], 2);
+    assert_eq!(node.metric("audit_suspected_copies").await, 1.0);
+    assert_eq!(node.metric("audit_defective_copies").await, 0.0);
+}
+
+#[tokio::test]
+async fn a_pass_goes_on_after_a_kill_where_it_was() {
+    let slow = setup()
+        .set("workers.store_auditor.rate", "1MiB")
+        .set("workers.store_auditor.checkpoint_interval", "1ms");
+    let mut node = slow.start().await;
+    node.client().active(json!({}), "first").await;
+    node.client().active(json!({}), vec![1; 30 * MIB]).await;
+    order(&node, "run", AUDITOR).await;
+    eventually("the second image is being read", async || {
+        (node.metric("audit_bytes_total").await as usize > 2 * MIB).then_some(())
+    })
+    .await;
+    node.kill();
+    node.configure("workers.store_auditor.rate", "1GiB");
+    node.restart().await;
+    let status = node
+        .worker(AUDITOR, |status| status["report"]["passes"] == 1)
+        .await;
+    assert_eq!(status["report"]["last_pass"]["sound"], 2);
+    assert_eq!(node.metric("audit_bytes_total").await as usize, 30 * MIB);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_node_audits_what_lies_on_its_own_disk() {
+    let nodes = start_each(3, || patient(setup())).await;
+    let mut ids = Vec::new();
+    for node in &nodes {
+        node.client().active(json!({}), "sound").await;
+        let id = node.client().active(json!({}), "data").await;
+        fs::write(file(node, &id), "date").unwrap();
+        ids.push(id);
+    }
+    for (node, id) in nodes.iter().zip(ids) {
+        assert_eq!(node.audit().await, json!({id: "corrupt"}));
+        let status = node.worker(AUDITOR, |_| true).await;
+        assert_eq!(status["report"]["last_pass"]["sound"], 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_paused_reaper_removes_nothing_on_any_node_nor_after_a_kill() {
+    for count in [1, 3] {
+        let mut nodes = match count {
+            1 => vec![setup().start().await],
+            _ => start_each(count, || patient(setup()).set("workers.duty_lease", "2s")).await,
+        };
+        let id = nodes[0].client().active(json!({}), "data").await;
+        eventually("the nodes have said what they know", async || {
+            let told = nodes[count - 1]
+                .command(&["worker", "pause", "reaper"])
+                .await;
+            (told.code == Some(0)).then_some(())
+        })
+        .await;
+        nodes[0].client().remove(&id).await.expect(204);
+        nodes[0].kill();
+        nodes[0].restart().await;
+        for node in &nodes {
+            rests(node, "reaper").await;
+            assert_eq!(node.metric("worker_paused").await, 1.0);
+        }
+        let refused = nodes[0].command(&["worker", "run", "reaper"]).await;
+        assert!(refused.stderr.contains("resume it"), "{}", refused.stderr);
+        assert_eq!(nodes[0].stored_files().len(), 1);
+        order(&nodes[0], "resume", "reaper").await;
+        nodes[0].keeps(0).await;
+    }
+}
+
+#[tokio::test]
+async fn the_reaper_searches_for_orphans_when_it_is_told_to() {
+    let node = setup()
+        .set("workers.reaper.orphan_grace", "1ms")
+        .start()
+        .await;
+    let id = node.client().active(json!({}), "data").await;
+    let (place, aside) = (file(&node, &id), node.folder().join("aside"));
+    fs::hard_link(&place, &aside).unwrap();
+    node.client().remove(&id).await.expect(204);
+    node.keeps(0).await;
+    fs::rename(aside, &place).unwrap();
+    eventually("the orphan is gone", async || {
+        order(&node, "run", "reaper").await;
+        (!place.exists()).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn workers_are_listed_and_a_wrong_order_is_told_why() {
+    let node = setup().more_stores("second").start().await;
+    let listed = node.command(&["worker", "list", "-o", "json"]).await;
+    let listed: Vec<Value> = serde_json::from_str(&listed.stdout).unwrap();
+    let reapers = listed.iter().filter(|one| one["name"] == "reaper");
+    let stores = Value::from_iter(reapers.map(|one| one["store"].clone()));
+    assert_eq!(stores, json!(["second", null]));
+    for (words, code, why) in [
+        (["worker", "show", "a b/c"], 2, "there are reaper, policy"),
+        (["worker", "pause", "nobody"], 2, "no such worker"),
+        (["worker", "pause", "policy"], 1, "cannot be paused"),
+    ] {
+        let told = node.command(&words).await;
+        assert_eq!(told.code, Some(code), "{words:?}");
+        assert!(told.stderr.contains(why), "{}", told.stderr);
+    }
+    let page = node.admin().with("origin", "https://example.org");
+    page.call("POST", "/workers/reaper/pause")
+        .send()
+        .await
+        .expect(403);
+    assert_eq!(node.metric("worker_paused").await, 0.0);
+}

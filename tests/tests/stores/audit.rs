@@ -1,0 +1,86 @@
+//! What others do to objects on the servers, the auditors of a cluster find.
+
+use futures_util::future::join_all;
+use glimpse_tests::{Fault, free_port, random_bytes};
+use serde_json::{Value, json};
+
+use crate::{
+    place::Place,
+    rig::{MIB, is_up, large, setup, to},
+};
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn each_copy_on_a_server_is_audited_by_one_node_and_every_defect_is_found() {
+    let (places, ports) = (Place::all().await, [free_port(), free_port()]);
+    let start = |number| {
+        setup(&places)
+            .set("registry.election_ticks", 30)
+            .set("workers.store_auditor.slice", "2MiB")
+            .set("workers.store_auditor.second_look", "50ms")
+            .set("workers.store_auditor.checkpoint_interval", "100ms")
+            .member(&ports, number)
+            .start()
+    };
+    let nodes = join_all([0, 1].map(start)).await;
+    let spoil = async |place: &Place, defect, size: Option<usize>| {
+        let client = to(&nodes[0].client(), place.kind);
+        let id = client.active(json!({}), random_bytes(MIB, 1)).await;
+        place.remove(&id).await;
+        if let Some(size) = size {
+            place.put(&id, &random_bytes(size, 2)).await;
+        }
+        (id, defect)
+    };
+    let fill = async |place: &Place| {
+        let client = to(&nodes[1].client(), place.kind);
+        client.active(json!({}), large()).await;
+        client.active(json!({}), "").await;
+        let ways = [
+            ("missing", None),
+            ("wrong_size", Some(MIB - 1)),
+            ("corrupt", Some(MIB)),
+        ];
+        join_all(ways.map(|(defect, size)| spoil(place, defect, size))).await
+    };
+    let expected = join_all(places.iter().map(fill)).await.concat();
+
+    let (mut found, mut sound) = (Vec::new(), 0);
+    for node in &nodes {
+        // It has heard of all images.
+        node.client().get("/v2/images").await.expect(200);
+        found.extend(node.audit().await.as_object().unwrap().clone());
+        let status = node.worker("store-auditor", |_| true).await;
+        sound += status["report"]["last_pass"]["sound"].as_u64().unwrap();
+    }
+    assert_eq!((found.len(), sound), (9, 6), "{found:?}");
+    assert_eq!(Value::from_iter(found), Value::from_iter(expected));
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn a_pass_waits_for_a_store_that_is_away_but_not_for_ever() {
+    for (patience, unchecked) in [("1h", 0), ("0s", 1)] {
+        let place = Place::s3().await.with("probe_interval", "1s");
+        let node = setup([&place])
+            .set("workers.store_auditor.outage_patience", patience)
+            .set("workers.store_auditor.checkpoint_interval", "100ms")
+            .start()
+            .await;
+        to(&node.client(), "s3").active(json!({}), "data").await;
+        place.line().fail_after(Fault::Cut, 0);
+        is_up(&node, "s3", false).await;
+        node.command(&["worker", "run", "store-auditor"]).await;
+        node.worker("store-auditor", |status| {
+            status["report"]["pass"].is_object() || status["report"]["passes"] == 1
+        })
+        .await;
+        place.line().mend();
+        let status = node
+            .worker("store-auditor", |status| status["report"]["passes"] == 1)
+            .await;
+        let pass = &status["report"]["last_pass"];
+        assert_eq!(pass["unchecked"], unchecked);
+        assert_eq!(pass["sound"], 1 - unchecked);
+    }
+}
