@@ -16,10 +16,10 @@ pub(super) fn stub(task: &Task) -> Map<String, Value> {
     put("type", task.made.kind.as_str().into());
     put("status", task.status.as_str().into());
     put("owner", task.made.owner.clone().unwrap_or_default().into());
-    put("created_at", seconds(task.created_at).into());
-    put("updated_at", seconds(task.updated_at).into());
+    put("created_at", timestamp::text(task.created_at).into());
+    put("updated_at", timestamp::text(task.updated_at).into());
     if let Some(at) = task.expires_at {
-        put("expires_at", seconds(at).into());
+        put("expires_at", timestamp::text(at).into());
     }
     put("self", format!("/v2/tasks/{}", task.id).into());
     put("schema", "/v2/schemas/task".into());
@@ -75,14 +75,8 @@ fn result(task: &Task) -> Value {
     }
 }
 
-fn seconds(time: Timestamp) -> String {
-    let mut out = Vec::new();
-    timestamp::write(&mut out, time);
-    String::from_utf8_lossy(&out).into_owned()
-}
-
 fn micros(time: Timestamp) -> String {
-    let seconds = seconds(time);
+    let seconds = timestamp::text(time);
     format!(
         "{}.{:06}",
         seconds.trim_end_matches('Z'),

@@ -4,6 +4,13 @@ use glimpse_registry::image::Timestamp;
 
 const SECONDS_PER_DAY: u64 = 86_400;
 
+/// What [`write()`] appends, by itself.
+pub(crate) fn text(time: Timestamp) -> String {
+    let mut out = Vec::new();
+    write(&mut out, time);
+    String::from_utf8_lossy(&out).into_owned()
+}
+
 /// Appends a time in whole seconds, in UTC: `2026-01-31T23:59:59Z`.
 pub(crate) fn write(out: &mut Vec<u8>, time: Timestamp) {
     let seconds = time.0 / 1_000_000;

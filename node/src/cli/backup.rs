@@ -99,12 +99,7 @@ fn save(config: &Config, file: &Path) -> Result<(), String> {
         return Err(format!("{} is no directory", folder.display()));
     }
     let listen = &config.admin.listen;
-    let address = listen
-        .parse()
-        .map_err(|_| "admin.listen is empty: there is nobody to ask".to_owned())?;
-    let answer = status::exchange(address, "POST /snapshot", PATIENCE);
-    let answer =
-        answer.map_err(|cause| format!("no answer from {listen} (admin.listen): {cause}"))?;
+    let answer = status::call(config, "POST /snapshot", PATIENCE)?;
     let path = match &answer {
         (200, answer) => answer.get("path").and_then(|path| path.as_str()),
         (_, answer) => {
@@ -168,11 +163,7 @@ fn inspect(file: &Path, output: Output) -> ExitCode {
         Ok(found) => found,
         Err(error) => return fail(1, &error),
     };
-    let time = |seconds: u64| {
-        let mut text = Vec::new();
-        timestamp::write(&mut text, Timestamp(seconds.saturating_mul(1_000_000)));
-        String::from_utf8_lossy(&text).into_owned()
-    };
+    let time = |seconds: u64| timestamp::text(Timestamp(seconds.saturating_mul(1_000_000)));
     let rows = |name: &str| {
         let mut tables = summary.tables.iter();
         tables

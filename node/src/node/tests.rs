@@ -53,8 +53,9 @@ async fn a_node_starts_answers_and_stops_and_starts_again() {
                 .contains("\nhttp_accepted_connections_total 1\n")
         );
         let ask =
-            move || crate::cli::status::exchange(admin, "GET /status", Duration::from_secs(60));
-        let (_, status) = tokio::task::spawn_blocking(ask).await.unwrap().unwrap();
+            move || crate::cli::status::exchange(admin, "GET /status", Duration::from_secs(5));
+        let (code, status) = tokio::task::spawn_blocking(ask).await.unwrap().unwrap();
+        assert_eq!(code, 200);
         assert_eq!(status["name"], "node-1");
         assert_eq!(status["api"], node.api_address().to_string());
         assert_eq!(status["warnings"][0]["key"], "auth.mode");

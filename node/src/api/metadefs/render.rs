@@ -136,7 +136,5 @@ fn body(definition: &Definition) -> Map<String, Value> {
 }
 
 fn time(time: Timestamp) -> Value {
-    let mut text = Vec::with_capacity(24);
-    timestamp::write(&mut text, time);
-    String::from_utf8_lossy(&text).into()
+    timestamp::text(time).into()
 }

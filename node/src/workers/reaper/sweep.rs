@@ -31,10 +31,10 @@ impl Reaper {
             let theirs = named.elsewhere.is_some() != (part == Part::Own);
             let due = self.next_sweep.get(name);
             if theirs
-                || self.is_paused()
                 || !self.sees_to(name)
                 || !named.store.capabilities().writable
                 || due.is_some_and(|due| *due > Instant::now())
+                || self.is_paused()
             {
                 continue;
             }

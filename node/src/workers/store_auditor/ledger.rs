@@ -136,29 +136,23 @@ impl Ledger {
     pub(super) fn report(&self, next_pass: Option<Timestamp>) -> Value {
         let pass = |pass: &Pass| {
             let mut told = json!(pass);
-            told["began"] = json!(time(pass.began));
-            told["ended"] = json!(pass.ended.map(time));
+            told["began"] = json!(timestamp::text(pass.began));
+            told["ended"] = json!(pass.ended.map(timestamp::text));
             told
         };
         let finding = |finding: &Finding| {
             let mut told = json!(finding);
             told["image"] = json!(finding.image.to_string());
-            told["looked"] = json!(time(finding.looked));
-            told["since"] = json!(time(finding.since));
+            told["looked"] = json!(timestamp::text(finding.looked));
+            told["since"] = json!(timestamp::text(finding.since));
             told
         };
         json!({
             "pass": self.pass.as_ref().map(pass),
             "last_pass": self.last_pass.as_ref().map(pass),
-            "next_pass": next_pass.map(time),
+            "next_pass": next_pass.map(timestamp::text),
             "passes": self.passes,
             "findings": Vec::from_iter(self.findings.iter().map(finding)),
         })
     }
-}
-
-fn time(at: Timestamp) -> String {
-    let mut text = Vec::new();
-    timestamp::write(&mut text, at);
-    String::from_utf8_lossy(&text).into_owned()
 }
