@@ -1,10 +1,11 @@
-//! The admin listener: `/metrics`, `/live`, `/ready` with reasons, `/status`, `/workers`, and
+//! The admin listener: `/metrics`, `/live`, `/ready` with reasons, `/status`, `/workers`, `/doctor`, and
 //! `POST /reload` and `/snapshot`, by which nothing comes in but what the operator's own files say, and nothing goes
 //! out but into the data directory.
 //!
 //! It is separate from the API, on loopback by default, and has connections of its own: it answers
 //! while the API is at its bounds and while it drains.
 
+pub(crate) mod doctor;
 mod workers;
 
 use std::{
@@ -56,6 +57,8 @@ pub struct Admin {
     pub disks: Disks,
     /// Held while a snapshot is written.
     pub saving: tokio::sync::Mutex<()>,
+    /// Places for checks of `/doctor`.
+    pub examining: tokio::sync::Semaphore,
     /// Those of this node.
     pub workers: Vec<Arc<Control>>,
 }
@@ -246,6 +249,8 @@ impl Admin {
             .route("/status", get(status))
             .route("/reload", post(reload))
             .route("/snapshot", post(snapshot))
+            .route("/doctor", get(doctor::list))
+            .route("/doctor/{check}", post(doctor::examine))
             .route("/workers", get(workers::list))
             .route("/workers/{name}", get(workers::show))
             .route("/workers/{name}/{order}", post(workers::order))

@@ -88,10 +88,21 @@ impl App {
         }
     }
 
-    /// What is worth knowing about configuration and policy.
+    /// [`Self::advice`] and [`Self::outages`].
     pub fn warnings(&self) -> Vec<Problem> {
+        [self.advice(), self.outages()].concat()
+    }
+
+    /// What is worth knowing about configuration and policy.
+    pub fn advice(&self) -> Vec<Problem> {
         let mut found = self.config.warnings();
         found.extend(self.policy.warnings());
+        found
+    }
+
+    /// Services and stores that are away.
+    pub fn outages(&self) -> Vec<Problem> {
+        let mut found = Vec::new();
         let keystone = self.auth.tokens().map(|tokens| tokens.keystone());
         if keystone.is_some_and(|keystone| keystone.is_failing()) {
             let what = "the identity service cannot be asked: requests with new tokens are 503";

@@ -323,6 +323,26 @@ metrics! {
         "Steps of a worker that went well";
     worker_failures: Family<WorkerLabels, Counter> = "worker_failures_total",
         "Those that failed";
+    worker_bytes: Family<WorkerLabels, Counter> = "worker_bytes_total",
+        "Bytes that its steps have read or moved";
+    worker_items: Family<WorkerLabels, Counter> = "worker_items_total",
+        "Items that they have seen to";
+    worker_passes: Family<WorkerLabels, Counter> = "worker_passes_total",
+        "Its passes that have ended";
+    worker_found: Family<WorkerLabels, Counter> = "worker_found_total",
+        "Things that it has found to be wrong or to do";
+    worker_healed: Family<WorkerLabels, Counter> = "worker_healed_total",
+        "Those that it has put right";
+    worker_backlog: Family<WorkerLabels, Gauge> = "worker_backlog_items",
+        "Things that wait for it";
+    worker_backlog_age: Family<WorkerLabels, Gauge> = "worker_backlog_age_seconds",
+        "How long the oldest of them has waited";
+    worker_quarantined: Family<WorkerLabels, Gauge> = "worker_quarantined_items",
+        "Things that have failed workers.quarantine_after times in a row";
+    worker_last_pass: Family<WorkerLabels, Gauge> = "worker_last_pass_timestamp_seconds",
+        "When its last pass ended; 0: none has";
+    worker_dry_run: Family<WorkerLabels, Gauge> = "worker_dry_run",
+        "1: an operator has told it to change nothing";
     worker_paused: Family<WorkerLabels, Gauge> = "worker_paused",
         "1: an operator has paused it";
     audit_bytes: Counter = "audit_bytes_total",

@@ -238,6 +238,7 @@ impl Node {
                 stopping: stopping.clone(),
                 disks: Disks::of(&app.config).and(&app.stores),
                 saving: tokio::sync::Mutex::default(),
+                examining: crate::admin::doctor::places(),
                 workers: workers.controls(),
             };
             Running::start(

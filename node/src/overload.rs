@@ -1,6 +1,6 @@
 //! Whether the node has more to do than it can. A task that has nothing to do tells how long work waits for a
 //! processor; while that is too long, new downloads are refused at once, so that those that run end in time
-//! and not all too late.
+//! and not all too late. It also tells how busy clients keep the node, so that workers give way long before that.
 
 use std::{
     sync::{
@@ -34,6 +34,10 @@ pub(crate) struct Overload {
     late: AtomicU64,
     /// The last look was too late, and the one before was a sign of it.
     over: AtomicBool,
+    /// Microseconds that requests have taken which were answered since the last look.
+    served: AtomicU64,
+    /// Thousandths of requests and transfers that were in progress at once, lately.
+    clients: AtomicU64,
 }
 
 impl Default for Overload {
@@ -43,6 +47,8 @@ impl Default for Overload {
             due: AtomicU64::new(u64::MAX),
             late: AtomicU64::new(0),
             over: AtomicBool::new(false),
+            served: AtomicU64::new(0),
+            clients: AtomicU64::new(0),
         }
     }
 }
@@ -67,6 +73,27 @@ impl Overload {
     /// How late the last look was.
     pub(crate) fn lateness(&self) -> Duration {
         Duration::from_millis(self.late.load(Ordering::Relaxed))
+    }
+
+    /// A request was answered after so long.
+    pub(crate) fn note_request(&self, took: Duration) {
+        // What took longer has waited, or is counted as a transfer.
+        let micros = took.min(LOOK_EVERY).as_micros() as u64;
+        self.served.fetch_add(micros, Ordering::Relaxed);
+    }
+
+    /// How busy clients keep the node: 0 without any, a half with one at a time, and towards 1 with many.
+    pub(crate) fn load(&self) -> f64 {
+        let clients = self.clients.load(Ordering::Relaxed) as f64 / 1000.0;
+        clients / (clients + 1.0)
+    }
+
+    /// Once for each look. It rises at once, and is forgotten within a second or two.
+    fn count_clients(&self, transfers: usize) {
+        let requests = self.served.swap(0, Ordering::Relaxed) / LOOK_EVERY.as_millis() as u64;
+        let before = self.clients.load(Ordering::Relaxed);
+        let clients = (requests + transfers as u64 * 1000).max(before * 2 / 3);
+        self.clients.store(clients, Ordering::Relaxed);
     }
 
     /// Nobody looks any more.
@@ -94,6 +121,7 @@ pub(crate) async fn watch(app: Arc<App>, stopping: CancellationToken) {
     loop {
         let most = app.config.limits.max_lateness;
         let due = overload.begin + overload.look(overload.begin.elapsed(), most);
+        overload.count_clients(app.upload_slots.running() + app.download_slots.running());
         if overload.refuses(most)
             && let Some(count) = said.say(Instant::now())
         {
@@ -153,6 +181,18 @@ mod tests {
         overload.forget();
         assert!(!refuses(20_000));
         assert!(!overload.refuses_at(after(9000), Duration::ZERO));
+    }
+
+    #[test]
+    fn requests_and_transfers_are_load_until_they_are_forgotten() {
+        let overload = Overload::default();
+        (0..50).for_each(|_| overload.note_request(after(2)));
+        overload.count_clients(0);
+        assert_eq!(overload.load(), 0.5);
+        overload.count_clients(3);
+        assert_eq!(overload.load(), 0.75);
+        (0..20).for_each(|_| overload.count_clients(0));
+        assert_eq!(overload.load(), 0.0);
     }
 
     #[test]

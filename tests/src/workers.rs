@@ -20,7 +20,12 @@ impl Node {
         let passes = |status: &Value| status["report"]["passes"].as_u64();
         let done = passes(&self.worker("store-auditor", |_| true).await);
         run.send().await.expect(200);
-        let findings = |status: &Value| status["report"]["findings"].as_array().unwrap().clone();
+        let findings = |status: &Value| {
+            status["report"]["details"]["findings"]
+                .as_array()
+                .unwrap()
+                .clone()
+        };
         let is_done = |status: &Value| {
             passes(status) > done
                 && findings(status)

@@ -1,4 +1,4 @@
-//! `GET /workers` and `/workers/{name}`; `POST /workers/{name}/run`, `/pause` and `/resume`.
+//! `GET /workers` and `/workers/{name}`; `POST /workers/{name}/run`, `/pause`, `/resume` and `/set?key=value&…`.
 //!
 //! The listener asks for no password and may be open to who collects metrics, so orders are taken from this machine only.
 
@@ -13,12 +13,15 @@ use axum::{
 };
 use glimpse_registry::{Error, outcome::Rejection};
 use http::{StatusCode, header};
+use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
 use super::{Admin, json as answer, refusal};
 use crate::{
+    api::timestamp,
+    config::values::parse_size,
     serve::Client,
-    workers::{Control, notes},
+    workers::{Control, Settings, notes},
 };
 
 pub(super) async fn list(State(admin): State<Arc<Admin>>) -> Response {
@@ -37,11 +40,7 @@ pub(super) async fn order(
     Path((name, order)): Path<(String, String)>,
     request: Request,
 ) -> Response {
-    let client = request.extensions().get::<Client>();
-    let is_near =
-        client.is_some_and(|client| is_near(client.address(), &admin.app.config.admin.listen));
-    // What has an origin was sent by a page in a browser.
-    if !is_near || request.headers().contains_key(header::ORIGIN) {
+    if !is_operator(&admin, &request) {
         return refusal(
             StatusCode::FORBIDDEN,
             "workers take orders from their own machine only",
@@ -65,10 +64,21 @@ pub(super) async fn order(
         }
         "pause" => notes::set_paused(registry, &name, true).await,
         "resume" => notes::set_paused(registry, &name, false).await,
+        "set" => {
+            let query = request.uri().query().unwrap_or_default().to_owned();
+            // So that what was set through another node is not undone.
+            if let Err(error) = registry.read().await {
+                return refusal(StatusCode::SERVICE_UNAVAILABLE, error);
+            }
+            match changed(notes::settings(registry, &name), &query, worker) {
+                Ok(settings) => notes::set(registry, &name, &settings).await,
+                Err(why) => return refusal(StatusCode::BAD_REQUEST, why),
+            }
+        }
         _ => {
             return refusal(
                 StatusCode::NOT_FOUND,
-                "the orders are run, pause and resume",
+                "the orders are run, pause, resume and set",
             );
         }
     };
@@ -83,6 +93,56 @@ pub(super) async fn order(
         ),
         Err(error) => refusal(StatusCode::SERVICE_UNAVAILABLE, error),
     }
+}
+
+/// The settings with what a query says. An empty value takes a setting back.
+fn changed(mut settings: Settings, query: &str, worker: &Control) -> Result<Settings, String> {
+    let keys = [
+        ("rate", worker.pace.rate.is_some()),
+        ("items_per_second", worker.pace.items_per_second.is_some()),
+        ("window", worker.can_pause),
+        ("dry_run", worker.can_dry_run),
+    ];
+    let heeded = Vec::from_iter(keys.iter().filter(|(_, is)| *is).map(|(key, _)| *key));
+    for pair in query.split('&') {
+        let pair = percent_decode_str(pair).decode_utf8_lossy();
+        let (key, value) = pair
+            .split_once('=')
+            .ok_or_else(|| format!("{pair:?} is not key=value"))?;
+        let value = Some(value).filter(|value| !value.is_empty());
+        let wrong = |why: String| format!("{key}: {why}");
+        match heeded.iter().copied().find(|heeded| *heeded == key) {
+            Some("rate") => settings.rate = value.map(parse_size).transpose().map_err(wrong)?,
+            Some("items_per_second") => {
+                let count = value.map(str::parse).transpose();
+                settings.items_per_second = count.map_err(|_| wrong("no whole number".into()))?;
+            }
+            Some("window") => {
+                let window = value.map(|value| value.to_owned().try_into());
+                settings.window = window.transpose().map_err(wrong)?;
+            }
+            Some("dry_run") => {
+                let is_dry = value.unwrap_or("false").parse();
+                settings.dry_run = is_dry.map_err(|_| wrong("neither true nor false".into()))?;
+            }
+            _ if heeded.is_empty() => return Err(format!("{} has no settings", worker.name)),
+            _ => {
+                return Err(wrong(format!(
+                    "{} heeds only {}",
+                    worker.name,
+                    heeded.join(", ")
+                )));
+            }
+        }
+    }
+    Ok(settings)
+}
+
+/// Whether a request is from this machine, and not from a page in a browser: that would have an origin.
+pub(super) fn is_operator(admin: &Admin, request: &Request) -> bool {
+    let client = request.extensions().get::<Client>();
+    client.is_some_and(|client| is_near(client.address(), &admin.app.config.admin.listen))
+        && !request.headers().contains_key(header::ORIGIN)
 }
 
 /// Who connects to an address of his own machine comes from that address.
@@ -109,11 +169,19 @@ fn unknown(admin: &Admin) -> Response {
 }
 
 fn tell<'a>(admin: &Admin, workers: impl Iterator<Item = &'a Arc<Control>>) -> Response {
+    let (registry, now) = (&admin.app.registry, admin.app.registry.clock());
     let told = workers.map(|worker| {
-        let mut told = json!(worker.status());
+        let (status, set) = (worker.status(), notes::settings(registry, worker.name));
+        let pace = worker.pace.with(&set);
+        let mut told = json!(status);
+        told["report"]["backlog_age_seconds"] = json!(status.report.backlog_age(now).as_secs());
+        told["window_opens"] = json!(pace.window.opens(now).map(timestamp::text));
+        told["pace"] = json!(pace);
+        told["configured_pace"] = json!(worker.pace);
+        told["dry_run"] = json!(set.dry_run);
         told["name"] = json!(worker.name);
         told["store"] = json!(worker.store);
-        told["paused"] = json!(notes::is_paused(&admin.app.registry, worker.name));
+        told["paused"] = json!(notes::is_paused(registry, worker.name));
         told
     });
     answer(StatusCode::OK, &Value::from_iter(told))

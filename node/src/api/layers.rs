@@ -208,9 +208,11 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
             error.render(accept.as_ref())
         }
     };
+    let took = line.elapsed();
+    api.app.overload.note_request(took);
     api.app
         .metrics
-        .request(line.route, &method, response.status(), line.elapsed());
+        .request(line.route, &method, response.status(), took);
     // Another node may have done the work, and has its own for it.
     response.headers_mut().entry(REQUEST_ID).or_insert(id);
     if let Some(granted) = granted {

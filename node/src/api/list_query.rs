@@ -146,6 +146,15 @@ pub(super) fn parse(query: &str, scope: Scope, limits: &Limits) -> Result<Listin
     Ok(Listing { query, parameters })
 }
 
+/// The query of a set of images in the configuration: the active ones that an admin finds by that query string.
+pub(crate) fn of_set(set: &str, limits: &Limits) -> Result<ListQuery, BadQuery> {
+    let whole = format!("limit={}&{set}", limits.api_limit_max);
+    let mut query = parse(&whole, Scope::Admin { project: None }, limits)?.query;
+    query.filters.push(Filter::Status(vec![Status::Active]));
+    (query.marker, query.weight) = (None, usize::MAX);
+    Ok(query)
+}
+
 /// Images on a page that is put together at once, and values that are looked up for it.
 const SHORT: usize = 100;
 

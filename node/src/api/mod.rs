@@ -22,7 +22,7 @@ mod images;
 mod import;
 mod info;
 mod layers;
-mod list_query;
+pub(crate) mod list_query;
 mod locations;
 mod members;
 pub mod memory;

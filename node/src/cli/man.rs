@@ -23,7 +23,8 @@ const EXIT_STATUS: Section = (
         (
             "1",
             "It failed at run time: it could not start or stop in order; for status: the node is \
-             not ready or does not answer; for store check: a step failed.",
+             not ready or does not answer; for store check: a step failed; for doctor: \
+             something is wrong, or was not checked.",
         ),
         ("2", "The configuration or the command is wrong."),
         (
@@ -133,7 +134,7 @@ fn page(command: &Command, out: &mut impl io::Write) -> io::Result<()> {
         _ if asks_a_cloud => &[EXIT_STATUS, CLOUD],
         _ if name.starts_with("glimpse-worker") => &[EXIT_STATUS, ENVIRONMENT, FILES],
         "glimpse" | "serve" => &[EXIT_STATUS, ENVIRONMENT, FILES, SIGNALS],
-        "check" | "status" | "reload" | "list" | "explain" | "store" | "stat" => {
+        "check" | "doctor" | "status" | "reload" | "list" | "explain" | "store" | "stat" => {
             &[EXIT_STATUS, ENVIRONMENT, FILES]
         }
         _ => &[EXIT_STATUS],

@@ -6,6 +6,7 @@ mod cache;
 mod check;
 mod client;
 mod cluster;
+mod doctor;
 mod from_glance;
 mod image;
 mod man;
@@ -86,8 +87,11 @@ enum Command {
     Cache(cache::CacheCommand),
     /// List the stores of a configuration, prove that they work, or look at a location; no node has to run
     Store(store::StoreCommand),
-    /// Show the background work of a running node, have it done now, or pause it
+    /// Show the background work of a running node, have it done now, pause it, or set its pace
     Worker(worker::WorkerCommand),
+    /// Have a running node do all its checks at once, and say what is wrong and what would be done; changes
+    /// nothing; exit code 1 if anything is wrong
+    Doctor(doctor::DoctorCommand),
     /// List, show and cancel tasks
     Task(task::TaskCommand),
     /// Load metadata definitions from files into a running node, or write them to files
@@ -160,6 +164,7 @@ pub fn run(cli: &Cli) -> ExitCode {
         Command::Cache(command) => cache::run(command),
         Command::Store(command) => store::run(command),
         Command::Worker(command) => worker::run(command),
+        Command::Doctor(command) => doctor::run(command),
         Command::Task(command) => task::run(command),
         Command::Metadefs(command) => metadefs::run(command),
         Command::Config(ConfigCommand::FromGlance { files }) => from_glance::run(files),

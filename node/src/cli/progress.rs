@@ -24,11 +24,18 @@ pub(super) fn bytes(total: Option<u64>) -> ProgressBar {
     styled(bar, template)
 }
 
+/// For work of which only its message tells how far it is.
+pub(super) fn spinner() -> ProgressBar {
+    let bar = styled(ProgressBar::no_length(), "{spinner} {elapsed} {msg}");
+    bar.enable_steady_tick(LOOK);
+    bar
+}
+
 /// Follows what a server works on until `look` gives its end. The work goes on whether the server answers or not.
 pub(super) async fn follow<T>(
     look: impl AsyncFn(&ProgressBar) -> Result<Option<T>, String>,
 ) -> Result<T, String> {
-    let bar = styled(ProgressBar::no_length(), "{spinner} {elapsed} {msg}");
+    let bar = spinner();
     let mut answered = Instant::now();
     loop {
         match look(&bar).await {
@@ -37,7 +44,6 @@ pub(super) async fn follow<T>(
             Err(cause) if answered.elapsed() > PATIENCE => return Err(cause),
             Err(_) => {}
         }
-        bar.tick();
         tokio::time::sleep(LOOK).await;
     }
 }

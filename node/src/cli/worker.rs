@@ -1,8 +1,9 @@
 //! `glimpse worker`: the background work of a running node, through its admin listener.
 
-use std::process::ExitCode;
+use std::{process::ExitCode, time::Duration};
 
 use clap::{Args, Subcommand};
+use indicatif::HumanBytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
@@ -11,7 +12,7 @@ use super::{
     output::{Output, columns, fail, print, print_json},
     status,
 };
-use crate::config::Config;
+use crate::config::{Config, values::show_duration};
 
 #[derive(Debug, Args)]
 pub(super) struct WorkerCommand {
@@ -35,6 +36,15 @@ enum Action {
     Pause(Name),
     /// End its pause
     Resume(Name),
+    /// Change how one works on all nodes, whoever restarts meanwhile
+    Set {
+        #[command(flatten)]
+        name: Name,
+        /// rate=64MiB, items_per_second=100 (of each node; 0: no bound), window='* 0-5 * * *' (cron, in UTC),
+        /// dry_run=true; KEY= goes back to the configuration
+        #[arg(required = true, value_name = "KEY=VALUE")]
+        settings: Vec<String>,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -46,15 +56,19 @@ struct Name {
 
 impl Action {
     fn request(&self) -> String {
+        let encoded = |text: &String| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
         let (method, Name { name }, order) = match self {
             Self::List => return "GET /workers".to_owned(),
-            Self::Show(name) => ("GET", name, ""),
-            Self::Run(name) => ("POST", name, "/run"),
-            Self::Pause(name) => ("POST", name, "/pause"),
-            Self::Resume(name) => ("POST", name, "/resume"),
+            Self::Show(name) => ("GET", name, String::new()),
+            Self::Run(name) => ("POST", name, "/run".to_owned()),
+            Self::Pause(name) => ("POST", name, "/pause".to_owned()),
+            Self::Resume(name) => ("POST", name, "/resume".to_owned()),
+            Self::Set { name, settings } => {
+                let query = Vec::from_iter(settings.iter().map(encoded)).join("&");
+                ("POST", name, format!("/set?{query}"))
+            }
         };
-        let name = utf8_percent_encode(name, NON_ALPHANUMERIC);
-        format!("{method} /workers/{name}{order}")
+        format!("{method} /workers/{}{order}", encoded(name))
     }
 }
 
@@ -69,21 +83,10 @@ pub(super) fn run(command: &WorkerCommand) -> ExitCode {
     };
     let text = match command.output.output {
         Output::Json => return print_json(&workers, 0),
-        Output::Table if matches!(command.action, Action::Show(_)) => {
+        Output::Table if matches!(command.action, Action::Show(_) | Action::Set { .. }) => {
             Vec::from_iter(workers.into_iter().map(whole)).join("\n")
         }
-        Output::Table => table(
-            &workers,
-            &[
-                "name",
-                "store",
-                "activity",
-                "paused",
-                "steps",
-                "failures",
-                "last_error",
-            ],
-        ),
+        Output::Table => list(&workers),
     };
     print(text.as_bytes(), 0)
 }
@@ -93,8 +96,59 @@ fn ask(config: &Config, request: &str) -> Result<Vec<Value>, (u8, String)> {
     let patience = status::PATIENCE + config.registry.timeout;
     match status::call(config, request, patience).map_err(|cause| (1, cause))? {
         (200, Value::Array(workers)) => Ok(workers),
-        (404, answer) => Err((USAGE, cell(&answer["error"]))),
+        (400 | 404, answer) => Err((USAGE, cell(&answer["error"]))),
         (_, answer) => Err((1, cell(&answer["error"]))),
+    }
+}
+
+/// A line for each worker.
+fn list(workers: &[Value]) -> String {
+    let head = "NAME STORE STATE LAST_PASS NEXT_PASS FOUND HEALED BACKLOG RATE LAST_ERROR";
+    let row = |worker: &Value| {
+        let report = &worker["report"];
+        vec![
+            cell(&worker["name"]),
+            cell(&worker["store"]),
+            state(worker),
+            cell(&report["last_pass"]),
+            cell(&report["next_pass"]),
+            cell(&report["found"]),
+            cell(&report["healed"]),
+            backlog(report),
+            rate(&worker["per_second"]),
+            cell(&worker["last_error"]),
+        ]
+    };
+    let head = head.split(' ').map(str::to_owned).collect();
+    columns(&Vec::from_iter(
+        [head].into_iter().chain(workers.iter().map(row)),
+    ))
+}
+
+fn state(worker: &Value) -> String {
+    let mut state = cell(&worker["activity"]);
+    if worker["paused"] == true && state != "paused" {
+        state += ", pausing";
+    }
+    if worker["dry_run"] == true {
+        state += ", dry run";
+    }
+    state
+}
+
+fn backlog(report: &Value) -> String {
+    let count = cell(&report["backlog"]);
+    match report["backlog_age_seconds"].as_u64() {
+        None | Some(0) => count,
+        Some(age) => format!("{count} ({})", show_duration(Duration::from_secs(age))),
+    }
+}
+
+fn rate(per_second: &Value) -> String {
+    match (per_second["bytes"].as_u64(), per_second["items"].as_u64()) {
+        (Some(bytes @ 1..), _) => format!("{}/s", HumanBytes(bytes)),
+        (_, Some(items @ 1..)) => format!("{items}/s"),
+        _ => "-".to_owned(),
     }
 }
 
@@ -102,27 +156,23 @@ fn ask(config: &Config, request: &str) -> Result<Vec<Value>, (u8, String)> {
 fn whole(mut worker: Value) -> String {
     let report = worker.get_mut("report").and_then(Value::as_object_mut);
     let findings = match report.and_then(|report| report.remove("findings")) {
-        Some(Value::Array(all)) if all.is_empty() => "\nno findings\n".to_owned(),
-        Some(Value::Array(all)) => {
-            format!(
-                "\n{}",
-                table(&all, &["image", "store", "defect", "certainty", "since"])
-            )
-        }
-        _ => String::new(),
+        Some(Value::Array(all)) if !all.is_empty() => findings(&all),
+        _ => "no findings\n".to_owned(),
     };
-    status::table(&worker) + &findings
+    format!("{}\n{findings}", status::table(&worker))
 }
 
-fn table(things: &[Value], keys: &[&str]) -> String {
-    let head = keys.iter().map(|key| key.to_uppercase()).collect();
-    let row = |thing: &Value| keys.iter().map(|key| cell(&thing[key])).collect();
+/// A line for each.
+pub(super) fn findings(all: &[Value]) -> String {
+    let keys = ["subject", "wrong", "remedy"];
+    let head = keys.map(str::to_uppercase).to_vec();
+    let row = |finding: &Value| keys.map(|key| cell(&finding[key])).to_vec();
     columns(&Vec::from_iter(
-        [head].into_iter().chain(things.iter().map(row)),
+        [head].into_iter().chain(all.iter().map(row)),
     ))
 }
 
-fn cell(value: &Value) -> String {
+pub(super) fn cell(value: &Value) -> String {
     match value.as_str() {
         Some(text) => text.to_owned(),
         None if value.is_null() => "-".to_owned(),

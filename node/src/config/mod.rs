@@ -11,6 +11,7 @@ mod keystone;
 mod listener;
 mod live;
 mod remote;
+mod schedule;
 mod schema;
 mod sections;
 #[cfg(test)]
@@ -37,11 +38,13 @@ pub use listener::{CorsConfig, Tls};
 pub use live::Live;
 pub(crate) use live::is_live;
 pub use remote::{RemoteConfig, RemoteContent};
+pub use schedule::{Schedule, Window};
 pub(crate) use schema::{changed_keys, nearest};
 pub use sections::{
-    AdminConfig, ApiConfig, AuthConfig, AuthMode, CacheConfig, ClusterConfig, ClusterTls,
-    ImageFormatConfig, Limits, LocationsConfig, LogConfig, LogFormat, NodeConfig, OutboundConfig,
-    ReaperConfig, RegistryConfig, StoreAuditorConfig, StoreCache, StoreConfig, WorkersConfig,
+    AdminConfig, ApiConfig, AuthConfig, AuthMode, CacheConfig, CleanerConfig, ClusterConfig,
+    ClusterTls, ImageFormatConfig, Limits, LocationsConfig, LogConfig, LogFormat, NodeConfig,
+    OutboundConfig, PrefetcherConfig, ReaperConfig, RegistryConfig, StoreAuditorConfig, StoreCache,
+    StoreConfig, WorkersConfig,
 };
 pub use unbuilt::{EdgeConfig, UriFilter};
 

@@ -24,4 +24,6 @@ pub use node::{AdminConfig, NodeConfig};
 pub use outbound::{LocationsConfig, OutboundConfig};
 pub use registry::RegistryConfig;
 pub use store::{StoreCache, StoreConfig};
-pub use workers::{ReaperConfig, StoreAuditorConfig, WorkersConfig};
+pub use workers::{
+    CleanerConfig, PrefetcherConfig, ReaperConfig, StoreAuditorConfig, WorkersConfig,
+};

@@ -6,9 +6,10 @@
 
 use std::{sync::Arc, time::Duration};
 
+use glimpse_registry::image::Timestamp;
 use tokio::time::Instant;
 
-use super::{Progress, StepError, Worker};
+use super::{Pace, Progress, Report, StepError, Work, Worker};
 use crate::{app::App, config::CacheConfig};
 
 /// The shortest pause; what is due after it is audited in one go.
@@ -23,7 +24,8 @@ pub struct CacheAuditor {
     walk: Walk,
     /// Bytes a second.
     rate: u64,
-    pause: Duration,
+    passes: u64,
+    last_pass: Option<Timestamp>,
     too_slow: bool,
 }
 
@@ -41,7 +43,8 @@ impl CacheAuditor {
             app,
             walk: Walk::new(audit_interval, Instant::now()),
             rate: audit_rate,
-            pause: PAUSE,
+            passes: 0,
+            last_pass: None,
             too_slow: false,
         })
     }
@@ -85,20 +88,46 @@ impl Worker for CacheAuditor {
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         let now = Instant::now();
-        let cache = &self.app.cache;
+        let (cache, begun) = (&self.app.cache, self.walk.begun);
         let due = self.walk.due(now, cache.places(), || cache.is_waited_for());
+        if self.walk.begun != begun {
+            self.passes += 1;
+            self.last_pass = Some(self.app.registry.clock());
+        }
         let bytes = match due {
             0 => 0,
             due => self.audit(due).await,
         };
         self.tell(now);
-        let rest = Duration::from_secs_f64(bytes as f64 / self.rate as f64);
-        self.pause = rest.max(PAUSE);
-        Ok(Progress::Idle)
+        Ok(match bytes {
+            0 => Progress::Idle,
+            bytes => Progress::Did(Work { bytes, items: 0 }),
+        })
     }
 
     async fn wait(&mut self) {
-        tokio::time::sleep(self.pause).await;
+        tokio::time::sleep(PAUSE).await;
+    }
+
+    fn pace(&self) -> Pace {
+        Pace {
+            rate: Some(self.rate),
+            ..Pace::default()
+        }
+    }
+
+    fn report(&self) -> Report {
+        let cache = &self.app.cache;
+        // A damaged chunk is dropped where it is found, by a reader too, and fetched anew when it is wanted.
+        let damaged = cache.stats().corrupt_slots;
+        Report {
+            passes: self.passes,
+            last_pass: self.last_pass,
+            cursor: Some(format!("place {} of {}", self.walk.next, cache.places())),
+            found: damaged,
+            healed: damaged,
+            ..Report::default()
+        }
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use glimpse_registry::{
     View,
     cluster::Node,
+    image::Timestamp,
     task::{Task, TaskKind},
 };
 use tokio::{
@@ -13,7 +14,7 @@ use tokio::{
     time::{Duration, Instant},
 };
 
-use super::{Progress, StepError, Worker};
+use super::{Progress, Report, StepError, Worker};
 use crate::{app::App, jobs::Job};
 
 /// Tasks are looked for so often, and at once when one was made here. No key: the reaper's interval is
@@ -27,6 +28,8 @@ pub struct Importer {
     app: Arc<App>,
     jobs: JoinSet<()>,
     next_sweep: Instant,
+    /// Passes are sweeps of staging, and the backlog is the open tasks of all nodes.
+    report: Report,
 }
 
 impl Importer {
@@ -36,6 +39,7 @@ impl Importer {
             app,
             jobs: JoinSet::new(),
             next_sweep: Instant::now(),
+            report: Report::default(),
         }
     }
 
@@ -49,6 +53,8 @@ impl Importer {
         let is_open = |id| last.task(id).ok()?.map(|task| task.is_open());
         self.app.data.jobs.forget_callers(is_open);
         let open = last.open_tasks()?;
+        self.report.backlog = open.len() as u64;
+        self.report.backlog_since = open.iter().map(|task| task.created_at).min();
         if open.is_empty() {
             return Ok(());
         }
@@ -106,7 +112,17 @@ impl Importer {
                 "removed staged files that nobody needs"
             );
         }
-        self.next_sweep = Instant::now() + self.app.config.workers.reaper.sweep_interval;
+        let (now, interval) = (
+            registry.clock(),
+            self.app.config.workers.reaper.sweep_interval,
+        );
+        self.next_sweep = Instant::now() + interval;
+        let report = &mut self.report;
+        report.passes += 1;
+        report.last_pass = Some(now);
+        report.next_pass = Some(Timestamp(now.0.saturating_add(interval.as_micros() as u64)));
+        report.found += (unfinished + removed) as u64;
+        report.healed = report.found;
         Ok(())
     }
 }
@@ -152,5 +168,12 @@ impl Worker for Importer {
 
     fn hurry(&mut self) {
         self.next_sweep = Instant::now();
+    }
+
+    fn report(&self) -> Report {
+        Report {
+            details: serde_json::json!({"jobs": self.jobs.len()}),
+            ..self.report.clone()
+        }
     }
 }

@@ -6,25 +6,35 @@
 //! functions of facts (`decide.rs`).
 
 pub mod cache_auditor;
+pub mod cleaner;
 pub(crate) mod duty;
+mod findings;
 pub mod importer;
 pub(crate) mod notes;
+mod pace;
 pub mod policy;
 pub mod prefetcher;
 pub mod reaper;
+mod retries;
 mod runner;
 pub mod sharer;
 mod status;
 pub mod store_auditor;
+mod timetable;
 
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{future::Future, sync::Arc};
 
-use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use self::runner::backoff;
-pub use self::status::{Activity, Control, Status};
+use self::runner::{Conditions, backoff};
+pub use self::{
+    findings::{Finding, Report},
+    notes::Settings,
+    pace::{Pace, Work},
+    retries::Retries,
+    status::{Activity, Control, Status},
+};
 use crate::{app::App, stores::health};
 
 /// What a step left.
@@ -32,8 +42,8 @@ use crate::{app::App, stores::health};
 pub enum Progress {
     /// There is more to do now.
     Busy,
-    /// The same, and this step is to last so long with the rest after it.
-    Paced(Duration),
+    /// The same, and this step counts against [`Worker::pace`].
+    Did(Work),
     /// Nothing to do until [`Worker::wait`] returns.
     Idle,
 }
@@ -46,6 +56,8 @@ pub trait Worker: Send + 'static {
     const CAN_PAUSE: bool = true;
     /// Whether the shutdown may break a step off.
     const ONLY_READS: bool = false;
+    /// Whether it changes nothing while `notes::settings(..).dry_run` is set, and reports as findings what it would do.
+    const CAN_DRY_RUN: bool = false;
     /// One bounded piece of work. An error is retried by the runner after a pause.
     fn step(&mut self) -> impl Future<Output = Result<Progress, StepError>> + Send;
     /// Returns when there may be work again. It may be dropped at any point.
@@ -61,9 +73,13 @@ pub trait Worker: Send + 'static {
     fn store(&self) -> Option<&str> {
         None
     }
-    /// What an operator is told of its work.
-    fn report(&self) -> Value {
-        Value::Null
+    /// Its configured bounds. The runner keeps to them, or to those that an operator has set.
+    fn pace(&self) -> Pace {
+        Pace::default()
+    }
+    /// What an operator is told of its work. It is asked after each step.
+    fn report(&self) -> Report {
+        Report::default()
     }
 }
 
@@ -132,8 +148,13 @@ impl WorkersHandle {
         self.controls.push(Arc::clone(&control));
         let (app, shutdown) = (Arc::clone(app), shutdown.clone());
         self.tasks.spawn(async move {
-            let is_paused = || notes::is_paused(&app.registry, W::NAME);
-            runner::run(worker, &app.config.workers, &control, is_paused, &shutdown).await;
+            let conditions = || Conditions {
+                is_paused: notes::is_paused(&app.registry, W::NAME),
+                settings: notes::settings(&app.registry, W::NAME),
+                now: app.registry.clock(),
+                load: app.overload.load(),
+            };
+            runner::run(worker, &app.config.workers, &control, conditions, &shutdown).await;
         });
     }
 }
@@ -151,6 +172,7 @@ pub fn spawn_all(app: &Arc<App>, shutdown: &CancellationToken) -> WorkersHandle 
     handle.spawn(policy, app, shutdown);
     let prefetcher = prefetcher::Prefetcher::new(Arc::clone(app));
     handle.spawn(prefetcher, app, shutdown);
+    handle.spawn(cleaner::Cleaner::new(Arc::clone(app)), app, shutdown);
     if let Some(auditor) = cache_auditor::CacheAuditor::new(Arc::clone(app)) {
         handle.spawn(auditor, app, shutdown);
     }

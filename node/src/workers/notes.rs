@@ -1,8 +1,12 @@
-//! What workers keep in the registry, so that it holds for all nodes and after a restart: who is paused, and how far a
-//! pass is. A note is JSON, so that a field can be added without a new command.
+//! What workers keep in the registry, so that it holds for all nodes and after a restart: who is paused, what an
+//! operator has set, and how far a pass is.
+//!
+//! A note is JSON, so that a field can be added without a new command.
 
 use glimpse_registry::{Registry, Result};
-use serde::{Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use crate::config::Window;
 
 /// The note under a key, as far as this node knows. The default where there is none, or none that can be read.
 pub(super) fn read<T: DeserializeOwned + Default>(registry: &Registry, key: &str) -> T {
@@ -37,4 +41,32 @@ pub(crate) fn is_paused(registry: &Registry, worker: &str) -> bool {
 pub(crate) async fn set_paused(registry: &Registry, worker: &str, paused: bool) -> Result<()> {
     let note = paused.then(|| "{}".to_owned());
     registry.put_note(&pause_key(worker), note).await
+}
+
+/// What `glimpse worker set` has changed for the workers of one name on all nodes. `None`: as configured.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Settings {
+    /// Bytes in a second.
+    pub rate: Option<u64>,
+    /// Items in a second.
+    pub items_per_second: Option<u32>,
+    /// When they work.
+    pub window: Option<Window>,
+    /// They change nothing, and report what they would do.
+    pub dry_run: bool,
+}
+
+fn settings_key(worker: &str) -> String {
+    format!("settings/{worker}")
+}
+
+/// Those of the workers of that name, as far as this node knows.
+pub(crate) fn settings(registry: &Registry, worker: &str) -> Settings {
+    read(registry, &settings_key(worker))
+}
+
+/// Replaces them on all nodes.
+pub(crate) async fn set(registry: &Registry, worker: &str, settings: &Settings) -> Result<()> {
+    write(registry, &settings_key(worker), settings).await
 }

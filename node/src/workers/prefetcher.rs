@@ -7,17 +7,19 @@
 //! file and leaves the room to others; is it lost or damaged, the next location is asked. What fails is tried again
 //! behind the others; after `cache.prefetch_attempts` it is given up, and the listing says why.
 
-use std::sync::Arc;
+mod sets;
+
+use std::{collections::HashMap, sync::Arc};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use glimpse_cache::{CHUNK_SIZE, ChunkName, ChunkRef, Keep, Turn};
 use glimpse_registry::{
-    image::{Image, ImageId},
+    image::{Image, ImageId, Timestamp},
     status::Status,
 };
 use tokio::time::Instant;
 
-use super::{Progress, StepError, Worker};
+use super::{Finding, Pace, Progress, Report, StepError, Work, Worker, timetable::Timetable};
 use crate::{
     app::App,
     data::{
@@ -45,6 +47,13 @@ pub struct Prefetcher {
     /// Of the image that is tried again and again.
     attempts: Vec<(ImageId, u32)>,
     next_save: Instant,
+    /// When the pinned sets are looked up.
+    timetable: Timetable,
+    /// The images in the queue, and since when they are seen there.
+    waiting: HashMap<ImageId, Timestamp>,
+    /// Images that were seen there, and those that were fetched.
+    queued: u64,
+    fetched: u64,
 }
 
 /// The image that is being fetched.
@@ -56,6 +65,8 @@ struct Job {
     near: Option<String>,
     /// The next chunk to look at.
     next: u32,
+    /// What the last step has read.
+    read: u64,
 }
 
 impl Prefetcher {
@@ -66,8 +77,17 @@ impl Prefetcher {
             // `pin` does only if there are any.
             app.cache.pin([]);
         }
+        let mut timetable = Timetable::new(
+            &app.config.workers.prefetcher.schedule,
+            app.registry.clock(),
+        );
+        timetable.hurry();
         Self {
             app,
+            timetable,
+            waiting: HashMap::new(),
+            queued: 0,
+            fetched: 0,
             job: None,
             attempts: Vec::new(),
             next_save: Instant::now(),
@@ -81,7 +101,9 @@ impl Prefetcher {
             self.attempts.clear();
             return Ok(Progress::Idle);
         };
-        match self.advance(id).await? {
+        let advanced = self.advance(id).await?;
+        let bytes = self.job.as_ref().map_or(0, |job| job.read);
+        match advanced {
             Ok(false) => {}
             Ok(true) => {
                 if let Some(Job { known, near, .. }) = self.job.take() {
@@ -89,6 +111,7 @@ impl Prefetcher {
                     let cached = &self.app.data.cached;
                     cached.note_fetched(id, known.name, near, now);
                 }
+                self.fetched += 1;
                 self.app.metrics.cache_prefetched_images.inc();
                 tracing::info!(image.id = %id, "fetched into the cache");
                 self.save().await?;
@@ -98,7 +121,17 @@ impl Prefetcher {
                 return self.failed(id, cause).await;
             }
         }
-        Ok(Progress::Busy)
+        Ok(Progress::Did(Work { bytes, items: 0 }))
+    }
+
+    /// Notes who has come into the queue, and who has left it.
+    fn watch_queue(&mut self) {
+        let (before, now) = (std::mem::take(&mut self.waiting), self.app.registry.clock());
+        for id in self.app.data.cached.queue() {
+            let since = before.get(&id).copied();
+            self.queued += u64::from(since.is_none());
+            self.waiting.insert(id, since.unwrap_or(now));
+        }
     }
 
     /// Fetches the next chunks of an image. `true`: that was all of it. The inner error is of this
@@ -172,6 +205,7 @@ impl Prefetcher {
             locations: Arc::new(locations),
             near,
             next: 0,
+            read: 0,
         })
     }
 
@@ -246,6 +280,8 @@ impl Job {
             }
             self.next += 1;
         }
+        let lengths = wanted.iter().map(|(index, _)| manifest.chunk_len(*index));
+        self.read = lengths.map(u64::from).sum();
         let fetches = wanted.into_iter().map(|(index, name)| {
             let offset = u64::from(index) * u64::from(CHUNK_SIZE);
             let locations = Arc::clone(&self.locations);
@@ -285,11 +321,19 @@ impl Worker for Prefetcher {
             }
             pinned?;
         }
-        self.fetch().await
+        if self.timetable.is_due(self.app.registry.clock()) {
+            sets::follow(&self.app).await?;
+            self.timetable.passed(self.app.registry.clock());
+        }
+        self.watch_queue();
+        let progress = self.fetch().await;
+        self.watch_queue();
+        progress
     }
 
     async fn wait(&mut self) {
-        drop(tokio::time::timeout_at(self.next_save, self.woken()).await);
+        let pass = Instant::now() + self.timetable.rest(self.app.registry.clock());
+        drop(tokio::time::timeout_at(self.next_save.min(pass), self.woken()).await);
     }
 
     async fn woken(&mut self) {
@@ -298,5 +342,53 @@ impl Worker for Prefetcher {
 
     fn hurry(&mut self) {
         self.next_save = Instant::now();
+        self.timetable.hurry();
     }
+
+    fn pace(&self) -> Pace {
+        let config = &self.app.config.workers.prefetcher;
+        Pace {
+            rate: Some(config.rate),
+            window: config.window.clone(),
+            ..Pace::default()
+        }
+    }
+
+    fn report(&self) -> Report {
+        let cursor = |job: &Job| {
+            let (id, chunks) = (job.image.id, job.known.manifest.chunk_count());
+            format!("image {id}: {} of {chunks} chunks", job.next)
+        };
+        Report {
+            cursor: self.job.as_ref().map(cursor),
+            found: self.queued,
+            healed: self.fetched,
+            backlog: self.waiting.len() as u64,
+            backlog_since: self.waiting.values().min().copied(),
+            findings: self
+                .app
+                .data
+                .cached
+                .failures()
+                .into_iter()
+                .map(given_up)
+                .collect(),
+            ..self.timetable.report()
+        }
+    }
+}
+
+/// For `glimpse doctor`: images that are pinned and could not be fetched.
+pub(crate) fn examine(app: &App) -> Vec<Finding> {
+    let (mut failures, pins) = (app.data.cached.failures(), app.data.cached.pins());
+    failures.retain(|failure| pins.contains(&failure.image));
+    failures.into_iter().map(given_up).collect()
+}
+
+fn given_up(failure: cached::Failure) -> Finding {
+    Finding::new(
+        format!("image {}", failure.image),
+        format!("was not fetched into the cache: {}", failure.cause),
+        "see to the cause, then queue it again",
+    )
 }

@@ -2,31 +2,68 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout};
+use glimpse_registry::image::Timestamp;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{Activity, Control, Progress, Status, StepError, Worker};
+use super::{
+    Activity, Control, Progress, Settings, Status, StepError, Work, Worker, pace, status::report_of,
+};
 use crate::config::WorkersConfig;
 
-/// How often a paused worker looks whether it still is. No key: it reads one row.
-const WHILE_PAUSED: Duration = Duration::from_millis(250);
+/// How often a worker that is held back looks whether it still is. No key: it reads two rows.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+/// What decides whether a worker steps now, and how soon again.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Conditions {
+    pub(super) is_paused: bool,
+    pub(super) settings: Settings,
+    pub(super) now: Timestamp,
+    /// How busy clients keep the node, from 0 to 1.
+    pub(super) load: f64,
+}
 
 /// Runs one worker until the shutdown.
 pub(super) async fn run<W: Worker>(
     mut worker: W,
     config: &WorkersConfig,
     control: &Control,
-    is_paused: impl Fn() -> bool,
+    conditions: impl Fn() -> Conditions,
     shutdown: &CancellationToken,
 ) {
     let mut hurried = control.hurried.subscribe();
+    // From an operator's `run` until there is nothing left to do, the window does not count.
+    let mut is_on_order = false;
+    let (mut pace, mut paid_at) = (control.pace.clone(), Instant::now());
     while !shutdown.is_cancelled() {
-        if W::CAN_PAUSE && is_paused() {
-            control.status.lock().activity = Activity::Paused;
-            shutdown.run_until_cancelled(sleep(WHILE_PAUSED)).await;
+        let found = conditions();
+        let wanted = control.pace.with(&found.settings);
+        if wanted != pace {
+            // What is owed by a bound that was too tight is forgiven.
+            (pace, paid_at) = (wanted, Instant::now());
+        }
+        is_on_order |= *control.hurried.borrow();
+        let held = match W::CAN_PAUSE {
+            true if found.is_paused => Some(Activity::Paused),
+            true if !is_on_order && !pace.window.is_open(found.now) => {
+                Some(Activity::OutsideWindow)
+            }
+            _ => None,
+        };
+        let look_again = Instant::now() + LOOK_EVERY;
+        if let Some(activity) = held {
+            control.status.lock().activity = activity;
+            shutdown.run_until_cancelled(sleep_until(look_again)).await;
+            continue;
+        }
+        if paid_at > Instant::now() {
+            let until = paid_at.min(look_again);
+            shutdown.run_until_cancelled(sleep_until(until)).await;
             continue;
         }
         if control.hurried.send_replace(false) {
+            is_on_order = true;
             worker.hurry();
         }
         control.status.lock().activity = Activity::Working;
@@ -35,14 +72,26 @@ pub(super) async fn run<W: Worker>(
             result = worker.step() => result,
             () = shutdown.cancelled(), if W::ONLY_READS => break,
         };
-        control.status.lock().report = worker.report();
-        let pause = note(&mut control.status.lock(), &result, begun.elapsed(), config);
+        let work = match result {
+            Ok(Progress::Did(work)) => work,
+            Ok(Progress::Busy | Progress::Idle) | Err(_) => Work::default(),
+        };
+        control.meter.lock().add(work);
+        paid_at = pace::paid_at(paid_at, begun, pace.time_for(work));
+        is_on_order &= matches!(result, Ok(Progress::Busy | Progress::Did(_)));
+        // What must not be paused does not give way either.
+        let load = if W::CAN_PAUSE { found.load } else { 0.0 };
+        let rest = pace::rest(begun.elapsed(), load, config);
+        control.status.lock().report = report_of(&worker);
+        let pause = note(&mut control.status.lock(), &result, rest, config);
         if let Err(error) = &result {
             tracing::warn!(worker = W::NAME, %error, "a step failed and will be tried again");
         }
         let wait = async {
             match (pause, result) {
                 (None, _) => worker.wait().await,
+                // A timer would make a millisecond of it.
+                (Some(Duration::ZERO), Ok(_)) => tokio::task::yield_now().await,
                 (Some(pause), Ok(_)) => sleep(pause).await,
                 (Some(pause), Err(_)) => {
                     // Not at once: what failed is in the step again.
@@ -68,7 +117,7 @@ pub(super) async fn run<W: Worker>(
 fn note(
     status: &mut Status,
     result: &Result<Progress, StepError>,
-    took: Duration,
+    rest: Duration,
     config: &WorkersConfig,
 ) -> Option<Duration> {
     match result {
@@ -76,12 +125,7 @@ fn note(
             status.steps += 1;
             status.failures_in_a_row = 0;
             status.activity = Activity::Waiting;
-            let rest = took.saturating_mul(config.rest).min(config.max_rest);
-            match progress {
-                Progress::Busy => Some(rest),
-                Progress::Paced(time) => Some(time.saturating_sub(took).max(rest)),
-                Progress::Idle => None,
-            }
+            (*progress != Progress::Idle).then_some(rest)
         }
         Err(error) => {
             status.failures += 1;
@@ -114,6 +158,7 @@ mod tests {
     use tokio::sync::Notify;
 
     use super::*;
+    use crate::workers::Pace;
 
     #[test]
     fn the_backoff_doubles_up_to_its_bound() {
@@ -150,24 +195,105 @@ mod tests {
             note(&mut status, &Ok(Progress::Busy), took, &config),
             Some(took)
         );
-        let long = Duration::from_secs(3600);
-        assert_eq!(
-            note(&mut status, &Ok(Progress::Busy), long, &config),
-            Some(config.max_rest)
-        );
         assert_eq!(note(&mut status, &Ok(Progress::Idle), took, &config), None);
-        assert_eq!((status.steps, status.failures_in_a_row), (3, 0));
+        assert_eq!((status.steps, status.failures_in_a_row), (2, 0));
         assert_eq!(status.activity, Activity::Waiting);
     }
 
-    #[test]
-    fn a_paced_step_lasts_its_time_and_a_slow_one_rests_all_the_same() {
-        let (config, ms) = (WorkersConfig::default(), Duration::from_millis);
-        for (took, pause) in [(10, 90), (70, 70), (300, 300)] {
-            let paced = Ok(Progress::Paced(ms(100)));
+    /// Does so many steps of a millisecond and of 100 bytes, with a bound of 40,000 bytes in a second.
+    struct Steady(u32);
+
+    impl Worker for Steady {
+        const NAME: &'static str = "steady";
+        async fn step(&mut self) -> Result<Progress, StepError> {
+            let Some(left) = self.0.checked_sub(1) else {
+                return Ok(Progress::Idle);
+            };
+            self.0 = left;
+            sleep(Duration::from_millis(1)).await;
+            Ok(Progress::Did(Work {
+                bytes: 100,
+                items: 1,
+            }))
+        }
+        async fn wait(&mut self) {
+            self.0 = u32::MAX;
+            sleep(Duration::from_secs(1)).await;
+        }
+        fn pace(&self) -> Pace {
+            Pace {
+                rate: Some(40_000),
+                ..Pace::default()
+            }
+        }
+    }
+
+    /// How it is after 20 seconds, of a clock that the test owns.
+    async fn after_a_while(
+        worker: Steady,
+        is_hurried: bool,
+        conditions: impl Fn() -> Conditions,
+    ) -> Status {
+        let (control, config) = (Control::of(&worker), WorkersConfig::default());
+        control.hurried.send_replace(is_hurried);
+        let never = CancellationToken::new();
+        let running = run(worker, &config, &control, conditions, &never);
+        assert!(timeout(Duration::from_secs(20), running).await.is_err());
+        control.status()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn short_steps_reach_the_bound_that_holds_and_give_way_to_clients_without_stopping() {
+        for (rate, items_per_second, load, expected) in [
+            (None, None, 0.0, 400),
+            (Some(30_000), None, 0.0, 300),
+            (None, Some(70), 0.0, 70),
+            (Some(0), None, 0.0, 1000),
+            (None, None, 1.0, 47),
+        ] {
+            let conditions = || Conditions {
+                settings: Settings {
+                    rate,
+                    items_per_second,
+                    ..Settings::default()
+                },
+                load,
+                ..Conditions::default()
+            };
+            let status = after_a_while(Steady(u32::MAX), false, conditions).await;
+            for measured in [status.done.items / 20, status.per_second.bytes / 100] {
+                assert!(
+                    measured.abs_diff(expected) <= 2,
+                    "{measured}, not {expected}"
+                );
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_bound_that_was_too_tight_holds_nothing_up_once_it_is_lifted() {
+        let begun = Instant::now();
+        let conditions = || {
+            let mut conditions = Conditions::default();
+            conditions.settings.rate = (begun.elapsed().as_secs() < 10).then_some(1);
+            conditions
+        };
+        let status = after_a_while(Steady(u32::MAX), false, conditions).await;
+        assert!((3800..4100).contains(&status.done.items), "{status:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn outside_its_window_a_worker_does_only_what_an_operator_has_it_run() {
+        for (is_hurried, items) in [(false, 0), (true, 5)] {
+            let conditions = || {
+                let mut conditions = Conditions::default();
+                conditions.settings.window = Some("* 1 * * *".to_owned().try_into().unwrap());
+                conditions
+            };
+            let status = after_a_while(Steady(5), is_hurried, conditions).await;
             assert_eq!(
-                note(&mut Status::default(), &paced, ms(took), &config),
-                Some(ms(pause))
+                (status.activity, status.done.items),
+                (Activity::OutsideWindow, items)
             );
         }
     }
@@ -222,7 +348,7 @@ mod tests {
         control.status.lock().failures_in_a_row = 31;
         let running = tokio::spawn({
             let (control, shutdown) = (Arc::clone(&control), shutdown.clone());
-            async move { run(worker, &config, &control, || false, &shutdown).await }
+            async move { run(worker, &config, &control, Conditions::default, &shutdown).await }
         });
         for round in 1..=3u32 {
             tokio::time::timeout(Duration::from_secs(20), async {

@@ -65,7 +65,7 @@ async fn what_is_lost_cut_or_rotten_is_found_though_the_cache_has_it_and_is_left
     assert_eq!(node.metric("audit_defective_copies").await, 3.0);
     let shown = node.command(&["worker", "show", AUDITOR]).await.stdout;
     assert!(
-        shown.contains(&format!("{lost}  local  missing")),
+        shown.contains(&format!("{lost} in store local  missing")),
         "{shown}"
     );
 
@@ -91,7 +91,7 @@ async fn passes_come_by_themselves_and_confirm_nothing_too_soon_nor_remember_too
     let status = node
         .worker(AUDITOR, |status| passes(status) > before + 2)
         .await;
-    assert_eq!(status["report"]["last_pass"]["defective"], 2);
+    assert_eq!(status["report"]["details"]["last_pass"]["defective"], 2);
     assert_eq!(node.metric("audit_suspected_copies").await, 1.0);
     assert_eq!(node.metric("audit_defective_copies").await, 0.0);
 }
@@ -115,7 +115,7 @@ async fn a_pass_goes_on_after_a_kill_where_it_was() {
     let status = node
         .worker(AUDITOR, |status| status["report"]["passes"] == 1)
         .await;
-    assert_eq!(status["report"]["last_pass"]["sound"], 2);
+    assert_eq!(status["report"]["details"]["last_pass"]["sound"], 2);
     assert_eq!(node.metric("audit_bytes_total").await as usize, 30 * MIB);
 }
 
@@ -132,7 +132,7 @@ async fn each_node_audits_what_lies_on_its_own_disk() {
     for (node, id) in nodes.iter().zip(ids) {
         assert_eq!(node.audit().await, json!({id: "corrupt"}));
         let status = node.worker(AUDITOR, |_| true).await;
-        assert_eq!(status["report"]["last_pass"]["sound"], 1);
+        assert_eq!(status["report"]["details"]["last_pass"]["sound"], 1);
     }
 }
 
@@ -208,4 +208,45 @@ async fn workers_are_listed_and_a_wrong_order_is_told_why() {
         .await
         .expect(403);
     assert_eq!(node.metric("worker_paused").await, 0.0);
+}
+
+#[tokio::test]
+async fn what_is_set_holds_at_once_and_after_a_kill_until_it_is_taken_back() {
+    let mut node = setup().start().await;
+    node.client().active(json!({}), vec![1; 3 * MIB]).await;
+    let set = async |node: &Node, words: &[&str]| {
+        let told = node.command(&[&["worker", "set"], words].concat()).await;
+        (told.code, told.stderr)
+    };
+    for (words, why) in [
+        ([AUDITOR, "rate=fast"], "is no size"),
+        ([AUDITOR, "rate"], "is not key=value"),
+        ([AUDITOR, "window=at night"], "no cron expression"),
+        (["cache-auditor", "dry_run=true"], "heeds only"),
+        (["policy", "window=* * * * *"], "has no settings"),
+    ] {
+        let (code, cause) = set(&node, &words).await;
+        assert!(code == Some(2) && cause.contains(why), "{words:?}: {cause}");
+    }
+
+    // A minute that comes once in 28 years.
+    let seldom = "window=0 0 29 2 +MON";
+    assert_eq!(set(&node, &[AUDITOR, "rate=1", seldom]).await.0, Some(0));
+    node.kill();
+    node.restart().await;
+    let waits = |status: &Value| status["activity"] == "outside_window";
+    let status = node.worker(AUDITOR, waits).await;
+    assert_eq!(status["pace"]["rate"], 1);
+    assert!(status["window_opens"].is_string());
+
+    order(&node, "run", AUDITOR).await;
+    let has_read = |status: &Value| status["done"]["bytes"] != 0;
+    node.worker(AUDITOR, has_read).await;
+    assert_eq!(node.worker(AUDITOR, has_read).await["report"]["passes"], 0);
+    assert_eq!(set(&node, &[AUDITOR, "rate="]).await.0, Some(0));
+    let status = node.worker(AUDITOR, waits).await;
+    assert_eq!(status["report"]["passes"], 1);
+    let metrics = node.admin().get("/metrics").await.text();
+    let line = r#"worker_passes_total{worker="store-auditor",store=""} 1"#;
+    assert!(metrics.contains(line), "{metrics}");
 }

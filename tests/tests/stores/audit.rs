@@ -51,7 +51,9 @@ async fn each_copy_on_a_server_is_audited_by_one_node_and_every_defect_is_found(
         node.client().get("/v2/images").await.expect(200);
         found.extend(node.audit().await.as_object().unwrap().clone());
         let status = node.worker("store-auditor", |_| true).await;
-        sound += status["report"]["last_pass"]["sound"].as_u64().unwrap();
+        sound += status["report"]["details"]["last_pass"]["sound"]
+            .as_u64()
+            .unwrap();
     }
     assert_eq!((found.len(), sound), (9, 6), "{found:?}");
     assert_eq!(Value::from_iter(found), Value::from_iter(expected));
@@ -72,14 +74,14 @@ async fn a_pass_waits_for_a_store_that_is_away_but_not_for_ever() {
         is_up(&node, "s3", false).await;
         node.command(&["worker", "run", "store-auditor"]).await;
         node.worker("store-auditor", |status| {
-            status["report"]["pass"].is_object() || status["report"]["passes"] == 1
+            status["report"]["details"]["pass"].is_object() || status["report"]["passes"] == 1
         })
         .await;
         place.line().mend();
         let status = node
             .worker("store-auditor", |status| status["report"]["passes"] == 1)
             .await;
-        let pass = &status["report"]["last_pass"];
+        let pass = &status["report"]["details"]["last_pass"];
         assert_eq!(pass["unchecked"], unchecked);
         assert_eq!(pass["sound"], 1 - unchecked);
     }

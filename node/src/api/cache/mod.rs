@@ -11,7 +11,7 @@ mod everywhere;
 mod explain;
 mod legacy;
 
-use std::{collections::HashSet, sync::Arc};
+use std::sync::Arc;
 
 use axum::{
     body::Body,
@@ -219,10 +219,7 @@ async fn nodes(
 /// needs no cleaning: each chunk stands for itself, and none is served unproved.
 async fn clean(app: &Arc<App>, context: &Context) -> Result<Response, ApiError> {
     check(app, context, "cache_clean")?;
-    let cached = &app.data.cached;
-    let accounts = cached.accounts().into_iter().map(|(id, _)| id);
-    let failures = cached.failures().into_iter().map(|failure| failure.image);
-    let known: HashSet<ImageId> = accounts.chain(cached.queue()).chain(failures).collect();
+    let known = app.data.cached.known();
     let view = app.registry.read().await?;
     let gone = cached::gone(&view, known)?;
     forget(app, gone).await?;

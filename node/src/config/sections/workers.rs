@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::values;
+use crate::config::{Schedule, Window, values};
 
 /// `[workers]`: the pace of background work.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WorkersConfig {
-    /// After a busy step a worker rests for so many times as long as the step took.
+    /// After a busy step a worker rests for so many times as long as the step took,
     pub rest: u32,
+    /// and up to so many times more while clients keep the node busy.
+    pub rest_under_load: u32,
     /// Longest rest.
     #[serde(with = "values::duration")]
     pub max_rest: Duration,
@@ -21,9 +23,20 @@ pub struct WorkersConfig {
     /// up to this.
     #[serde(with = "values::duration")]
     pub max_backoff: Duration,
+    /// An item that has failed so often in a row is in quarantine:
+    pub quarantine_after: u32,
+    /// it is tried again only after so long.
+    #[serde(with = "values::duration")]
+    pub quarantine: Duration,
+    /// Failing items that a worker remembers at most.
+    pub max_failing: usize,
     /// How long a node of a cluster has what one does for all, without renewing it.
     #[serde(with = "values::duration")]
     pub duty_lease: Duration,
+    /// `[workers.prefetcher]`
+    pub prefetcher: PrefetcherConfig,
+    /// `[workers.cleaner]`
+    pub cleaner: CleanerConfig,
     /// `[workers.reaper]`
     pub reaper: ReaperConfig,
     /// `[workers.store_auditor]`
@@ -33,13 +46,65 @@ pub struct WorkersConfig {
 impl Default for WorkersConfig {
     fn default() -> Self {
         Self {
-            rest: 1,
+            rest: 0,
+            rest_under_load: 20,
             max_rest: Duration::from_secs(5),
             first_backoff: Duration::from_secs(1),
             max_backoff: Duration::from_secs(60),
+            quarantine_after: 10,
+            quarantine: Duration::from_secs(3600),
+            max_failing: 4096,
             duty_lease: Duration::from_secs(30),
+            prefetcher: PrefetcherConfig::default(),
+            cleaner: CleanerConfig::default(),
             reaper: ReaperConfig::default(),
             store_auditor: StoreAuditorConfig::default(),
+        }
+    }
+}
+
+/// `[workers.prefetcher]`
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PrefetcherConfig {
+    /// Bytes that a node fetches in a second at most; 0: no bound.
+    #[serde(with = "values::size")]
+    pub rate: u64,
+    /// When it fetches.
+    pub window: Window,
+    /// Query strings of `GET /v2/images`; the images that they find are pinned.
+    pub pinned_sets: Vec<String>,
+    /// When they are looked up, besides at the start.
+    pub schedule: Schedule,
+}
+
+impl Default for PrefetcherConfig {
+    fn default() -> Self {
+        Self {
+            rate: 0,
+            window: Window::default(),
+            pinned_sets: Vec::new(),
+            schedule: "*/10 * * * *".to_owned().try_into().unwrap_or_default(),
+        }
+    }
+}
+
+/// `[workers.cleaner]`
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CleanerConfig {
+    /// When it looks through the cache.
+    pub schedule: Schedule,
+    /// It drops images that nobody has read for so long, unless they are pinned; 0s: none.
+    #[serde(with = "values::duration_or_zero")]
+    pub max_unread: Duration,
+}
+
+impl Default for CleanerConfig {
+    fn default() -> Self {
+        Self {
+            schedule: "@daily".to_owned().try_into().unwrap_or_default(),
+            max_unread: Duration::ZERO,
         }
     }
 }

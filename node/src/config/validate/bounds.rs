@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use crate::config::{Config, Problem, values::show_size};
+use crate::{
+    api::list_query,
+    config::{Config, Problem, values::show_size},
+};
 
 /// Nodes that work say so every 100 ms.
 const LEAST_PEER_TIMEOUT: Duration = Duration::from_millis(300);
@@ -40,6 +43,11 @@ impl Config {
             ("limits.connections", limits.connections),
             ("limits.concurrent_pages", limits.concurrent_pages),
             ("auth.remote.concurrency", self.auth.remote.concurrency),
+            (
+                "workers.quarantine_after",
+                self.workers.quarantine_after as usize,
+            ),
+            ("workers.max_failing", self.workers.max_failing),
             ("workers.reaper.batch", reaper.batch),
             ("workers.reaper.max_failures", reaper.max_failures),
             ("workers.reaper.max_suspects", reaper.max_suspects),
@@ -120,6 +128,12 @@ impl Config {
             if size < least {
                 let least = show_size(least);
                 found.push(Problem::new(key, format!("must be at least {least}")));
+            }
+        }
+        for set in &self.workers.prefetcher.pinned_sets {
+            if let Err(error) = list_query::of_set(set, limits) {
+                let message = format!("{set:?}: {error}");
+                found.push(Problem::new("workers.prefetcher.pinned_sets", message));
             }
         }
         // Their places are made at the start.

@@ -14,7 +14,7 @@ mod pins;
 mod tests;
 
 use std::{
-    collections::{BTreeMap, HashMap, VecDeque},
+    collections::{BTreeMap, HashMap, HashSet, VecDeque},
     fs, io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -89,6 +89,8 @@ struct State {
     queue: VecDeque<ImageId>,
     /// In the order in which they were pinned.
     pins: Vec<ImageId>,
+    /// Those of them that only a set has pinned.
+    of_sets: HashSet<ImageId>,
     failures: VecDeque<Failure>,
     /// The file is behind.
     changed: bool,
@@ -101,6 +103,8 @@ struct Kept {
     queue: Vec<String>,
     #[serde(default)]
     pinned: Vec<String>,
+    #[serde(default)]
+    of_sets: Vec<String>,
 }
 
 impl Cached {
@@ -115,6 +119,7 @@ impl Cached {
             images,
             queue,
             pinned,
+of_sets,
         } = kept.unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
                 tracing::warn!(path = %path.display(), %error, "hits and the queue of the cache begin anew");
@@ -123,6 +128,7 @@ impl Cached {
                 images: BTreeMap::new(),
                 queue: Vec::new(),
                 pinned: Vec::new(),
+of_sets: Vec::new(),
             }
         });
         let ids = queue.iter().filter_map(|id| id.parse().ok());
@@ -142,6 +148,7 @@ impl Cached {
             accounts: accounts.take(config.accounts).collect(),
             queue,
             pins,
+            of_sets: of_sets.iter().filter_map(|id| id.parse().ok()).collect(),
             ..State::default()
         };
         Self {
@@ -235,6 +242,14 @@ impl Cached {
             || state.pins.contains(&image)
     }
 
+    /// All that are accounted, wait, or were given up.
+    pub fn known(&self) -> HashSet<ImageId> {
+        let state = self.state.lock();
+        let failed = state.failures.iter().map(|failure| &failure.image);
+        let all = state.accounts.keys().chain(&state.queue).chain(failed);
+        all.copied().collect()
+    }
+
     /// The images that are to stay, in the order in which they were pinned.
     pub fn pins(&self) -> Vec<ImageId> {
         self.state.lock().pins.clone()
@@ -247,6 +262,7 @@ impl Cached {
             state.unpin(image);
             return true;
         }
+        state.changed |= state.of_sets.remove(&image);
         let is_new = !state.pins.contains(&image);
         let fits = !is_new || state.pins.len() < self.bounds.0;
         if is_new && fits {
@@ -326,6 +342,7 @@ impl Cached {
         state.changed = true;
         state.accounts.clear();
         state.pins.clear();
+        state.of_sets.clear();
         state.failures.clear();
     }
 
@@ -344,6 +361,7 @@ impl Cached {
                     .collect(),
                 queue: state.queue.iter().map(ImageId::to_string).collect(),
                 pinned: state.pins.iter().map(ImageId::to_string).collect(),
+                of_sets: state.of_sets.iter().map(ImageId::to_string).collect(),
             }
         };
         let written = serde_json::to_string(&kept)
@@ -389,6 +407,7 @@ impl State {
     }
 
     fn unpin(&mut self, image: ImageId) {
+        self.of_sets.remove(&image);
         let before = self.pins.len();
         self.pins.retain(|pinned| *pinned != image);
         self.changed |= self.pins.len() < before;

@@ -8,8 +8,34 @@ use std::collections::HashSet;
 use glimpse_cache::{CHUNK_SIZE, ChunkName};
 use glimpse_registry::{View, image::ImageId};
 
-use super::contents::{manifest_in, with_data};
+use super::{
+    Cached,
+    contents::{manifest_in, with_data},
+};
 use crate::app::App;
+
+impl Cached {
+    /// Whether any image is pinned only because it was in a set.
+    pub fn has_pins_of_sets(&self) -> bool {
+        !self.state.lock().of_sets.is_empty()
+    }
+
+    /// Makes these the images that sets pin; what was pinned by hand stays. Those that were not pinned before.
+    pub fn pin_sets(&self, members: &[ImageId]) -> Vec<ImageId> {
+        let mut state = self.state.lock();
+        let left = state.of_sets.iter().filter(|id| !members.contains(id));
+        for id in Vec::from_iter(left.copied()) {
+            state.unpin(id);
+        }
+        let room = self.bounds.0.saturating_sub(state.pins.len());
+        let new = members.iter().filter(|id| !state.pins.contains(id));
+        let new = Vec::from_iter(new.take(room).copied());
+        state.pins.extend(&new);
+        state.of_sets.extend(&new);
+        state.changed |= !new.is_empty();
+        new
+    }
+}
 
 /// Has the cache keep the chunks of pinned images, and no others. Images that are gone are pinned no more, nor those that
 /// do not fit beside the ones that were pinned before them. `known`: those that were pinned before there was this view;

@@ -26,7 +26,7 @@ fn hurried(rig: &Rig) -> StoreAuditor {
 /// How many copies its pass has found sound, and how many defective.
 async fn ended(mut auditor: StoreAuditor) -> Value {
     while auditor.step().await.unwrap() != Progress::Idle {}
-    let pass = &auditor.report()["last_pass"];
+    let pass = &auditor.report().details["last_pass"];
     json!([pass["sound"], pass["defective"]])
 }
 

@@ -4,13 +4,17 @@ use std::time::Duration;
 
 use glimpse_registry::image::{ImageId, Timestamp, Version};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
     decide::{self, Certainty, Defect},
     look::{Look, Seen},
 };
-use crate::{api::timestamp, config::StoreAuditorConfig};
+use crate::{
+    api::timestamp,
+    config::StoreAuditorConfig,
+    workers::{self, Report},
+};
 
 /// See the module.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -133,7 +137,7 @@ impl Ledger {
     }
 
     /// For people: with times and ids as the API writes them.
-    pub(super) fn report(&self, next_pass: Option<Timestamp>) -> Value {
+    pub(super) fn report(&self, next_pass: Option<Timestamp>) -> Report {
         let pass = |pass: &Pass| {
             let mut told = json!(pass);
             told["began"] = json!(timestamp::text(pass.began));
@@ -147,12 +151,23 @@ impl Ledger {
             told["since"] = json!(timestamp::text(finding.since));
             told
         };
-        json!({
-            "pass": self.pass.as_ref().map(pass),
-            "last_pass": self.last_pass.as_ref().map(pass),
-            "next_pass": next_pass.map(timestamp::text),
-            "passes": self.passes,
-            "findings": Vec::from_iter(self.findings.iter().map(finding)),
-        })
+        let told = |one: &Finding| {
+            let subject = format!("image {} in store {}", one.image, one.store);
+            let wrong = format!("{:?}, {:?}", one.defect, one.certainty).to_lowercase();
+            workers::Finding::new(subject, wrong, "make the copy anew")
+        };
+        Report {
+            passes: self.passes,
+            last_pass: self.last_pass.as_ref().and_then(|pass| pass.ended),
+            next_pass,
+            cursor: self.pass.as_ref().map(|pass| pass.cursor.to_string()),
+            findings: self.findings.iter().map(told).collect(),
+            details: json!({
+                "pass": self.pass.as_ref().map(pass),
+                "last_pass": self.last_pass.as_ref().map(pass),
+                "findings": Vec::from_iter(self.findings.iter().map(finding)),
+            }),
+            ..Report::default()
+        }
     }
 }

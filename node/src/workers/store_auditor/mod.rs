@@ -7,14 +7,13 @@ mod decide;
 mod ledger;
 mod look;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use glimpse_registry::{
     Error, View,
     image::{Image, Location, Timestamp},
     outcome::Rejection,
 };
-use serde_json::Value;
 use tokio::time::Instant;
 
 use self::{
@@ -22,7 +21,7 @@ use self::{
     ledger::{Ledger, Pass, are_apart},
     look::{Look, Seen},
 };
-use super::{Progress, StepError, Worker, notes};
+use super::{Pace, Progress, Report, StepError, Work, Worker, notes};
 use crate::{
     app::{App, NamedStore},
     config::StoreAuditorConfig,
@@ -329,8 +328,7 @@ impl Worker for StoreAuditor {
         let progress = match self.looks.pop() {
             Some(look) => {
                 let bytes = self.advance(look).await?;
-                let by_bytes = Duration::from_secs_f64(bytes as f64 / self.config.rate as f64);
-                Progress::Paced(by_bytes.max(Duration::from_secs(1) / self.config.reads_per_second))
+                Progress::Did(Work { bytes, items: 1 })
             }
             None if self.ledger.pass != before => Progress::Busy,
             None => Progress::Idle,
@@ -352,7 +350,15 @@ impl Worker for StoreAuditor {
         self.is_hurried = true;
     }
 
-    fn report(&self) -> Value {
+    fn pace(&self) -> Pace {
+        Pace {
+            rate: Some(self.config.rate),
+            items_per_second: Some(self.config.reads_per_second),
+            ..Pace::default()
+        }
+    }
+
+    fn report(&self) -> Report {
         let audited = self.audited(&self.app.registry.read_local()).ok().flatten();
         let interval = u64::try_from(self.config.interval.as_micros()).unwrap_or(u64::MAX);
         let next = audited.filter(|_| self.ledger.pass.is_none());

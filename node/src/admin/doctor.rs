@@ -1,0 +1,146 @@
+//! `GET /doctor` names the checks, and `POST /doctor/{check}` runs one: it says what is wrong now and what would be done
+//! about it, and changes nothing. A check ends when who asked for it hangs up.
+
+use std::sync::Arc;
+
+use axum::{
+    extract::{Path, Request, State},
+    response::Response,
+};
+use futures_util::future::BoxFuture;
+use http::StatusCode;
+use serde_json::json;
+use tokio::sync::Semaphore;
+
+use super::{Admin, json as answer, refusal, workers::is_operator};
+use crate::{
+    config::Problem,
+    readiness::Found,
+    workers::{self, Finding, Report, StepError, notes},
+};
+
+type Examined = Result<Vec<Finding>, StepError>;
+type Examine = fn(&Admin) -> BoxFuture<'_, Examined>;
+
+/// The check whose findings are worth knowing, and do not make a node ill.
+const ADVICE: &str = "configuration";
+
+/// Every check. That of a worker is the `examine` of its module.
+const CHECKS: &[(&str, Examine)] = &[
+    (ADVICE, |admin| Box::pin(async { Ok(configuration(admin)) })),
+    ("node", |admin| Box::pin(node(admin))),
+    ("workers", |admin| Box::pin(async { Ok(held_up(admin)) })),
+    ("cache", |admin| {
+        Box::pin(async { Ok(workers::prefetcher::examine(&admin.app)) })
+    }),
+];
+
+/// Checks may read all that the stores have: there is room for one doctor, and for one that was just broken off.
+pub(crate) fn places() -> Semaphore {
+    Semaphore::new(2 * CHECKS.len())
+}
+
+pub(super) async fn list() -> Response {
+    let names = Vec::from_iter(CHECKS.iter().map(|(name, _)| name));
+    answer(StatusCode::OK, &names)
+}
+
+pub(super) async fn examine(
+    State(admin): State<Arc<Admin>>,
+    Path(name): Path<String>,
+    request: Request,
+) -> Response {
+    if !is_operator(&admin, &request) {
+        return refusal(
+            StatusCode::FORBIDDEN,
+            "a node is examined from its own machine only",
+        );
+    }
+    let Some((_, examine)) = CHECKS.iter().find(|(known, _)| *known == name) else {
+        return refusal(StatusCode::NOT_FOUND, "there is no such check");
+    };
+    let Ok(_place) = admin.examining.try_acquire() else {
+        return refusal(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "too many checks are running",
+        );
+    };
+    match admin.stopping.run_until_cancelled(examine(&admin)).await {
+        Some(Ok(mut findings)) => {
+            let found = findings.len();
+            findings.truncate(Report::MOST_FINDINGS);
+            let is_well = found == 0 || name == ADVICE;
+            let told = json!({"well": is_well, "found": found, "findings": findings});
+            answer(StatusCode::OK, &told)
+        }
+        Some(Err(error)) => refusal(StatusCode::SERVICE_UNAVAILABLE, error),
+        None => refusal(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping"),
+    }
+}
+
+fn told(problems: Vec<Problem>, remedy: &str) -> Vec<Finding> {
+    let finding = |problem: Problem| Finding::new(problem.key, problem.message, remedy);
+    problems.into_iter().map(finding).collect()
+}
+
+fn configuration(admin: &Admin) -> Vec<Finding> {
+    told(admin.app.advice(), "change it, unless it is meant")
+}
+
+/// Why it is not ready, and which of its disks, stores and services are away.
+async fn node(admin: &Admin) -> Examined {
+    let Found { reasons, warnings } = admin.disks.look().await;
+    let not_ready = |why| {
+        Finding::new(
+            "this node",
+            why,
+            "send it no requests until that is put right",
+        )
+    };
+    let mut found = Vec::from_iter(admin.not_ready(reasons).into_iter().map(not_ready));
+    found.extend(told(
+        admin.pool_problems(warnings),
+        "see to that disk, and restart the node",
+    ));
+    found.extend(told(
+        admin.app.outages(),
+        "bring it back; work on it waits until then",
+    ));
+    Ok(found)
+}
+
+/// Workers that do not do their work, or not all of it.
+fn held_up(admin: &Admin) -> Vec<Finding> {
+    let (registry, mut found) = (&admin.app.registry, Vec::new());
+    for worker in &admin.workers {
+        let (name, status) = (worker.name, worker.status());
+        let subject = match &worker.store {
+            Some(store) => format!("worker {name} of store {store}"),
+            None => format!("worker {name}"),
+        };
+        let mut tell =
+            |wrong: String, remedy: String| found.push(Finding::new(&subject, wrong, remedy));
+        if notes::is_paused(registry, name) {
+            tell("is paused".into(), format!("glimpse worker resume {name}"));
+        }
+        if notes::settings(registry, name).dry_run {
+            tell(
+                "changes nothing: a dry run".into(),
+                format!("glimpse worker set {name} dry_run="),
+            );
+        }
+        if let (times @ 1.., Some(error)) = (status.failures_in_a_row, status.last_error) {
+            tell(
+                format!("has failed {times} times in a row: {error}"),
+                "it tries again".into(),
+            );
+        }
+        if let count @ 1.. = status.report.quarantined {
+            tell(
+                format!("has {count} items in quarantine"),
+                format!("glimpse worker show {name}"),
+            );
+        }
+    }
+    found
+}

@@ -1,0 +1,115 @@
+//! `glimpse doctor`: has a running node do all its checks at once, and prints what they find.
+
+use std::{collections::BTreeMap, process::ExitCode, sync::mpsc, time::Duration};
+
+use clap::Args;
+use serde_json::{Value, json};
+
+use super::{
+    ConfigFile, OutputFormat, USAGE,
+    output::{Output, fail, plain, print, print_json},
+    progress, status,
+    worker::{cell, findings},
+};
+use crate::config::{Config, values::parse_duration};
+
+#[derive(Debug, Args)]
+pub(super) struct DoctorCommand {
+    /// Only these checks
+    checks: Vec<String>,
+    /// A check that takes longer is broken off, and counts as failed
+    #[arg(long, default_value = "1h", value_parser = parse_duration)]
+    timeout: Duration,
+    #[command(flatten)]
+    config: ConfigFile,
+    #[command(flatten)]
+    output: OutputFormat,
+}
+
+pub(super) fn run(command: &DoctorCommand) -> ExitCode {
+    let config = match command.config.load() {
+        Ok(config) => config,
+        Err(error) => return fail(USAGE, &error),
+    };
+    let mut checks: Vec<String> = match status::call(&config, "GET /doctor", status::PATIENCE) {
+        Ok((_, names)) => match serde_json::from_value(names) {
+            Ok(names) => names,
+            Err(_) => return fail(1, &"that node names no checks"),
+        },
+        Err(cause) => return fail(1, &cause),
+    };
+    if let Some(unknown) = command.checks.iter().find(|name| !checks.contains(name)) {
+        let known = checks.join(", ");
+        return fail(
+            USAGE,
+            &format!("there is no check {unknown:?}; there are {known}"),
+        );
+    }
+    checks.retain(|name| command.checks.is_empty() || command.checks.contains(name));
+    let results = all_at_once(&config, &checks, command.timeout);
+    let is_well = results.values().all(|result| result["well"] == true);
+    let code = u8::from(!is_well);
+    match command.output.output {
+        Output::Json => print_json(&json!({"well": is_well, "checks": results}), code),
+        Output::Table => {
+            let text = results.iter().map(|(name, result)| section(name, result));
+            print(text.collect::<String>().as_bytes(), code)
+        }
+    }
+}
+
+/// What each check has come to, by its name. Meanwhile a terminal shows which are still running.
+fn all_at_once<'a>(
+    config: &Config,
+    checks: &'a [String],
+    timeout: Duration,
+) -> BTreeMap<&'a str, Value> {
+    let (bar, mut results) = (progress::spinner(), BTreeMap::new());
+    std::thread::scope(|threads| {
+        let (ended, ends) = mpsc::sync_channel(checks.len());
+        for name in checks {
+            let ended = ended.clone();
+            threads.spawn(move || ended.send((name.as_str(), examine(config, name, timeout))));
+        }
+        drop(ended);
+        bar.set_message(checks.join(", "));
+        for (name, result) in ends {
+            results.insert(name, result);
+            let left = checks.iter().map(String::as_str);
+            bar.set_message(
+                Vec::from_iter(left.filter(|name| !results.contains_key(name))).join(", "),
+            );
+        }
+    });
+    bar.finish_and_clear();
+    results
+}
+
+fn examine(config: &Config, check: &str, timeout: Duration) -> Value {
+    let error = match status::call(config, &format!("POST /doctor/{check}"), timeout) {
+        Ok((200, result)) => return result,
+        Ok((_, refusal)) => cell(&refusal["error"]),
+        Err(cause) => cause,
+    };
+    json!({"well": false, "error": error})
+}
+
+fn section(name: &str, result: &Value) -> String {
+    let Some(shown) = result["findings"].as_array() else {
+        return format!("{name}: NOT CHECKED: {}\n", plain(&cell(&result["error"])));
+    };
+    let found = result["found"].as_u64().unwrap_or_default();
+    let kind = match result["well"] == true {
+        true if found == 0 => return format!("{name}: well\n"),
+        true => "worth knowing",
+        false => "WRONG",
+    };
+    let mut text = format!("{name}: {found} {kind}\n");
+    for line in findings(shown).lines() {
+        text += &format!("  {line}\n");
+    }
+    if let more @ 1.. = found.saturating_sub(shown.len() as u64) {
+        text += &format!("  and {more} more\n");
+    }
+    text
+}

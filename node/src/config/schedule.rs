@@ -1,0 +1,146 @@
+//! When something is done: cron expressions, as moments ([`Schedule`]) and as spans of time ([`Window`]).
+//!
+//! They are in UTC, so that they mean the same on all nodes and on every day of the year.
+
+use croner::{
+    Cron,
+    parser::{CronParser, Seconds, Year},
+};
+use glimpse_registry::image::Timestamp;
+use jiff::{civil::DateTime, tz::Offset};
+use serde::{Deserialize, Serialize};
+
+const SECOND: u64 = 1_000_000;
+const MINUTE: u64 = 60 * SECOND;
+
+/// The moments that an expression names: `"30 2 * * SUN"`, or with seconds in front. `""`: never.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Schedule {
+    written: String,
+    cron: Option<Cron>,
+}
+
+impl Schedule {
+    fn parse(written: String, seconds: Seconds) -> Result<Self, String> {
+        if written.is_empty() {
+            return Ok(Self::default());
+        }
+        let parser = CronParser::builder().seconds(seconds);
+        let cron = parser.year(Year::Disallowed).build().parse(&written);
+        let cron = cron.map_err(|error| format!("{written:?} is no cron expression: {error}"))?;
+        let schedule = Self {
+            written,
+            cron: Some(cron),
+        };
+        match schedule.next_after(Timestamp(0)) {
+            Some(_) => Ok(schedule),
+            None => Err(format!("{:?} never comes", schedule.written)),
+        }
+    }
+
+    /// The first moment that is later than `time`.
+    pub fn next_after(&self, time: Timestamp) -> Option<Timestamp> {
+        let cron = self.cron.as_ref()?;
+        let next = cron.find_next_occurrence(&civil(time)?, false).ok()?;
+        let second = Offset::UTC.to_timestamp(next).ok()?.as_second();
+        Some(Timestamp(u64::try_from(second).ok()? * SECOND))
+    }
+}
+
+/// Without the parts of a second.
+fn civil(time: Timestamp) -> Option<DateTime> {
+    let time = jiff::Timestamp::from_second(i64::try_from(time.0 / SECOND).ok()?).ok()?;
+    Some(Offset::UTC.to_datetime(time))
+}
+
+impl TryFrom<String> for Schedule {
+    type Error = String;
+    fn try_from(written: String) -> Result<Self, String> {
+        Self::parse(written, Seconds::Optional)
+    }
+}
+
+impl From<Schedule> for String {
+    fn from(schedule: Schedule) -> Self {
+        schedule.written
+    }
+}
+
+/// The minutes that an expression names: `"* 22-23,0-5 * * *"` is open from ten at night until six. `""`: always.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Window(Schedule);
+
+impl Window {
+    /// Whether `time` lies in it.
+    pub fn is_open(&self, time: Timestamp) -> bool {
+        let minute = civil(Timestamp(time.0 - time.0 % MINUTE));
+        let both = self.0.cron.as_ref().zip(minute);
+        both.is_none_or(|(cron, minute)| cron.is_time_matching(&minute).unwrap_or(true))
+    }
+
+    /// When it opens next; `None`: it is open.
+    pub fn opens(&self, time: Timestamp) -> Option<Timestamp> {
+        self.0.next_after(time).filter(|_| !self.is_open(time))
+    }
+}
+
+impl TryFrom<String> for Window {
+    type Error = String;
+    fn try_from(written: String) -> Result<Self, String> {
+        Schedule::parse(written, Seconds::Disallowed).map(Self)
+    }
+}
+
+impl From<Window> for String {
+    fn from(window: Window) -> Self {
+        window.0.written
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(time: &str) -> Timestamp {
+        let time: jiff::Timestamp = format!("2026-03-{time}Z").parse().unwrap();
+        Timestamp(time.as_microsecond() as u64)
+    }
+
+    #[test]
+    fn a_schedule_names_the_next_moment_and_never_the_present_one() {
+        for (written, now, next) in [
+            ("30 2 * * SUN", "02T00:00:00", Some("08T02:30:00")),
+            ("30 2 * * *", "02T02:30:00", Some("03T02:30:00")),
+            ("* * * * * *", "02T02:30:00.7", Some("02T02:30:01")),
+            ("@daily", "02T02:30:00", Some("03T00:00:00")),
+            ("", "02T02:30:00", None),
+        ] {
+            let schedule = Schedule::try_from(written.to_owned()).unwrap();
+            assert_eq!(schedule.next_after(at(now)), next.map(at), "{written}");
+        }
+    }
+
+    #[test]
+    fn a_window_is_open_for_the_whole_of_each_minute_that_it_names() {
+        let night = Window::try_from("* 22-23,0-5 * * *".to_owned()).unwrap();
+        for (now, opens) in [
+            ("02T21:59:59.9", Some("02T22:00:00")),
+            ("02T22:00:00", None),
+            ("03T05:59:59.9", None),
+            ("03T06:00:00", Some("03T22:00:00")),
+        ] {
+            assert_eq!(night.is_open(at(now)), opens.is_none(), "{now}");
+            assert_eq!(night.opens(at(now)), opens.map(at), "{now}");
+            assert!(Window::default().is_open(at(now)));
+        }
+    }
+
+    #[test]
+    fn what_is_no_expression_or_never_comes_is_refused() {
+        for written in ["at night", "* 24 * * *", "* * 30 2 *", "* * * * * *"] {
+            assert!(Window::try_from(written.to_owned()).is_err(), "{written}");
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! The cleaner and pruner of this node's cache: by its schedule it does what `POST /v2/cache/clean` does, and drops the
+//! images that nobody has read for `workers.cleaner.max_unread`. The cache keeps to its size without it.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use glimpse_registry::image::ImageId;
+
+use super::{Finding, Progress, Report, StepError, Worker, notes, timetable::Timetable};
+use crate::{
+    app::App,
+    config::values::show_duration,
+    data::cached::{self, Account},
+};
+
+/// The worker.
+pub struct Cleaner {
+    app: Arc<App>,
+    timetable: Timetable,
+    found: u64,
+    dropped: u64,
+    /// What the last pass has left because it was a dry run.
+    spared: Vec<Finding>,
+}
+
+impl Cleaner {
+    /// One that waits for its schedule.
+    pub fn new(app: Arc<App>) -> Self {
+        Self {
+            timetable: Timetable::new(&app.config.workers.cleaner.schedule, app.registry.clock()),
+            app,
+            found: 0,
+            dropped: 0,
+            spared: Vec::new(),
+        }
+    }
+}
+
+/// Whether an image that is still there has been in the cache for nothing. Times are microseconds.
+fn is_unread(account: &Account, is_wanted: bool, now: u64, most: Duration) -> bool {
+    let since = account.accessed.max(account.modified);
+    !is_wanted && !most.is_zero() && Duration::from_micros(now.saturating_sub(since)) >= most
+}
+
+/// The images that are to leave the cache, and why.
+async fn pick(app: &Arc<App>) -> Result<BTreeMap<ImageId, String>, StepError> {
+    let (cached, most) = (&app.data.cached, app.config.workers.cleaner.max_unread);
+    let (now, wanted) = (
+        app.registry.clock(),
+        [cached.pins(), cached.queue()].concat(),
+    );
+    let mut leaving = BTreeMap::new();
+    for (id, account) in cached.accounts() {
+        if is_unread(&account, wanted.contains(&id), now.0, most) {
+            leaving.insert(id, format!("was not read for {}", show_duration(most)));
+        }
+    }
+    let known = cached.known();
+    let view = app.registry.read().await?;
+    let gone = off_thread(move || cached::gone(&view, known)).await?;
+    leaving.extend(gone.into_iter().map(|id| (id, "is gone".to_owned())));
+    Ok(leaving)
+}
+
+fn findings(leaving: BTreeMap<ImageId, String>) -> Vec<Finding> {
+    let finding =
+        |(id, why)| Finding::new(format!("image {id}"), why, "it is dropped from the cache");
+    leaving.into_iter().map(finding).collect()
+}
+
+impl Worker for Cleaner {
+    const NAME: &'static str = "cleaner";
+    const CAN_DRY_RUN: bool = true;
+
+    async fn step(&mut self) -> Result<Progress, StepError> {
+        let app = Arc::clone(&self.app);
+        if !self.timetable.is_due(app.registry.clock()) {
+            return Ok(Progress::Idle);
+        }
+        let leaving = pick(&app).await?;
+        let count = leaving.len() as u64;
+        self.spared.clear();
+        if notes::settings(&app.registry, Self::NAME).dry_run {
+            self.spared = findings(leaving);
+        } else if count > 0 {
+            let turn = Arc::clone(&app.data.cached.surveys).acquire_owned().await;
+            let images = Vec::from_iter(leaving.into_keys());
+            off_thread(move || {
+                let _one = turn;
+                cached::forget(&app, &images)
+            })
+            .await?;
+            self.dropped += count;
+        }
+        self.found += count;
+        self.timetable.passed(self.app.registry.clock());
+        Ok(Progress::Idle)
+    }
+
+    async fn wait(&mut self) {
+        tokio::time::sleep(self.timetable.rest(self.app.registry.clock())).await;
+    }
+
+    fn hurry(&mut self) {
+        self.timetable.hurry();
+    }
+
+    fn report(&self) -> Report {
+        Report {
+            found: self.found,
+            healed: self.dropped,
+            findings: self.spared.clone(),
+            ..self.timetable.report()
+        }
+    }
+}
+
+/// What looks at hundreds of records or manifests is not for the threads that serve.
+pub(super) async fn off_thread<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, glimpse_registry::Error> + Send + 'static,
+) -> Result<T, StepError> {
+    let done = tokio::task::spawn_blocking(work).await;
+    Ok(done.map_err(|died| StepError::CachedImages(died.to_string()))??)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_nobody_has_read_fetched_or_asked_for_is_pruned() {
+        for (accessed, modified, is_wanted, most, expected) in [
+            (40, 40, false, 60, true),
+            (41, 40, false, 60, false),
+            (0, 41, false, 60, false),
+            (0, 0, true, 60, false),
+            (0, 0, false, 0, false),
+            (900, 0, false, 60, false),
+        ] {
+            let account = Account {
+                accessed,
+                modified,
+                ..Account::default()
+            };
+            let most = Duration::from_micros(most);
+            assert_eq!(
+                is_unread(&account, is_wanted, 100, most),
+                expected,
+                "{account:?}"
+            );
+        }
+    }
+}

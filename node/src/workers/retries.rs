@@ -1,0 +1,167 @@
+//! Items that have failed, and when each is tried again: so that a bad one holds up no other, and costs ever less.
+//!
+//! It lasts as long as the process. The work itself must be found again elsewhere, in the registry as a rule.
+
+use std::{
+    collections::BTreeMap,
+    fmt::Display,
+    hash::{DefaultHasher, Hash, Hasher as _},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+use super::{Finding, Report, backoff};
+use crate::config::WorkersConfig;
+
+/// See the module.
+pub struct Retries<K> {
+    failing: BTreeMap<K, Failing>,
+    config: WorkersConfig,
+}
+
+struct Failing {
+    in_a_row: u32,
+    due: Instant,
+    cause: String,
+}
+
+impl<K: Ord + Hash> Retries<K> {
+    /// Nothing has failed yet.
+    pub fn new(config: &WorkersConfig) -> Self {
+        Self {
+            failing: BTreeMap::new(),
+            config: config.clone(),
+        }
+    }
+
+    /// Whether it may be tried now; what has not failed always may.
+    pub fn is_due(&self, item: &K) -> bool {
+        let failing = self.failing.get(item);
+        failing.is_none_or(|failing| failing.due <= Instant::now())
+    }
+
+    /// Puts it off. `false`: `workers.max_failing` others are remembered, and it stays due; go on behind it.
+    pub fn failed(&mut self, item: K, cause: impl Display) -> bool {
+        let before = match self.failing.get(&item) {
+            Some(failing) => failing.in_a_row,
+            None if self.failing.len() >= self.config.max_failing => return false,
+            None => 0,
+        };
+        let (config, in_a_row) = (&self.config, before.saturating_add(1));
+        let pause = match in_a_row < config.quarantine_after {
+            true => backoff(before, config.first_backoff, config.max_backoff),
+            false => config.quarantine,
+        };
+        let failing = Failing {
+            in_a_row,
+            due: Instant::now() + jittered(pause, &(&item, in_a_row)),
+            cause: cause.to_string(),
+        };
+        self.failing.insert(item, failing);
+        true
+    }
+
+    /// It went well, or needs no doing any more.
+    pub fn forget(&mut self, item: &K) {
+        self.failing.remove(item);
+    }
+
+    /// Forgets all others.
+    pub fn retain(&mut self, mut is_wanted: impl FnMut(&K) -> bool) {
+        self.failing.retain(|item, _| is_wanted(item));
+    }
+
+    /// Makes all due, those in quarantine too: for [`Worker::hurry`](super::Worker::hurry).
+    pub fn hurry(&mut self) {
+        let now = Instant::now();
+        for failing in self.failing.values_mut() {
+            failing.due = now;
+        }
+    }
+
+    /// Those that have failed and may be tried now.
+    pub fn due(&self) -> impl Iterator<Item = &K> {
+        self.failing.keys().filter(|item| self.is_due(item))
+    }
+
+    /// When the first is due.
+    pub fn next_due(&self) -> Option<Instant> {
+        self.failing.values().map(|failing| failing.due).min()
+    }
+
+    /// Adds those in quarantine to a report; `subject` names one for an operator.
+    pub fn tell(&self, report: &mut Report, subject: impl Fn(&K) -> String) {
+        let all = self.failing.iter();
+        let those = all.filter(|(_, failing)| failing.in_a_row >= self.config.quarantine_after);
+        report.quarantined += those.clone().count() as u64;
+        let finding = |(item, failing): (&K, &Failing)| {
+            Finding::new(
+                subject(item),
+                format!("failed {} times: {}", failing.in_a_row, failing.cause),
+                "tried again after workers.quarantine, or by `glimpse worker run`",
+            )
+        };
+        let told = those.take(Report::MOST_FINDINGS).map(finding);
+        report.findings.extend(told);
+    }
+}
+
+/// Up to a quarter shorter, so that what failed together does not come back together. By a hash and not by chance: a
+/// simulation must run the same way twice.
+fn jittered(pause: Duration, of: &impl Hash) -> Duration {
+    let mut hasher = DefaultHasher::new();
+    of.hash(&mut hasher);
+    pause - pause / 1024 * u32::from(hasher.finish() as u8)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn retries(max_failing: usize) -> Retries<u32> {
+        Retries::new(&WorkersConfig {
+            quarantine_after: 4,
+            max_failing,
+            ..WorkersConfig::default()
+        })
+    }
+
+    fn quarantined(retries: &Retries<u32>) -> (u64, usize) {
+        let mut report = Report::default();
+        retries.tell(&mut report, u32::to_string);
+        (report.quarantined, report.findings.len())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_item_waits_ever_longer_then_in_quarantine_and_holds_up_no_other() {
+        let mut retries = retries(10);
+        for (seconds, count) in [(1, 0), (2, 0), (4, 0), (3600, 1), (3600, 1)] {
+            assert!(retries.failed(7, "as told"));
+            assert_eq!(quarantined(&retries), (count, count as usize));
+            let pause = Duration::from_secs(seconds);
+            tokio::time::advance(pause * 3 / 4).await;
+            assert!(!retries.is_due(&7) && retries.is_due(&8), "{seconds}");
+            tokio::time::advance(pause / 4).await;
+            assert_eq!(Vec::from_iter(retries.due()), [&7], "{seconds}");
+        }
+        retries.failed(7, "as told");
+        retries.hurry();
+        assert!(retries.is_due(&7));
+        retries.forget(&7);
+        assert_eq!((quarantined(&retries), retries.next_due()), ((0, 0), None));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_more_are_remembered_than_the_bound_and_they_come_back_apart() {
+        let mut retries = retries(50);
+        for item in 0..60 {
+            assert_eq!(retries.failed(item, "as told"), item < 50);
+        }
+        assert!(retries.failed(0, "again"));
+        let moments = BTreeSet::from_iter(retries.failing.values().map(|failing| failing.due));
+        assert!(moments.len() > 25, "{}", moments.len());
+    }
+}

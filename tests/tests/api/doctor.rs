@@ -1,0 +1,56 @@
+//! `glimpse doctor`.
+
+use glimpse_tests::{Node, Setup, eventually};
+use serde_json::{Value, json};
+
+async fn doctor(node: &Node) -> (Option<i32>, Value) {
+    let told = node.command(&["doctor", "-o", "json"]).await;
+    (told.code, serde_json::from_str(&told.stdout).unwrap())
+}
+
+#[tokio::test]
+async fn a_sound_node_is_well_whatever_the_advice_and_one_that_is_gone_is_not() {
+    let mut node = Node::start().await;
+    node.client().active(json!({}), "data").await;
+    let (code, told) = doctor(&node).await;
+    assert_eq!((code, &told["well"]), (Some(0), &json!(true)), "{told}");
+    assert_ne!(told["checks"]["configuration"]["found"], 0, "{told}");
+
+    let wrong = node.command(&["doctor", "teeth"]).await;
+    assert!(
+        wrong.code == Some(2) && wrong.stderr.contains("workers"),
+        "{}",
+        wrong.stderr
+    );
+    let page = node.admin().with("origin", "https://example.org");
+    page.call("POST", "/doctor/node").send().await.expect(403);
+    node.kill();
+    assert_eq!(node.command(&["doctor"]).await.code, Some(1));
+}
+
+#[tokio::test]
+async fn what_is_held_up_or_was_given_up_is_told_with_its_remedy() {
+    let node = Setup::new().set("cache.prefetch_attempts", 1).start().await;
+    let id = node.client().active(json!({}), "data").await;
+    std::fs::remove_file(&node.stored_files()[0]).unwrap();
+    let pin = node.client().call("PUT", &format!("/v2/cache/pins/{id}"));
+    pin.send().await.expect(202);
+    node.command(&["worker", "pause", "importer"]).await;
+    node.command(&["worker", "set", "cleaner", "dry_run=true"])
+        .await;
+    eventually("the fetch is given up", async || {
+        (doctor(&node).await.1["checks"]["cache"]["found"] == 1).then_some(())
+    })
+    .await;
+    let told = node.command(&["doctor", "workers", "cache"]).await;
+    assert_eq!(told.code, Some(1));
+    for words in [
+        "workers: 2 WRONG",
+        "glimpse worker resume importer",
+        "glimpse worker set cleaner dry_run=",
+        &format!("image {id}  was not fetched"),
+    ] {
+        assert!(told.stdout.contains(words), "{words}: {}", told.stdout);
+    }
+    assert!(!told.stdout.contains("configuration"), "{}", told.stdout);
+}

@@ -1,0 +1,107 @@
+//! What the cache does by schedule: pinned sets, cleaning and pruning.
+
+use std::collections::BTreeMap;
+
+use glimpse_tests::{Node, Setup, eventually};
+use serde_json::{Value, json};
+
+const EACH_SECOND: &str = "* * * * * *";
+
+/// Waits until exactly these images are cached, pinned or not.
+async fn holds(node: &Node, wanted: &[(&str, bool)]) {
+    let wanted = BTreeMap::from_iter(wanted.iter().copied());
+    eventually(&format!("the cache holds {wanted:?}"), async || {
+        let state = node.client().get("/v2/cache?detail=true").await.json();
+        let rows = state["cached_images"].as_array().unwrap().iter();
+        let held = rows.map(|row| (row["image_id"].as_str().unwrap(), row["pinned"] == true));
+        (BTreeMap::from_iter(held) == wanted).then_some(())
+    })
+    .await;
+}
+
+async fn pin(node: &Node, id: &str) {
+    let call = node.client().call("PUT", &format!("/v2/cache/pins/{id}"));
+    call.send().await.expect(202);
+}
+
+#[tokio::test]
+async fn a_set_pins_what_its_query_finds_and_lets_go_of_nothing_that_was_pinned_by_hand() {
+    let mut node = Setup::new()
+        .set("workers.prefetcher.pinned_sets", vec!["tag=golden"])
+        .set("workers.prefetcher.schedule", EACH_SECOND)
+        .start()
+        .await;
+    let (client, golden) = (node.client(), json!({"tags": ["golden"]}));
+    client.active(json!({}), "other").await;
+    client.created(golden.clone()).await;
+    let leaves = client.active(golden.clone(), "leaves").await;
+    let stays = client.active(golden.clone(), "stays").await;
+    let by_hand = client.active(golden, "by hand").await;
+    holds(&node, &[(&leaves, true), (&stays, true), (&by_hand, true)]).await;
+    let is_done = |status: &Value| status["report"]["healed"] == 3;
+    let status = node.worker("prefetcher", is_done).await;
+    assert_eq!(
+        (&status["done"]["bytes"], &status["report"]["backlog"]),
+        (&json!(18), &json!(0))
+    );
+
+    pin(&node, &by_hand).await;
+    for id in [&by_hand, &leaves] {
+        client
+            .delete(&format!("/v2/images/{id}/tags/golden"))
+            .await
+            .expect(204);
+    }
+    holds(&node, &[(&leaves, false), (&stays, true), (&by_hand, true)]).await;
+
+    node.stop().await;
+    node.configure("workers.prefetcher.pinned_sets", Vec::<String>::new());
+    node.restart().await;
+    holds(
+        &node,
+        &[(&leaves, false), (&stays, false), (&by_hand, true)],
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn the_cleaner_drops_what_nobody_reads_but_no_pin_and_nothing_in_a_dry_run() {
+    let node = Setup::new()
+        .set("workers.cleaner.schedule", EACH_SECOND)
+        .set("workers.cleaner.max_unread", "1ms")
+        .start()
+        .await;
+    let set = async |setting| {
+        let told = node.command(&["worker", "set", "cleaner", setting]).await;
+        assert_eq!(told.code, Some(0), "{}", told.stderr);
+    };
+    set("dry_run=true").await;
+    let pinned = node.client().active(json!({}), "pinned").await;
+    let unread = node.client().active(json!({}), "unread").await;
+    pin(&node, &pinned).await;
+    node.client().download(&unread).await.expect(200);
+    let subject = format!("image {unread}");
+    let would_drop = |status: &Value| status["report"]["findings"][0]["subject"] == subject;
+    node.worker("cleaner", would_drop).await;
+    holds(&node, &[(&pinned, true), (&unread, false)]).await;
+
+    set("dry_run=").await;
+    holds(&node, &[(&pinned, true)]).await;
+}
+
+#[tokio::test]
+async fn a_wrong_schedule_window_or_set_is_refused_by_its_key() {
+    for (key, value) in [
+        ("workers.cleaner.schedule", toml::Value::from("nightly")),
+        ("workers.prefetcher.window", "* * 31 2 *".into()),
+        (
+            "workers.prefetcher.pinned_sets",
+            vec!["visibility=all of them"].into(),
+        ),
+    ] {
+        let node = Setup::new().set(key, value).prepare();
+        let told = node.command(&["check"]).await;
+        let text = told.stdout + &told.stderr;
+        assert!(told.code == Some(2) && text.contains(key), "{text}");
+    }
+}
