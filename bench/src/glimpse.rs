@@ -144,7 +144,12 @@ pub(crate) fn filled_as(
     // A first start lays the directory out.
     let mut node = Glimpse::start(options, &data)?;
     node.process.stop();
-    fill(&data, count, owners)?;
+    fill(&data, count, |registry, id, i| async move {
+        registry
+            .create_image(id, attributes(i, count, owners))
+            .await?;
+        Ok(())
+    })?;
     std::fs::write(done, b"")?;
     Ok(data)
 }
@@ -152,8 +157,13 @@ pub(crate) fn filled_as(
 /// Clients that wait for one group commit together.
 const FILLERS: usize = 256;
 
+/// Has `make` put so many images, each by its id and number, into the registry of a node that does not run.
 #[tokio::main(flavor = "multi_thread", worker_threads = 1)]
-async fn fill(data: &Path, count: usize, owners: usize) -> Result<()> {
+pub(crate) async fn fill<F: Future<Output = Result<()>> + Send + 'static>(
+    data: &Path,
+    count: usize,
+    make: impl Fn(Registry, ImageId, usize) -> F,
+) -> Result<()> {
     let clock = SystemClock::default();
     let data = DataDir::open(data, clock.wall())?;
     let replication = glimpse_replication::Config {
@@ -186,15 +196,8 @@ async fn fill(data: &Path, count: usize, owners: usize) -> Result<()> {
         if running.len() >= FILLERS {
             running.join_next().await.context("no filler")???;
         }
-        let registry = registry.clone();
         let id = ImageId(*uuid::Uuid::new_v4().as_bytes());
-        running.spawn(async move {
-            registry
-                .create_image(id, attributes(i, count, owners))
-                .await
-                .map(drop)
-                .map_err(anyhow::Error::from)
-        });
+        running.spawn(make(registry.clone(), id, i));
     }
     while let Some(done) = running.join_next().await {
         done??;

@@ -45,6 +45,8 @@ enum Table {
     Cache(Options),
     /// Swift, RBD, S3 and HTTP, beside their own clients and the reference's drivers.
     Stores(Options),
+    /// Background work: what clients feel of it, audits, healing, copies between sites.
+    Workers(Options),
     /// Have a shell run a command beside the reference image service, which is installed and started for it: on Debian,
     /// as root, with a database server from its packages
     Reference {
@@ -118,6 +120,7 @@ fn main() -> ExitCode {
         Table::Cluster(options) => run("cluster", rows::cluster, options),
         Table::Cache(options) => run("cache", rows::cache, options),
         Table::Stores(options) => run("stores", rows::stores, options),
+        Table::Workers(options) => run("workers", rows::workers, options),
         Table::CrashTables { file } => rows::crash_tables(&file).map(|()| true),
     };
     match result {

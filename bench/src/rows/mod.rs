@@ -15,12 +15,14 @@ mod show_list;
 mod side;
 mod stores;
 mod upload;
+mod workers;
 
 pub(crate) use api::api;
 pub(crate) use cache::cache;
 pub(crate) use cluster::cluster;
 pub(crate) use restart::crash_tables;
 pub(crate) use stores::stores;
+pub(crate) use workers::workers;
 
 use std::path::PathBuf;
 

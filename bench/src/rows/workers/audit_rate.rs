@@ -1,0 +1,68 @@
+//! `audit-rate`: the auditor of an idle node, without bounds, beside one thread of `b3sum` over the same files.
+
+use std::{fs::File, path::PathBuf, process::Command, time::Instant};
+
+use anyhow::{Result, ensure};
+use rustix::fs::{Advice, fadvise};
+
+use super::{STORE_AUDITOR, Worker, stored, uploaded};
+use crate::{
+    Options,
+    glimpse::Glimpse,
+    process,
+    row::{Bar, Row},
+    rows::{fresh, object},
+};
+
+const IMAGES: u64 = 2;
+
+pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
+    process::install("b3sum", &["b3sum"])?;
+    let (data, object) = (fresh(options, "glimpse-audit")?, object(options)?);
+    let node = Glimpse::start(options, &data)?;
+    let files = (0..IMAGES).map(|_| Ok(stored(&data, &uploaded(&node, &object)?)));
+    let files = files.collect::<Result<Vec<_>>>()?;
+    let (auditor, bytes) = (
+        Worker(&node, STORE_AUDITOR),
+        IMAGES * options.object_bytes(),
+    );
+    auditor.bound("0")?;
+    let (mut ours, mut peer) = (Vec::new(), Vec::new());
+    for _ in 0..options.rounds {
+        drop_pages(&files)?;
+        let before = auditor.count("/done/bytes")?;
+        ours.push(bytes as f64 / 1e9 / auditor.pass(|| ())?);
+        let read = auditor.count("/done/bytes")? - before;
+        ensure!(read == bytes, "a pass has read {read} of {bytes} bytes");
+
+        drop_pages(&files)?;
+        let begun = Instant::now();
+        process::run(Command::new("b3sum").arg("--num-threads=1").args(&files))?;
+        peer.push(bytes as f64 / 1e9 / begun.elapsed().as_secs_f64());
+    }
+    ensure!(
+        auditor.count("/report/found")? == 0,
+        "sound copies were found defective"
+    );
+    drop(node);
+    std::fs::remove_dir_all(data)?;
+    let what = "audit of stored objects / b3sum, one thread; both from disk";
+    Ok(vec![Row::new(
+        "audit-rate",
+        what,
+        "GB/s",
+        &ours,
+        &peer,
+        Bar::AtLeast(0.7),
+    )])
+}
+
+/// Out of the page cache.
+fn drop_pages(files: &[PathBuf]) -> Result<()> {
+    for file in files {
+        let file = File::open(file)?;
+        file.sync_all()?;
+        fadvise(&file, 0, None, Advice::DontNeed)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,123 @@
+//! `list-1m`: the search for orphans among a million objects that a million records own: its time, and its memory.
+
+use std::{fs, path::Path};
+
+use anyhow::{Context, Result, ensure};
+use glimpse_registry::{
+    Registry, TABLE_FORMAT,
+    command::UploadedData,
+    image::{Image, ImageId, UploadId},
+};
+
+use super::{Worker, pausable, stored, uploaded};
+use crate::{
+    Options,
+    glimpse::{self, Glimpse},
+    process,
+    row::{Bar, Row},
+};
+
+const ORPHAN_AUDITOR: &str = "orphan-auditor";
+const MIB: f64 = (1 << 20) as f64;
+
+pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
+    let count = options.many();
+    let data = options
+        .dir
+        .join(format!("glimpse-objects-{count}-{TABLE_FORMAT}"));
+    if !data.with_extension("filled").exists() {
+        fill(options, &data, count)?;
+        fs::write(data.with_extension("filled"), b"")?;
+    }
+    // A pass that does not find it has not looked.
+    let orphan = stored(&data, &uuid::Uuid::new_v4().to_string());
+    fs::write(&orphan, b"")?;
+    let rows = measure(&Glimpse::start(options, &data)?, count, &orphan);
+    fs::remove_file(orphan)?;
+    rows
+}
+
+/// All workers of the node are paused, and are so afterwards.
+fn measure(node: &Glimpse, count: usize, orphan: &Path) -> Result<Vec<Row>> {
+    let (auditor, pid) = (Worker(node, ORPHAN_AUDITOR), node.process.pid());
+    let idle = process::rss(pid);
+    let mut most = idle;
+    auditor.order("resume")?;
+    let took = auditor.pass(|| most = most.max(process::rss(pid)));
+    let report = auditor.status()?["report"].to_string();
+    auditor.order("pause")?;
+    let name = orphan.file_name().unwrap_or_default().to_string_lossy();
+    ensure!(
+        report.contains(&*name),
+        "the orphan was not found: {report}"
+    );
+    let (more, what) = (
+        (most - idle) as f64 / MIB,
+        format!("{count} objects and records"),
+    );
+    Ok(vec![
+        Row::new(
+            "list-1m",
+            format!("{what}: a pass / its bar"),
+            "s",
+            &[took?],
+            &[60.0],
+            Bar::AtMost(1.0),
+        ),
+        Row::new(
+            "list-1m",
+            format!("{what}: resident beyond idle / its bar"),
+            "MiB",
+            &[more],
+            &[128.0],
+            Bar::AtMost(1.0),
+        ),
+    ])
+}
+
+/// Uploads one empty image, and makes the others like it.
+fn fill(options: &Options, data: &Path, count: usize) -> Result<()> {
+    println!("filling a registry and a store with {count} images");
+    let _ = fs::remove_dir_all(data);
+    let mut node = Glimpse::start(options, data)?;
+    let empty = data.with_extension("empty");
+    fs::write(&empty, b"")?;
+    let model: ImageId = uploaded(&node, &empty)?.parse().ok().context("no id")?;
+    for name in pausable(&node)? {
+        Worker(&node, &name).order("pause")?;
+    }
+    node.process.stop();
+    glimpse::fill(data, count - 1, |registry: Registry, id, _| {
+        let file = stored(data, &id.to_string());
+        async move {
+            let model = registry
+                .read_local()
+                .image(model)?
+                .context("the model is gone")?;
+            let uploaded = like(&model, id).context("the model has no data")?;
+            let (upload, store) = (
+                UploadId(u128::from_le_bytes(id.0)),
+                uploaded.location.store.clone(),
+            );
+            fs::write(file, b"")?;
+            registry.create_image(id, model.attributes.clone()).await?;
+            registry.begin_upload(id, upload, store, 0, None).await?;
+            registry.finish_upload(id, upload, uploaded, None).await?;
+            Ok(())
+        }
+    })
+}
+
+fn like(model: &Image, id: ImageId) -> Option<UploadedData> {
+    let mut location = model.locations.first()?.clone();
+    location.url = location.url.replace(&model.id.to_string(), &id.to_string());
+    Some(UploadedData {
+        size: model.size?,
+        virtual_size: model.virtual_size,
+        checksum: model.checksum.clone()?,
+        os_hash_algo: model.os_hash_algo.clone()?,
+        os_hash_value: model.os_hash_value.clone()?,
+        manifest: model.manifest?,
+        location,
+    })
+}
