@@ -179,6 +179,7 @@ fn tell<'a>(admin: &Admin, workers: impl Iterator<Item = &'a Arc<Control>>) -> R
         told["pace"] = json!(pace);
         told["configured_pace"] = json!(worker.pace);
         told["dry_run"] = json!(set.dry_run);
+        told["can_pause"] = json!(worker.can_pause);
         told["name"] = json!(worker.name);
         told["store"] = json!(worker.store);
         told["paused"] = json!(notes::is_paused(registry, worker.name));
