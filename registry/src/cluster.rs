@@ -9,10 +9,13 @@ use crate::image::Timestamp;
 ///
 /// Nodes of a cluster are updated one by one, so something new may be proposed only once [`Cluster::features`] says that
 /// all of them know it.
-pub const FEATURES: u32 = NOTES;
+pub const FEATURES: u32 = UPKEEP;
 
 /// From these [`FEATURES`] on there is [`ClusterCommand::PutNote`].
 pub(crate) const NOTES: u32 = 2;
+
+/// From these on there is [`crate::command::Command::Upkeep`].
+pub(crate) const UPKEEP: u32 = 3;
 
 /// A node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

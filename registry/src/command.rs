@@ -10,6 +10,7 @@ use crate::{
     metadef::MetadefCommand,
     status::Status,
     task::{TaskCommand, TaskId},
+    upkeep::UpkeepCommand,
 };
 
 /// The version of the encoding of [`Envelope`]; a node refuses to apply what it does not know.
@@ -229,6 +230,8 @@ pub enum Command {
     },
     /// Changes what is known of the cluster.
     Cluster(ClusterCommand),
+    /// Repairs or purges the registry itself.
+    Upkeep(UpkeepCommand),
 }
 
 impl Command {
@@ -255,6 +258,7 @@ impl Command {
             | Self::AbortUpload { .. }
             | Self::DataReaped { .. }
             | Self::CondemnUpload { .. }
+            | Self::Upkeep(_)
             | Self::Cluster(_) => false,
             Self::Task { command, .. } => matches!(command, TaskCommand::Begin { .. }),
         }

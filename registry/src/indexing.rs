@@ -28,6 +28,16 @@ impl Changes {
     }
 }
 
+/// All postings of an image but those of its members.
+pub(crate) fn all_postings(image: &Image) -> Vec<Posting> {
+    let mut all = postings(image, None);
+    for (kind, number) in numbers(Some(image)) {
+        let ones = (0..=PRESENT).filter(|bit| number >> bit & 1 == 1);
+        all.extend(ones.map(|bit| Posting::bit(kind, bit)));
+    }
+    all
+}
+
 /// The postings that an image has and `other` has not, but its numbers' bits and those of its members. What both have in
 /// common is most of them when one is the other's next state, and is only compared.
 fn postings(image: &Image, other: Option<&Image>) -> Vec<Posting> {
@@ -116,7 +126,7 @@ fn postings(image: &Image, other: Option<&Image>) -> Vec<Posting> {
 }
 
 /// The numbers of an image by which it is found, with bit [`PRESENT`] where the number can be null and is not.
-fn numbers(image: Option<&Image>) -> [(Kind, u128); 5] {
+pub(crate) fn numbers(image: Option<&Image>) -> [(Kind, u128); 5] {
     let always = |number: fn(&Image) -> u64| image.map_or(0, |image| number(image).into());
     let nullable = |number: fn(&Image) -> Option<u64>| {
         let number = image.and_then(number);

@@ -8,6 +8,7 @@
 //! A simulation passes its own clock, log disk and transport as [`glimpse_replication::Seams`], and tables on a file of
 //! the same disk ([`store::Store::open_on`]), to [`Registry::start`]; or it drives a [`store::Store`] itself.
 
+pub mod audit;
 mod backend;
 mod base;
 mod changes;
@@ -29,6 +30,7 @@ mod plan;
 mod postings;
 pub mod query;
 mod read_cache;
+mod recount;
 mod registry;
 pub mod snapshot;
 mod state;
@@ -40,6 +42,7 @@ pub mod task;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+pub mod upkeep;
 mod view;
 mod writer;
 

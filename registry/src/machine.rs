@@ -10,6 +10,7 @@ mod images;
 mod members;
 mod metadefs;
 mod tasks;
+mod upkeep;
 mod uploads;
 
 use std::{
@@ -57,6 +58,12 @@ pub trait StateView {
     fn metadefs(&self) -> &dyn MetadefView;
     /// Nodes and duties.
     fn cluster(&self) -> Result<Cluster, Fault>;
+    /// What an owner has by its records; `None`: more than `most` images.
+    fn recounted_usage(&self, owner: Option<&str>, most: u64) -> Result<Option<Usage>, Fault>;
+    /// The counters by the records.
+    fn recounted_totals(&self) -> Result<Counters, Fault>;
+    /// Whether the image was deleted before that time, and nothing is left of it but its id.
+    fn may_purge(&self, id: ImageId, before: Timestamp) -> Result<bool, Fault>;
 }
 
 /// One change to the state.
@@ -119,6 +126,10 @@ pub enum Change {
     PutCluster(Cluster),
     /// Replaces or removes the note under a key.
     PutNote(String, Option<String>),
+    /// Indexes a row anew, and takes it out of the set under a key unless it belongs there.
+    Reindex(u32, Option<Vec<u8>>),
+    /// Frees the id of a deleted image.
+    RemoveTombstone(ImageId),
     /// Sets the counters.
     PutCounters(Counters),
     /// Remembers a command.
@@ -342,6 +353,7 @@ impl<V: StateView> Draft<'_, V> {
             }
             Command::Task { id, command } => self.task(*id, command),
             Command::Cluster(command) => self.cluster(command),
+            Command::Upkeep(command) => self.upkeep(command),
         }
     }
 

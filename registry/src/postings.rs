@@ -124,6 +124,12 @@ impl Posting {
         Self::value(kind, &[bit])
     }
 
+    /// Whether it is a bit slice.
+    pub(crate) fn is_bit(&self) -> bool {
+        let kinds = Kind::SizeBits as u8..=Kind::UpdatedAtBits as u8;
+        self.0.first().is_some_and(|kind| kinds.contains(kind))
+    }
+
     /// Of a text column.
     pub(crate) fn text(column: TextColumn, value: &str) -> Self {
         Self::nullable(text_kind(column), Some(value.as_bytes()))

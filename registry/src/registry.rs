@@ -46,7 +46,7 @@ const SAY_EVERY: Duration = Duration::from_secs(3);
 #[derive(Clone)]
 pub struct Registry {
     group: Handle<Outcome>,
-    reader: Reader,
+    pub(crate) reader: Reader,
     confirmed: Arc<Mutex<Option<Confirmed>>>,
     syncs: Arc<Syncs>,
     proposer: Arc<Proposer>,
@@ -590,13 +590,19 @@ impl Registry {
 
     /// Keeps a worker's note; `None` removes it. `NodeTooOld` while a node of the cluster could not read the command.
     pub async fn put_note(&self, key: &str, note: Option<String>) -> Result<()> {
-        let known = self.read().await?.cluster()?;
-        let is_alone = known.live().next().is_none() && self.status().members.len() <= 1;
-        if known.features < NOTES && !is_alone {
-            return Err(Rejection::NodeTooOld.into());
-        }
+        self.require(NOTES).await?;
         let key = key.to_owned();
         self.cluster(ClusterCommand::PutNote { key, note }).await
+    }
+
+    /// `NodeTooOld` unless all nodes have these features.
+    pub(crate) async fn require(&self, features: u32) -> Result<()> {
+        let known = self.read().await?.cluster()?;
+        let is_alone = known.live().next().is_none() && self.status().members.len() <= 1;
+        if known.features < features && !is_alone {
+            return Err(Rejection::NodeTooOld.into());
+        }
+        Ok(())
     }
 
     async fn cluster(&self, command: ClusterCommand) -> Result<()> {

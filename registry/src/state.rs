@@ -129,6 +129,15 @@ impl State {
         Ok(all)
     }
 
+    /// The same tables, where the bits of numbers are sets like others.
+    pub(crate) fn with_bits(&self) -> Self {
+        Self {
+            frozen: Arc::new(self.frozen.with_bits()),
+            changes: Arc::new(self.changes.with_bits()),
+            ..self.clone()
+        }
+    }
+
     /// A row as it has changed since the tables were written. `None`: it has not.
     pub(crate) fn changed(&self, table: Definition, key: &[u8]) -> Option<Option<Value>> {
         let newest_first = [&self.changes, &self.frozen];

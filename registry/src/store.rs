@@ -120,6 +120,15 @@ impl Reader {
         self.0.now.read().meta().applied
     }
 
+    /// Whether there is a note under that key; as cheap as [`Reader::image`].
+    pub(crate) fn has_note(&self, key: &str) -> Result<bool, Fault> {
+        let key = tables::note_key(key);
+        Ok(match self.0.changed(META, &key) {
+            (Some(note), _) => note.is_some(),
+            (None, base) => base.row(META, &key)?.is_some(),
+        })
+    }
+
     /// An image as it is now. After a view the next changes cost more; after this they do not.
     pub fn image(&self, id: ImageId) -> Result<Option<Arc<Image>>, crate::Error> {
         let row = match self.0.changed(IDS, &id.0) {
@@ -263,6 +272,12 @@ impl Store {
     #[cfg(test)]
     pub(crate) fn skip_rows(&mut self, rows: u32) {
         self.shared.now.write().meta_mut().counters.next_row += rows;
+    }
+
+    /// Changes the tables past the machine.
+    #[cfg(test)]
+    pub(crate) fn damage(&mut self, change: impl FnOnce(&mut State)) {
+        change(&mut self.shared.now.write());
     }
 
     /// Takes over the state of a cluster that was; says at which entry it stands, and which deletes it had before it.

@@ -77,7 +77,7 @@ pub(crate) const PENDING_DELETES: Definition =
 /// Image id, sequence → nothing: the pending deletes of one image.
 pub(crate) const DELETES_BY_IMAGE: Definition =
     Definition::new(16, "deletes_by_image", "reading the deletes of an image");
-/// Id of a deleted image → time of deletion, 8 bytes. Never removed: ids stay taken.
+/// Id of a deleted image → time of deletion, 8 bytes. The id stays taken until it is purged.
 pub(crate) const TOMBSTONES: Definition = Definition::new(6, "tombstones", "reading a tombstone");
 /// [`owner_key`] → [`Usage`]; no row when all is zero.
 pub(crate) const USAGE: Definition = Definition::new(7, "usage", "reading usage");

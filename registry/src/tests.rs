@@ -5,6 +5,7 @@
     reason = "a test that gets another answer than it expects fails with it"
 )]
 
+mod audit;
 mod checkpoints;
 mod crash;
 mod fixture;

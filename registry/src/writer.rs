@@ -8,11 +8,12 @@ use crate::{
     cluster::Cluster,
     command::CommandId,
     encoding::{encode, sealed},
-    image::{Image, ImageId, Member, PendingDelete},
+    image::{Image, ImageId, Member, PendingDelete, Timestamp},
     machine::{Change, MetadefView, StateView},
     memory::Memory,
     outcome::Remembered,
     postings::Posting,
+    recount,
     state::State,
     tables::{self, Counters, UploadState, Usage},
     task::{Task, TaskId},
@@ -99,6 +100,8 @@ pub(crate) fn carry_out(
             let note = note.as_ref().map(encode).transpose()?;
             state.put(tables::META, &tables::note_key(&key), note);
         }
+        Change::Reindex(row, stale) => recount::reindex(state, row, stale.as_deref())?,
+        Change::RemoveTombstone(id) => state.put(tables::TOMBSTONES, &id.0, None),
         Change::PutCounters(counters) => state.meta_mut().counters = counters,
         Change::Remember(id, remembered) => {
             memory.put(state, index, (id, remembered))?;
@@ -192,5 +195,17 @@ impl StateView for Present<'_> {
 
     fn cluster(&self) -> Result<Cluster, Fault> {
         tables::cluster(self.state)
+    }
+
+    fn recounted_usage(&self, owner: Option<&str>, most: u64) -> Result<Option<Usage>, Fault> {
+        recount::usage(self.state, owner, most)
+    }
+
+    fn recounted_totals(&self) -> Result<Counters, Fault> {
+        recount::totals(self.state)
+    }
+
+    fn may_purge(&self, id: ImageId, before: Timestamp) -> Result<bool, Fault> {
+        recount::may_purge(self.state, id, before)
     }
 }

@@ -19,6 +19,7 @@ pub(super) use crate::testing::{
     random_attributes, random_command, random_query,
 };
 use crate::{
+    audit::{Audit, Flaw, Terms},
     command::{Bounds, Command, CommandId, Envelope},
     encoding::encode_envelope,
     image::{Attributes, Image, Member, MemberStatus, Timestamp},
@@ -154,6 +155,20 @@ impl Node {
 
     pub(super) fn view(&self) -> View {
         self.store.reader().view()
+    }
+
+    /// What an audit finds, in small slices and with room for few owners.
+    pub(super) fn flaws(&self) -> Vec<Flaw> {
+        let terms = Terms {
+            node: 1,
+            stores: ["local".to_owned()].into(),
+            max_flaws: 100,
+            max_owners: 2,
+            max_recount: 100,
+        };
+        let mut audit = Audit::new(&self.view(), terms);
+        let mut slices = std::iter::repeat_with(|| audit.advance(7).unwrap());
+        slices.find_map(|flaws| flaws).unwrap()
     }
 
     pub(super) fn image(&self, id: u128) -> Image {

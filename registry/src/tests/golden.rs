@@ -30,6 +30,7 @@ use crate::{
         ImageChange, Import, NewTask, Plan, Progress, Run, Signed, Source, Staged, Step, Task,
         TaskCommand, TaskId, TaskKind, TaskStatus,
     },
+    upkeep::UpkeepCommand,
 };
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/tests/golden.txt");
@@ -710,6 +711,24 @@ fn what_logs_and_tables_hold_is_encoded_as_ever() {
         key: "key".to_owned(),
         note: Some("note".to_owned()),
     }));
+    for command in [
+        UpkeepCommand::RecountUsage {
+            owner: Some("owner".to_owned()),
+            most: 88,
+        },
+        UpkeepCommand::RecountTotals,
+        UpkeepCommand::Reindex {
+            row: 89,
+            stale: Some(vec![90]),
+        },
+        UpkeepCommand::DropDuty(duty()),
+        UpkeepCommand::Purge {
+            ids: vec![ID],
+            before: Timestamp(91),
+        },
+    ] {
+        golden.command(Command::Upkeep(command));
+    }
     if std::env::var("GLIMPSE_GOLDEN").as_deref() == Ok("write") {
         std::fs::write(FILE, &golden.0).unwrap();
     }

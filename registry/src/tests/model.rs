@@ -14,6 +14,7 @@ use super::{
     metadefs,
 };
 use crate::{
+    audit::Remedy,
     command::{Command, ImageData},
     image::{
         Attributes, Image, ImageId, Member, MemberStatus, PendingDelete, Timestamp, Upload,
@@ -461,7 +462,7 @@ impl Model {
                 }
                 Ok(Outcome::Done)
             }
-            Command::Task { .. } | Command::Cluster(_) => {
+            Command::Task { .. } | Command::Cluster(_) | Command::Upkeep(_) => {
                 unreachable!("random commands are none of tasks and nodes")
             }
         }
@@ -616,6 +617,10 @@ fn the_machine_and_the_lists_answer_as_the_model_does() {
                 assert_eq!(outcome, answer, "{command:?}");
             }
             model.compare(&node.view());
+            // Random commands make records that the API would not.
+            let mut flaws = node.flaws();
+            flaws.retain(|flaw| !matches!(flaw.remedy, Remedy::ByHand(_)));
+            assert_eq!(flaws, []);
             for id in model.images.keys().chain(&model.gone) {
                 let image = node.store.reader().image(*id).unwrap();
                 assert_eq!(image, node.view().image(*id).unwrap());

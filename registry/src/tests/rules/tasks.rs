@@ -51,7 +51,11 @@ fn data(store: &str, size: u64) -> UploadedData {
 impl Node {
     fn command(&mut self, task: u8, command: TaskCommand) -> Outcome {
         let id = task_id(task);
-        self.run(Command::Task { id, command })
+        let outcome = self.run(Command::Task { id, command });
+        let mut flaws = self.flaws();
+        flaws.retain(|flaw| !flaw.wrong.contains("not configured"));
+        assert_eq!(flaws, []);
+        outcome
     }
 
     /// A staged image.

@@ -1,0 +1,89 @@
+//! What is counted for each owner against the sum of its images, uploads and tasks.
+
+use std::collections::BTreeMap;
+
+use glimpse_replication::Fault;
+
+use super::{Audit, Remedy};
+use crate::{
+    encoding::decode,
+    image::Image,
+    tables::{self, UploadState, Usage},
+    task::Task,
+    upkeep::UpkeepCommand,
+};
+
+type Owner = Option<String>;
+
+/// The first owners from one on, as many as may be held.
+#[derive(Default)]
+pub(super) struct Owners {
+    from: Owner,
+    /// The first one that there was no room for.
+    until: Option<Owner>,
+    sums: BTreeMap<Owner, Sums>,
+}
+
+#[derive(Default)]
+struct Sums {
+    counted: Usage,
+    has: Usage,
+}
+
+impl Audit {
+    fn sum(&mut self, owner: &Owner, add: impl FnOnce(&mut Sums)) {
+        let Owners { from, until, sums } = &mut self.owners;
+        if *owner < *from || until.as_ref().is_some_and(|until| owner >= until) {
+            return;
+        }
+        add(sums.entry(owner.clone()).or_default());
+        if sums.len() > self.terms.max_owners.max(1) {
+            *until = sums.pop_last().map(|(owner, _)| owner);
+        }
+    }
+
+    pub(super) fn charge_image(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
+        let image: Image = decode(tables::RECORDS.reading(), value)?;
+        self.sum(&image.attributes.owner, |sums| sums.has.add_image(&image));
+        Ok(())
+    }
+
+    pub(super) fn charge_upload(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
+        let state: UploadState = decode(tables::UPLOADS.reading(), value)?;
+        self.sum(&state.owner, |sums| sums.has.add_upload(&state.upload));
+        Ok(())
+    }
+
+    pub(super) fn charge_task(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
+        let task: Task = decode(tables::TASKS.reading(), value)?;
+        if task.is_open() {
+            self.sum(&task.run.owner, |sums| sums.has.add_task(&task));
+        }
+        Ok(())
+    }
+
+    pub(super) fn counted_usage(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+        let counted = decode(tables::USAGE.reading(), value)?;
+        let name = key.get(1..).map(String::from_utf8_lossy);
+        self.sum(&name.map(String::from), |sums| sums.counted = counted);
+        Ok(())
+    }
+
+    /// Whether there are more owners.
+    pub(super) fn compare_owners(&mut self) -> bool {
+        let Owners { until, sums, .. } = std::mem::take(&mut self.owners);
+        let most = self.terms.max_recount;
+        for (owner, Sums { counted, has }) in sums {
+            if counted == has {
+                continue;
+            }
+            let subject = format!("usage of {}", owner.as_deref().unwrap_or("no owner"));
+            let remedy = match has.images <= most {
+                true => Remedy::Command(UpkeepCommand::RecountUsage { owner, most }),
+                false => Remedy::ByHand("raise max_recount above the number of its images"),
+            };
+            self.tell(&subject, format!("{counted:?}, not {has:?}"), remedy);
+        }
+        until.map(|next| self.owners.from = next).is_some()
+    }
+}

@@ -1,0 +1,195 @@
+//! Each record against itself, against what it refers to, and against the indexes that the machine finds it by.
+
+use glimpse_replication::Fault;
+
+use super::{Audit, Remedy};
+use crate::{
+    cluster::Cluster,
+    encoding::{decode, fault},
+    image::{Image, ImageId, Location, Member, PendingDelete},
+    indexing,
+    postings::Posting,
+    recount,
+    status::Status,
+    tables::{self, UploadState},
+    task::{Task, TaskId},
+    upkeep::UpkeepCommand,
+};
+
+const MAKE_ANEW: Remedy = Remedy::ByHand("save its data if it has any, and delete the image");
+
+fn lock(image: &Image) -> Option<TaskId> {
+    image.import.as_ref()?.task
+}
+
+/// What no command leads to.
+fn impossible(image: &Image, has_upload: bool) -> Option<&'static str> {
+    let is_staged = image.import.as_ref().is_some_and(|it| it.staged.is_some());
+    let is_of_other_data = image
+        .manifest
+        .is_some_and(|it| Some(it.length) != image.size);
+    match image.status {
+        status if has_upload && !status.has_upload() => Some("but has an upload"),
+        Status::Saving if !has_upload => Some("without an upload"),
+        Status::Uploading if !has_upload && !is_staged => Some("without an upload or staged data"),
+        Status::Importing if lock(image).is_none() => Some("without a task"),
+        Status::Active | Status::Deactivated if image.locations.is_empty() => {
+            Some("without a location")
+        }
+        Status::Active | Status::Deactivated if is_of_other_data => {
+            Some("with a manifest of another size")
+        }
+        Status::Deleted => Some("but has a record"),
+        Status::Queued
+        | Status::Saving
+        | Status::Uploading
+        | Status::Importing
+        | Status::Active
+        | Status::Deactivated
+        | Status::PendingDelete
+        | Status::Killed => None,
+    }
+}
+
+impl Audit {
+    pub(super) fn image(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+        let image: Image = decode(tables::RECORDS.reading(), value)?;
+        let (id, subject) = (image.id, format!("image {}", image.id));
+        for posting in indexing::all_postings(&image) {
+            self.indexes.expect_in(posting, image.row);
+        }
+        if self.row_of(id)? != Some(image.row) || key != tables::row_key(image.row) {
+            self.damaged(&subject, "its id does not lead to its record");
+        }
+        if self.was_deleted(id)? {
+            self.damaged(&subject, "it has a record and a tombstone");
+        }
+        let has_upload = self.state.row(tables::UPLOADS, &id.0)?.is_some();
+        if let Some(why) = impossible(&image, has_upload) {
+            let wrong = format!("it is {} {why}", image.status.as_str());
+            self.tell(&subject, wrong, MAKE_ANEW);
+        }
+        if let Some(holder) = lock(&image)
+            && !tables::task(&self.state, holder)?.is_some_and(|task| task.is_open())
+        {
+            let wrong = format!("it is locked by task {holder}, which is not open");
+            self.tell(&subject, wrong, MAKE_ANEW);
+        }
+        if matches!(image.status, Status::Active | Status::Deactivated) {
+            self.locations(&subject, id, &image.locations);
+        }
+        Ok(())
+    }
+
+    fn locations(&mut self, subject: &str, id: ImageId, locations: &[Location]) {
+        for (place, location) in locations.iter().enumerate() {
+            let store = &location.store;
+            if !self.terms.stores.contains(store) {
+                let wrong = format!("it is not configured, but image {id} has a location there");
+                let remedy =
+                    "configure a store that its URLs lead into, and the updater renames them";
+                self.tell(&format!("store {store:?}"), wrong, Remedy::ByHand(remedy));
+            }
+            if let Some(named) = location.metadata.get("store").filter(|it| *it != store) {
+                let wrong = format!("the metadata of its location in {store:?} say {named:?}");
+                self.tell(subject, wrong, Remedy::NameStores(id));
+            }
+            if locations.iter().take(place).any(|other| other == location) {
+                let wrong = format!("it has one location in {store:?} twice");
+                let remedy = Remedy::ByHand("remove one of them from its locations");
+                self.tell(subject, wrong, remedy);
+            }
+        }
+    }
+
+    pub(super) fn member(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+        let member: Member = decode(tables::MEMBERS.reading(), value)?;
+        let row = tables::decode_row(key.get(..size_of::<u32>()).unwrap_or(key))?;
+        let posting = Posting::member(&member.member_id, member.status);
+        self.indexes.expect_in(posting, row);
+        if self.row_of(member.image_id)? != Some(row) {
+            let subject = format!("image {}", member.image_id);
+            self.damaged(&subject, "it has a member but no record");
+        }
+        Ok(())
+    }
+
+    pub(super) fn upload(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+        let what = tables::UPLOADS.reading();
+        decode::<UploadState>(what, value)?;
+        self.was_known(ImageId(key.try_into().map_err(fault(what))?), "an upload")
+    }
+
+    pub(super) fn task(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
+        let task: Task = decode(tables::TASKS.reading(), value)?;
+        let subject = format!("task {}", task.id);
+        for key in tables::task_keys(&task) {
+            if self.state.get(tables::TASK_INDEX, &key)? != Some(task.sequence) {
+                self.damaged(&subject, "an index lacks it");
+            }
+        }
+        if task.is_open()
+            && let Some(row) = self.row_of(task.image)?
+            && recount::record(&self.state, row)?.is_some_and(|it| lock(&it) != Some(task.id))
+        {
+            let wrong = "it is open without the lock of its image";
+            self.tell(&subject, wrong, Remedy::ByHand("cancel the task"));
+        }
+        self.was_known(task.image, "a task")
+    }
+
+    pub(super) fn pending_delete(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
+        let pending: PendingDelete = decode(tables::PENDING_DELETES.reading(), value)?;
+        let (id, index) = (pending.image_id, tables::DELETES_BY_IMAGE);
+        let key = tables::delete_key(id, pending.sequence);
+        if self.state.row(index, &key)?.is_none() {
+            self.damaged(&format!("image {id}"), "an index lacks its pending delete");
+        }
+        self.was_known(id, "a pending delete")
+    }
+
+    pub(super) fn lease_or_note(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+        if key == tables::CLUSTER_KEY {
+            let cluster: Cluster = decode(tables::META.reading(), value)?;
+            for duty in cluster.duties {
+                if duty.lease_until < self.state.meta().counters.time {
+                    let subject = format!("duty {}", duty.name);
+                    let wrong = format!("the lease of node {} is over", duty.node);
+                    let remedy = Remedy::Command(UpkeepCommand::DropDuty(duty));
+                    self.tell(&subject, wrong, remedy);
+                }
+            }
+        } else if let Some(note) = key.strip_prefix(&*tables::note_key(""))
+            && let Ok(note) = str::from_utf8(note)
+            && let Some(Ok(node)) = note.split_once('/').map(|(_, id)| id.parse::<u64>())
+            // One that was restored from a backup may have the id of a node that was.
+            && node != self.terms.node
+        {
+            let nodes = tables::cluster(&self.state)?.nodes;
+            if nodes.iter().any(|it| it.raft_id == node && it.removed) {
+                let remedy = Remedy::DropNote(note.to_owned());
+                self.tell(&format!("note {note}"), "its node was removed", remedy);
+            }
+        }
+        Ok(())
+    }
+
+    /// What outlives an image does not outlive its tombstone.
+    fn was_known(&mut self, id: ImageId, has: &str) -> Result<(), Fault> {
+        if self.row_of(id)?.is_none() && !self.was_deleted(id)? {
+            let wrong = format!("it has {has} but neither a record nor a tombstone");
+            self.damaged(&format!("image {id}"), wrong);
+        }
+        Ok(())
+    }
+
+    fn was_deleted(&self, id: ImageId) -> Result<bool, Fault> {
+        Ok(self.state.row(tables::TOMBSTONES, &id.0)?.is_some())
+    }
+
+    /// Past the cache, which would answer for the table.
+    fn row_of(&self, id: ImageId) -> Result<Option<u32>, Fault> {
+        let row = self.state.row(tables::IDS, &id.0)?;
+        row.map(|row| tables::row_in(&row)).transpose()
+    }
+}

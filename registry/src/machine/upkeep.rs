@@ -1,0 +1,77 @@
+//! Repairs and purges, and what each thing counts for its owner.
+
+use super::{
+    Change, Counters, Draft, StateView, Step, Usage, charged, is_copied, staged,
+    tasks::staged_charge,
+};
+use crate::{
+    image::{Image, Upload},
+    outcome::Outcome,
+    task::{STAGING, Task},
+    upkeep::UpkeepCommand,
+};
+
+impl<V: StateView> Draft<'_, V> {
+    pub(super) fn upkeep(&mut self, command: &UpkeepCommand) -> Step {
+        match command {
+            UpkeepCommand::RecountUsage { owner, most } => {
+                if let Some(usage) = self.view.recounted_usage(owner.as_deref(), *most)? {
+                    self.changes.push(Change::PutUsage(owner.clone(), usage));
+                }
+            }
+            UpkeepCommand::RecountTotals => {
+                self.counters = Counters {
+                    time: self.now,
+                    ..self.view.recounted_totals()?
+                };
+            }
+            UpkeepCommand::Reindex { row, stale } => {
+                self.changes.push(Change::Reindex(*row, stale.clone()));
+            }
+            UpkeepCommand::DropDuty(duty) => {
+                let mut cluster = self.view.cluster()?;
+                if cluster.duties.contains(duty) {
+                    cluster.duties.retain(|other| other != duty);
+                    self.changes.push(Change::PutCluster(cluster));
+                }
+            }
+            UpkeepCommand::Purge { ids, before } => {
+                for id in ids {
+                    if self.view.may_purge(*id, *before)? {
+                        self.changes.push(Change::RemoveTombstone(*id));
+                    }
+                }
+            }
+            #[cfg(any(test, feature = "testing"))]
+            UpkeepCommand::Miscount { owner, bytes } => {
+                self.put_usage(owner.as_deref(), |usage| {
+                    usage.live = usage.live.saturating_add(*bytes);
+                })?;
+            }
+        }
+        Ok(Outcome::Done)
+    }
+}
+
+impl Usage {
+    pub(crate) fn add_image(&mut self, image: &Image) {
+        self.live = self.live.saturating_add(charged(image));
+        self.reserved = self.reserved.saturating_add(staged_charge(image));
+        if !image.is_deleted() {
+            self.images += 1;
+            self.transfers += u64::from(image.status.transfers() || is_copied(image));
+            self.staged = self.staged.saturating_add(staged(image));
+        }
+    }
+
+    pub(crate) fn add_upload(&mut self, upload: &Upload) {
+        self.reserved = self.reserved.saturating_add(upload.reserved);
+        if upload.store == STAGING {
+            self.staged = self.staged.saturating_add(upload.reserved);
+        }
+    }
+
+    pub(crate) const fn add_task(&mut self, task: &Task) {
+        self.reserved = self.reserved.saturating_add(task.run.reserved);
+    }
+}

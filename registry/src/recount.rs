@@ -1,0 +1,117 @@
+//! What the tables derive from records, worked out anew.
+
+use std::collections::BTreeSet;
+
+use glimpse_replication::Fault;
+use roaring::RoaringBitmap;
+
+use crate::{
+    changes::ALL,
+    encoding::fault,
+    image::{Image, ImageId, Timestamp},
+    indexing,
+    postings::{Posting, chunk_of},
+    query::Direction,
+    state::State,
+    tables::{self, Counters, Definition, UploadState, Usage},
+    task::Task,
+};
+
+/// The record of a row, if there is one. Past the cache of records, which is for what clients read.
+pub(crate) fn record(state: &State, row: u32) -> Result<Option<Image>, Fault> {
+    state.get(tables::RECORDS, &tables::row_key(row))
+}
+
+/// What an owner has; `None`: more than `most` images.
+pub(crate) fn usage(state: &State, owner: Option<&str>, most: u64) -> Result<Option<Usage>, Fault> {
+    let mut rows = RoaringBitmap::new();
+    for chunk in state.chunks(&Posting::owner(owner), 0..=u16::MAX, Direction::Ascending)? {
+        rows |= chunk?.1.rows()?;
+    }
+    if rows.len() > most {
+        return Ok(None);
+    }
+    let mut usage = Usage::default();
+    for row in rows {
+        if let Some(image) = record(state, row)?
+            && image.attributes.owner.as_deref() == owner
+        {
+            usage.add_image(&image);
+        }
+    }
+    for upload in state.beginning::<UploadState>(tables::UPLOADS, &[])? {
+        if upload.owner.as_deref() == owner {
+            usage.add_upload(&upload.upload);
+        }
+    }
+    for sequence in open_tasks(state)? {
+        if let Some(task) = state.get::<Task>(tables::TASKS, &sequence.to_be_bytes())?
+            && task.run.owner.as_deref() == owner
+        {
+            usage.add_task(&task);
+        }
+    }
+    Ok(Some(usage))
+}
+
+fn open_tasks(state: &State) -> Result<Vec<u64>, Fault> {
+    state.beginning(tables::TASK_INDEX, &[tables::TASK_OPEN])
+}
+
+/// The counters as they should be.
+pub(crate) fn totals(state: &State) -> Result<Counters, Fault> {
+    let now = state.meta().counters;
+    let last_row = last_key(state, tables::RECORDS)?.map(u32::from_be_bytes);
+    let next_row = last_row.map_or(0, |row| row.saturating_add(1));
+    let last_sequence = last_key(state, tables::PENDING_DELETES)?.map_or(0, u64::from_be_bytes);
+    Ok(Counters {
+        time: now.time,
+        next_row: now.next_row.max(next_row),
+        last_sequence: now.last_sequence.max(last_sequence),
+        images: state.count(tables::RECORDS)?,
+        open_tasks: open_tasks(state)?.len() as u64,
+    })
+}
+
+fn last_key<const N: usize>(state: &State, table: Definition) -> Result<Option<[u8; N]>, Fault> {
+    let last = state.rows(table, ALL, Direction::Descending)?.next();
+    let last = last.transpose()?.map(|(key, _)| <[u8; N]>::try_from(&*key));
+    last.transpose().map_err(fault(table.reading()))
+}
+
+/// The sets that a row belongs in.
+pub(crate) fn postings(state: &State, row: u32) -> Result<BTreeSet<Posting>, Fault> {
+    let members = tables::members(state, row)?.into_iter();
+    let members = members.map(|member| Posting::member(&member.member_id, member.status));
+    let own = record(state, row)?.map(|image| indexing::all_postings(&image));
+    Ok(own.into_iter().flatten().chain(members).collect())
+}
+
+/// See [`crate::upkeep::UpkeepCommand::Reindex`].
+pub(crate) fn reindex(state: &mut State, row: u32, stale: Option<&[u8]>) -> Result<(), Fault> {
+    let (wanted, stale) = (postings(state, row)?, stale.and_then(Posting::of_key));
+    for posting in wanted.iter().chain(&stale).filter(|one| !one.is_bit()) {
+        let belongs = wanted.contains(posting);
+        // A move that moves nothing would cancel the next one.
+        if state.set(posting, chunk_of(row))?.rows()?.contains(row) != belongs {
+            state.changes_mut().post(posting, row, belongs);
+        }
+    }
+    for (kind, number) in indexing::numbers(record(state, row)?.as_ref()) {
+        state.changes_mut().put_number(kind, row, number);
+    }
+    Ok(())
+}
+
+/// Whether the image was deleted before that time, and nothing is left that a new image of its id would inherit.
+pub(crate) fn may_purge(state: &State, id: ImageId, before: Timestamp) -> Result<bool, Fault> {
+    let deleted = state.row(tables::TOMBSTONES, &id.0)?;
+    let deleted = deleted.and_then(|at| <[u8; 8]>::try_from(&*at).ok());
+    let tasks = [&[tables::TASK_BY_IMAGE], &id.0[..]].concat();
+    Ok(deleted.is_some_and(|at| u64::from_be_bytes(at) < before.0)
+        && tables::deletes_of(state, id)?.is_empty()
+        && state.row(tables::UPLOADS, &id.0)?.is_none()
+        && state
+            .beginning::<u64>(tables::TASK_INDEX, &tasks)?
+            .is_empty())
+}
