@@ -609,3 +609,15 @@ async fn what_is_asked_is_found_as_openstack_clients_find_it() {
         fails(&run(words, &[]).await, code, told);
     }
 }
+
+#[tokio::test]
+async fn a_deleted_image_is_restored_by_its_id_while_its_data_is_kept() {
+    let desk = Desk::of(Setup::new().set("workers.reaper.keep_deleted", "1h")).await;
+    let client = desk.node.client();
+    let id = client.active(json!({}), "data").await;
+    fails(&desk.run(&["image", "restore", &id]).await, 1, "failed");
+    client.remove(&id).await.expect(204);
+    let told = desk.told(&["image", "restore", &id]).await;
+    assert_eq!(told, json!([{"asked": id, "result": "restored"}]));
+    assert_eq!(client.download(&id).await.expect(200).text(), "data");
+}

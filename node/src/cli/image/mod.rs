@@ -16,6 +16,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 pub(super) use find::{find, id};
+use glimpse_registry::image::ImageId;
 use reqwest::Method;
 
 use super::{
@@ -54,6 +55,12 @@ enum Task {
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<String>,
     },
+    /// Bring deleted images back while their data is kept (workers.reaper.keep_deleted); for admins
+    Restore {
+        /// Their ids: a deleted image is not found by its name
+        #[arg(required = true, value_name = "ID")]
+        images: Vec<String>,
+    },
 }
 
 pub(super) fn run(command: &ImageCommand) -> ExitCode {
@@ -68,6 +75,12 @@ pub(super) fn run(command: &ImageCommand) -> ExitCode {
         Task::Delete { images } => Ok(each(images, "deleted", output, async |image| {
             let path = format!("/v2/images/{}", id(&find(client, image).await?));
             client.change(Method::DELETE, &path, None).await.map(drop)
+        })
+        .await),
+        Task::Restore { images } => Ok(each(images, "restored", output, async |image| {
+            let id: ImageId = image.parse().map_err(|_| "not an id".to_owned())?;
+            let path = format!("/v2/images/{id}/actions/restore");
+            client.change(Method::POST, &path, None).await.map(drop)
         })
         .await),
     })
