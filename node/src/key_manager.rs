@@ -13,6 +13,7 @@ use crate::{
         self, AUTH_TOKEN, Keystone,
         transport::{Answer, Failure, Reach, Transport},
     },
+    workers::purger::secrets::Tokens,
 };
 
 /// What catalogs call it.
@@ -55,6 +56,8 @@ pub struct KeyManager {
     keystone: Option<Arc<Keystone>>,
     /// Made at the first call, since it may read what the system trusts.
     transport: OnceLock<Transport>,
+    /// Of those whose keys are still to be deleted.
+    pub(crate) tokens: Tokens,
 }
 
 impl KeyManager {
@@ -64,6 +67,7 @@ impl KeyManager {
             config: config.clone(),
             keystone: keystone.cloned(),
             transport: OnceLock::new(),
+            tokens: Tokens::default(),
         }
     }
 

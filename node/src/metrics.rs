@@ -374,6 +374,8 @@ metrics! {
         "Chunks in the cache that were compared with their names though nobody read them";
     cache_audit_walk: Gauge = "cache_audit_walk_seconds",
         "How long it takes to audit all that the cache has in memory: the last time, or this time if that is longer already; more than cache.audit_interval if cache.audit_rate is too low";
+    cache_unsaved_reads_age: Gauge = "cache_unsaved_reads_age_seconds",
+        "How long the oldest hit or time of access has waited to be written; more than cache.accounts_interval if the prefetcher is paused or fails";
     cache_corrupt_slots: Counter = "cache_corrupt_slots_total",
         "Slots whose bytes did not match their name; refilled, and not served once found";
     cache_stale_slots: Counter = "cache_stale_slots_total",
@@ -524,6 +526,10 @@ impl Metrics {
     pub fn observe(&self, app: &App) {
         let cache = app.cache.stats();
         let data = &app.data.counters;
+        let now = app.registry.clock();
+        let unsaved = app.data.cached.unsaved_since().unwrap_or(now);
+        let seconds = now.0.saturating_sub(unsaved.0) / 1_000_000;
+        self.cache_unsaved_reads_age.set(seconds.cast_signed());
         for (counter, value) in [
             (&self.cache_hits, cache.hits),
             (&self.cache_misses, cache.misses),

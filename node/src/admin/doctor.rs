@@ -16,7 +16,9 @@ use super::{Admin, json as answer, refusal, workers::is_operator};
 use crate::{
     config::Problem,
     readiness::Found,
-    workers::{self, Finding, Report, StepError, notes},
+    workers::{
+        self, Finding, Report, StepError, Worker as _, notes, purger::Purger, updater::Updater,
+    },
 };
 
 type Examined = Result<Vec<Finding>, StepError>;
@@ -33,6 +35,10 @@ const CHECKS: &[(&str, Examine)] = &[
     ("cache", |admin| {
         Box::pin(async { Ok(workers::prefetcher::examine(&admin.app)) })
     }),
+    ("registry", |admin| {
+        Box::pin(async { Ok(workers::registry_auditor::examine(&admin.app).await?) })
+    }),
+    ("upkeep", |admin| Box::pin(async { Ok(upkeep(admin)) })),
 ];
 
 /// Checks may read all that the stores have: there is room for one doctor, and for one that was just broken off.
@@ -107,6 +113,13 @@ async fn node(admin: &Admin) -> Examined {
         "bring it back; work on it waits until then",
     ));
     Ok(found)
+}
+
+/// Records and keys that the updater and the purger have not been able to see to yet.
+fn upkeep(admin: &Admin) -> Vec<Finding> {
+    let workers = admin.workers.iter();
+    let those = workers.filter(|worker| [Updater::NAME, Purger::NAME].contains(&worker.name));
+    those.flat_map(|it| it.status().report.findings).collect()
 }
 
 /// Workers that do not do their work, or not all of it.

@@ -34,10 +34,9 @@ use crate::{
     },
     app::App,
     auth::{self, Context},
-    key_manager,
     policy::{self, image::check_project},
-    signatures,
     stores::healing,
+    workers::purger::secrets,
 };
 
 /// How often a PATCH, a conditional DELETE or the removal of a copy starts over because somebody else was faster. Who has
@@ -409,6 +408,7 @@ pub(super) async fn delete(
         if !image.attributes.protected {
             crate::data::objects::refuse_cloned(app, &image.locations).await?;
         }
+        let key = Box::pin(secrets::owe(app, &image, auth::token(headers))).await?;
         let deleted = match app.config.workers.reaper.keep_deleted.is_zero() {
             true => app.registry.delete_image(image.id, expected).await,
             false => app.registry.delay_delete(image.id, expected).await,
@@ -417,7 +417,9 @@ pub(super) async fn delete(
             Ok(()) => {
                 app.data.end_uploads(image.id);
                 app.data.reaper_wake.send_replace(());
-                delete_key(app, &image, headers).await;
+                if let Some(key) = key {
+                    Box::pin(key.pay(app)).await;
+                }
                 return Ok(no_content());
             }
             Err(RegistryError::Rejected(Rejection::VersionConflict { .. })) => {}
@@ -433,35 +435,6 @@ pub(super) async fn delete(
         }
     }
     Err(contended())
-}
-
-/// Deletes the key that the image's data was encrypted with, where Cinder has left that to this service
-/// (image-api 2.2). The image is gone whatever comes of it.
-async fn delete_key(app: &App, image: &Image, headers: &HeaderMap) {
-    let property = |name: &str| image.attributes.properties.get(name)?.as_deref();
-    let Some(key) = property("cinder_encryption_key_id") else {
-        return;
-    };
-    if property("cinder_encryption_key_deletion_policy") != Some("on_image_deletion") {
-        return;
-    }
-    let (id, key) = (image.id, signatures::secret_id(key));
-    let manager = Arc::clone(&app.key_manager);
-    let token = auth::token(headers).cloned();
-    // In a task of its own: a client that leaves now does not keep the key.
-    let deleting = tokio::spawn(async move {
-        let deleted = match key {
-            Some(key) => manager.delete(key, token.as_ref()).await,
-            None => Err(key_manager::Error::NotFound),
-        };
-        match deleted {
-            Ok(()) => tracing::info!(image.id = %id, "the image's encryption key is deleted"),
-            Err(error) => {
-                tracing::warn!(image.id = %id, %error, "the image's encryption key is not deleted");
-            }
-        }
-    });
-    drop(deleting.await);
 }
 
 /// The image of the path as it is now, if it exists for the caller.

@@ -46,6 +46,7 @@ pub use sections::{
     OutboundConfig, PrefetcherConfig, ReaperConfig, RegistryConfig, StoreAuditorConfig, StoreCache,
     StoreConfig, WorkersConfig,
 };
+pub use sections::{PurgerConfig, RegistryAuditorConfig, UpdaterConfig};
 pub use unbuilt::{EdgeConfig, UriFilter};
 
 /// The whole configuration.

@@ -11,6 +11,7 @@ mod node;
 mod outbound;
 mod registry;
 mod store;
+mod upkeep;
 mod workers;
 
 pub use api::ApiConfig;
@@ -24,6 +25,7 @@ pub use node::{AdminConfig, NodeConfig};
 pub use outbound::{LocationsConfig, OutboundConfig};
 pub use registry::RegistryConfig;
 pub use store::{StoreCache, StoreConfig};
+pub use upkeep::{PurgerConfig, RegistryAuditorConfig, UpdaterConfig};
 pub use workers::{
     CleanerConfig, PrefetcherConfig, ReaperConfig, StoreAuditorConfig, WorkersConfig,
 };

@@ -11,7 +11,8 @@
 //! the last downloads; `manifests` keeps decoded
 //! manifests in memory; `rebuild` has one made from the data, by a `pass` over it, by several `ranges` at once, whose chunks
 //! stay in the cache;
-//! `reading` lets others read along; `learn` records what was so learned of data that came without;
+//! `reading` lets others read along; `learn` records what was so learned of data that came without, and `describe`
+//! what nobody reads;
 //! `borrow` asks others for manifests, and `once` has one node read for all;
 //! `runs` has chunks in a row come from one request;
 //! `outages` spares servers what failed lately; `gather` has the pieces of a chunk; `said` keeps the log of damage short.
@@ -20,6 +21,7 @@ mod ahead;
 mod borrow;
 pub mod cached;
 pub mod chunk_use;
+pub(crate) mod describe;
 pub mod download;
 mod gather;
 pub mod hashes;

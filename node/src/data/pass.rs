@@ -299,7 +299,7 @@ impl Cut {
 
 /// Of what is asked of uploads that which keeps their readers safe: the reference does not hold data at
 /// locations to its declared format.
-fn safety(image: &Image, app: &App) -> Rules {
+pub(super) fn safety(image: &Image, app: &App) -> Rules {
     Rules {
         require_match: false,
         ..upload::rules(image, &app.config)
@@ -308,13 +308,13 @@ fn safety(image: &Image, app: &App) -> Rules {
 
 /// The hash to compute: the record's, if it is known here; else the one for data of which it will be
 /// recorded.
-fn algorithm(image: &Image, configured: Algorithm) -> Algorithm {
+pub(super) fn algorithm(image: &Image, configured: Algorithm) -> Algorithm {
     let named = image.os_hash_algo.as_deref();
     named.and_then(Algorithm::parse).unwrap_or(configured)
 }
 
 /// Whether the data is the image's in every respect.
-fn agrees(
+pub(super) fn agrees(
     image: &Image,
     reference: Option<ManifestRef>,
     length: u64,
@@ -338,7 +338,7 @@ fn agrees(
 }
 
 /// Keeps the body for the next start; one that cannot be kept serves from memory.
-async fn keep_manifest(app: &App, image: &Image, manifest: &Manifest) {
+pub(super) async fn keep_manifest(app: &App, image: &Image, manifest: &Manifest) {
     let (bodies, manifest) = (Arc::clone(&app.manifests), manifest.clone());
     let kept = tokio::task::spawn_blocking(move || bodies.put(&manifest)).await;
     let failure = match kept {

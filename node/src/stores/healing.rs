@@ -1,5 +1,5 @@
-//! Locations that were written under another configuration, or by another service, are put right when their image is read
-//! (image-api 7.1, 7.3): one whose store is not configured gets the store that its URL leads into, and one of S3 loses its
+//! Locations that were written under another configuration, or by another service, are put right when their image is read, or by
+//! the updater (image-api 7.1, 7.3): one whose store is not configured gets the store that its URL leads into, and one of S3 loses its
 //! credentials. One that leads into no store stays as it is, and nobody reads it.
 
 use std::{cmp::Reverse, sync::Arc};
@@ -40,7 +40,7 @@ pub(crate) async fn heal(app: &App, image: Arc<Image>) -> Arc<Image> {
 }
 
 /// `None`: there is nothing to put right.
-fn healed(stores: &Stores, image: &Image) -> Option<Arc<Image>> {
+pub(crate) fn healed(stores: &Stores, image: &Image) -> Option<Arc<Image>> {
     let is_right = |at: &Location| stores.get(&at.store).is_some() && cleaned(&at.url).is_none();
     if image.locations.iter().all(is_right)
         || !matches!(image.status, Status::Active | Status::Deactivated)

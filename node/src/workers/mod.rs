@@ -14,13 +14,16 @@ pub(crate) mod notes;
 mod pace;
 pub mod policy;
 pub mod prefetcher;
+pub mod purger;
 pub mod reaper;
+pub mod registry_auditor;
 mod retries;
 mod runner;
 pub mod sharer;
 mod status;
 pub mod store_auditor;
 mod timetable;
+pub mod updater;
 
 use std::{future::Future, sync::Arc};
 
@@ -180,6 +183,10 @@ pub fn spawn_all(app: &Arc<App>, shutdown: &CancellationToken) -> WorkersHandle 
     handle.spawn(auditor, app, shutdown);
     let importer = importer::Importer::new(Arc::clone(app));
     handle.spawn(importer, app, shutdown);
+    let auditor = registry_auditor::RegistryAuditor::new(Arc::clone(app));
+    handle.spawn(auditor, app, shutdown);
+    handle.spawn(updater::Updater::new(Arc::clone(app)), app, shutdown);
+    handle.spawn(purger::Purger::new(Arc::clone(app)), app, shutdown);
     if let Some(sharer) = sharer::Sharer::new(Arc::clone(app)) {
         handle.spawn(sharer, app, shutdown);
     }

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use glimpse_registry::{
     Error, View,
-    image::{Image, ImageId, Location, Visibility},
+    image::{Image, ImageId, Location, Timestamp, Visibility},
     status::Status,
 };
 use glimpse_store::{
@@ -18,7 +18,7 @@ use glimpse_store::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{Progress, StepError, Worker, backoff, duty::Duty};
+use super::{Progress, Report, StepError, Worker, backoff, duty::Duty};
 use crate::{app::App, config::WorkersConfig, stores::projects::PAGE};
 
 /// Requests at once.
@@ -41,6 +41,8 @@ struct Wanted {
     due: Option<Instant>,
     /// In a row.
     failures: u32,
+    /// Since when its store may know otherwise.
+    behind: Option<Timestamp>,
 }
 
 /// The worker.
@@ -79,11 +81,14 @@ impl Sharer {
         let Ok(all) = tokio::task::spawn_blocking(move || objects(&app, &view)).await else {
             return Ok(());
         };
+        let now = Some(self.app.registry.clock());
         let wanted = all?.into_iter().map(|(object, readers)| {
-            let (due, failures) = match self.wanted.get(&object) {
-                _ if self.as_of.is_none() => (Some(began), 0),
-                Some(before) if before.readers == readers => (before.due, before.failures),
-                _ => (None, 0),
+            let (due, failures, behind) = match self.wanted.get(&object) {
+                _ if self.as_of.is_none() => (Some(began), 0, now),
+                Some(before) if before.readers == readers => {
+                    (before.due, before.failures, before.behind)
+                }
+                before => (None, 0, before.and_then(|before| before.behind).or(now)),
             };
             (
                 object,
@@ -91,6 +96,7 @@ impl Sharer {
                     readers,
                     due,
                     failures,
+                    behind,
                 },
             )
         });
@@ -147,6 +153,8 @@ async fn tell(app: &App, object: &Object, wanted: &mut Wanted) {
         && !matches!(error, StoreError::NotFound)
     {
         tracing::warn!(image.id = %object.image, store = object.store, %error, "who may read an image in its store is not set yet");
+    } else {
+        wanted.behind = None;
     }
     wanted.due = Some(Instant::now() + pause(&app.config.workers, &told, &mut wanted.failures));
 }
@@ -205,6 +213,15 @@ impl Worker for Sharer {
     async fn wait(&mut self) {
         let config = &self.app.config.workers;
         sleep(config.reaper.interval.min(config.duty_lease / 8)).await;
+    }
+
+    fn report(&self) -> Report {
+        let behind = self.wanted.values().filter_map(|wanted| wanted.behind);
+        Report {
+            backlog: behind.clone().count() as u64,
+            backlog_since: behind.min(),
+            ..Report::default()
+        }
     }
 }
 

@@ -310,8 +310,8 @@ async fn a_deleted_image_leaves_the_cache_but_for_what_another_one_names() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deleted_image_leaves_the_caches_of_all_nodes() {
-    let nodes = start_each(3, || patient(Setup::new())).await;
+async fn a_deleted_image_leaves_the_caches_of_all_nodes_also_of_one_that_was_away() {
+    let mut nodes = start_each(3, || patient(Setup::new())).await;
     let client = nodes[0].client();
     let [(one, _), (two, data)] = halves(&client).await;
     for node in &nodes {
@@ -321,7 +321,9 @@ async fn a_deleted_image_leaves_the_caches_of_all_nodes() {
         }
         slots(node, 6).await;
     }
+    nodes[2].stop().await;
     client.remove(&one).await.expect(204);
+    nodes[2].restart().await;
     for node in &nodes {
         slots(node, 4).await;
         assert!(node.client().download(&two).await.expect(200).body == data);

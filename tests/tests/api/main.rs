@@ -63,6 +63,7 @@ mod tasks;
 mod tls;
 mod unconfigured;
 mod upgrade;
+mod upkeep;
 mod upload;
 mod versions;
 mod visibility;

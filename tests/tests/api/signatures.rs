@@ -480,6 +480,40 @@ async fn an_encryption_key_goes_with_its_image_where_cinder_says_so() {
 }
 
 #[tokio::test]
+async fn a_key_is_deleted_after_an_outage_and_told_of_where_a_kill_took_its_token() {
+    let manager = StandIn::start().await;
+    let setup = manager.setup().set("workers.reaper.interval", "20ms");
+    let setup = setup.set("workers.first_backoff", "20ms");
+    let mut node = setup.start().await;
+    let mut keys = Vec::new();
+    for _ in 0..2 {
+        let key = manager.keep(Some((503, Vec::new())));
+        let properties = json!({
+            "cinder_encryption_key_id": key,
+            "cinder_encryption_key_deletion_policy": "on_image_deletion",
+        });
+        let image = caller(&node).created(properties).await;
+        caller(&node).remove(&image).await.expect(204);
+        keys.push(key);
+    }
+    let counts = |status: &Value| json!([status["report"]["healed"], status["report"]["backlog"]]);
+    node.worker("purger", |it| counts(it) == json!([0, 2]))
+        .await;
+    let back = (keys[0].clone(), Some((204, Vec::new())));
+    manager.secrets.lock().unwrap().extend([back]);
+    node.worker("purger", |it| counts(it) == json!([1, 1]))
+        .await;
+
+    node.kill();
+    node.restart().await;
+    let is_refused = |status: &Value| status["report"].to_string().contains("refuses");
+    let status = node.worker("purger", is_refused).await;
+    assert_eq!(counts(&status), json!([0, 1]));
+    assert!(status["report"].to_string().contains(&keys[1]), "{status}");
+    assert!(!node.log().contains(TOKEN));
+}
+
+#[tokio::test]
 async fn a_killed_import_of_a_signed_image_is_verified_without_its_caller_or_the_key_manager() {
     let manager = StandIn::start().await;
     let mut node = manager

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::{PurgerConfig, RegistryAuditorConfig, UpdaterConfig};
 use crate::config::{Schedule, Window, values};
 
 /// `[workers]`: the pace of background work.
@@ -39,6 +40,12 @@ pub struct WorkersConfig {
     pub cleaner: CleanerConfig,
     /// `[workers.reaper]`
     pub reaper: ReaperConfig,
+    /// `[workers.registry_auditor]`
+    pub registry_auditor: RegistryAuditorConfig,
+    /// `[workers.updater]`
+    pub updater: UpdaterConfig,
+    /// `[workers.purger]`
+    pub purger: PurgerConfig,
     /// `[workers.store_auditor]`
     pub store_auditor: StoreAuditorConfig,
 }
@@ -58,6 +65,9 @@ impl Default for WorkersConfig {
             prefetcher: PrefetcherConfig::default(),
             cleaner: CleanerConfig::default(),
             reaper: ReaperConfig::default(),
+            registry_auditor: RegistryAuditorConfig::default(),
+            updater: UpdaterConfig::default(),
+            purger: PurgerConfig::default(),
             store_auditor: StoreAuditorConfig::default(),
         }
     }

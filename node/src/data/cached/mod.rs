@@ -94,6 +94,8 @@ struct State {
     failures: VecDeque<Failure>,
     /// The file is behind.
     changed: bool,
+    /// The first read that it lacks.
+    unsaved_since: Option<Timestamp>,
 }
 
 /// The file.
@@ -178,6 +180,12 @@ of_sets: Vec::new(),
             false => account.modified = now.0,
         }
         state.changed = true;
+        state.unsaved_since.get_or_insert(now);
+    }
+
+    /// When the first read was that the file lacks.
+    pub fn unsaved_since(&self) -> Option<Timestamp> {
+        self.state.lock().unsaved_since
     }
 
     /// The image was fetched, or verified `near`: it leaves the queue.
@@ -367,7 +375,13 @@ of_sets: Vec::new(),
         let written = serde_json::to_string(&kept)
             .map_err(|error| error.to_string())
             .and_then(|text| replace(&self.dir, FILE, &text).map_err(|error| error.to_string()));
-        written.inspect_err(|_| self.state.lock().changed = true)
+        let mut state = self.state.lock();
+        state.changed |= written.is_err();
+        if written.is_ok() {
+            // Of reads that came meanwhile, the next one tells.
+            state.unsaved_since = None;
+        }
+        written
     }
 }
 

@@ -39,6 +39,18 @@ fn equal_times_do_not_empty_the_accounts() {
 }
 
 #[test]
+fn the_first_read_that_is_not_written_is_known() {
+    let dir = tempfile::tempdir().unwrap();
+    let cached = opened(dir.path());
+    for time in [7, 8] {
+        cached.note_read(id(1), None, true, Timestamp(time));
+    }
+    assert_eq!(cached.unsaved_since(), Some(Timestamp(7)));
+    cached.save().unwrap();
+    assert_eq!(cached.unsaved_since(), None);
+}
+
+#[test]
 fn what_is_kept_survives_and_is_written_only_when_it_changed() {
     let dir = tempfile::tempdir().unwrap();
     let cached = opened(dir.path());

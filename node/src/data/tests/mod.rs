@@ -13,4 +13,5 @@ pub(crate) mod rig;
 mod several;
 mod transfers;
 mod turns;
+mod upkeep;
 mod wire;

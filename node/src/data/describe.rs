@@ -1,0 +1,144 @@
+//! Reads all of an image's data for what its record lacks: hashes, a manifest. It goes slice by slice and past the cache,
+//! since nobody has asked for the image, and believes the data on the terms of a `pass`.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
+use glimpse_cache::CHUNK_SIZE;
+use glimpse_registry::{
+    command::ImageData,
+    image::{Image, ManifestRef},
+};
+use glimpse_store::StoreError;
+
+use super::{
+    hashes::{Algorithm, Hashers},
+    locations::{Locations, Place},
+    pass::{agrees, algorithm, keep_manifest, safety},
+    places::{Class, Reader},
+};
+use crate::{app::App, format::Inspector};
+
+/// Why nothing is recorded.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Registry(#[from] glimpse_registry::Error),
+    #[error("its record has changed meanwhile")]
+    Changed,
+    /// To read it again would show the same.
+    #[error("its data is {0}")]
+    Refused(&'static str),
+}
+
+const DIFFERS: Error = Error::Refused("not what its record says");
+const UNSAFE: Error = Error::Refused("unsafe");
+
+/// A read that is under way.
+pub(crate) struct Describing {
+    pub(crate) image: Arc<Image>,
+    place: Place,
+    pieces: BoxStream<'static, Result<Bytes, StoreError>>,
+    algorithm: Algorithm,
+    hashers: Hashers,
+    /// What has a manifest was judged.
+    inspector: Option<Inspector>,
+}
+
+impl Describing {
+    /// Begins at the first location that has data of the image's size.
+    pub(crate) async fn begin(app: &App, image: Arc<Image>) -> Result<Self, Error> {
+        let mut failure = Error::Changed;
+        let locations = Locations::of(&image, &app.stores, &[]);
+        for place in locations.iter() {
+            let pieces = match place.store.stat(&place.url).await {
+                Ok(stat) if Some(stat.size) != image.size => Err(DIFFERS),
+                Ok(stat) if stat.size == 0 => Ok(stream::empty().boxed()),
+                Ok(stat) => Ok(place.store.get(&place.url, 0..stat.size).await?),
+                Err(error) => Err(error.into()),
+            };
+            let Ok(pieces) = pieces.map_err(|error| failure = error) else {
+                continue;
+            };
+            let algorithm = algorithm(&image, app.config.api.hashing_algorithm);
+            let judge = || Inspector::new(safety(&image, app));
+            return Ok(Self {
+                place: place.clone(),
+                pieces,
+                algorithm,
+                hashers: Hashers::start(Some(algorithm), None).map_err(StoreError::unavailable)?,
+                inspector: image.manifest.is_none().then(judge),
+                image,
+            });
+        }
+        Err(failure)
+    }
+
+    /// Reads about so many bytes more, after all who wait for that store. Says how many: fewer at the end.
+    pub(crate) async fn read(&mut self, app: &App, slice: u64) -> Result<u64, Error> {
+        let reader = Reader {
+            class: Class::Prefetch,
+            ..Reader::default()
+        };
+        let _place = match app.stores.get(&self.place.name) {
+            Some(named) => Some(named.reads.take(&reader).await),
+            None => None,
+        };
+        let mut bytes = 0;
+        while bytes < slice
+            && let Some(piece) = self.pieces.try_next().await?
+        {
+            bytes += piece.len() as u64;
+            if let Some(inspector) = &mut self.inspector {
+                inspector.update(&piece).map_err(|_| UNSAFE)?;
+            }
+            let hashed = self.hashers.update(&piece).await;
+            hashed.map_err(StoreError::unavailable)?;
+        }
+        Ok(bytes)
+    }
+
+    /// All is read: adds to the record what it lacks, if the data agrees with all that it has.
+    pub(crate) async fn record(self, app: &App) -> Result<(), Error> {
+        if self.inspector.is_some_and(|it| it.finish().is_err()) {
+            return Err(UNSAFE);
+        }
+        let digests = self.hashers.finish().await;
+        let digests = digests.map_err(StoreError::unavailable)?;
+        let now = app.registry.read().await?.image(self.image.id)?;
+        let is_there = |now: &Arc<Image>| now.locations.iter().any(|at| at.url == self.place.url);
+        let now = now.filter(is_there).ok_or(Error::Changed)?;
+        let length = now.size.ok_or(Error::Changed)?;
+        if !agrees(&now, now.manifest, length, &digests, self.algorithm) {
+            return Err(DIFFERS);
+        }
+        let mut data = ImageData::of(&now);
+        if data.manifest.is_none() {
+            keep_manifest(app, &now, &digests.manifest).await;
+            data.manifest = Some(ManifestRef {
+                name: digests.manifest.encode().0.0,
+                length,
+                chunk_size: CHUNK_SIZE,
+            });
+        }
+        if app.config.locations.do_secure_hash {
+            data.checksum.get_or_insert(digests.md5);
+            if data.os_hash_value.is_none() {
+                data.os_hash_algo = Some(self.algorithm.as_str().to_owned());
+                data.os_hash_value = Some(digests.hash);
+            }
+        }
+        if data != ImageData::of(&now) {
+            let (registry, attributes) = (&app.registry, now.attributes.clone());
+            let set = registry.set_data(now.id, now.version, attributes, data, None);
+            set.await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,239 @@
+//! The purger: clears away what deleted images leave outside of stores and caches. Their encryption keys, where the
+//! request could not delete them, and their ids, where an operator wants that.
+
+pub(crate) mod secrets;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use glimpse_registry::{
+    Error,
+    image::{ImageId, Timestamp},
+    outcome::Rejection,
+    upkeep::UpkeepCommand,
+};
+use tokio::time::{Instant, sleep};
+
+use self::secrets::Debt;
+use super::{Finding, Progress, Report, Retries, StepError, Worker, notes};
+use crate::{app::App, config::PurgerConfig};
+
+/// What becomes of the debt on a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fate {
+    /// The delete of its image may be on its way.
+    Wait,
+    /// That has failed, or the image was restored.
+    Void,
+    Pay,
+    GiveUp,
+}
+
+fn fate(is_deleted: bool, age: Duration, config: &PurgerConfig) -> Fate {
+    match is_deleted {
+        false if age < config.delete_patience => Fate::Wait,
+        false => Fate::Void,
+        true if age < config.secret_patience => Fate::Pay,
+        true => Fate::GiveUp,
+    }
+}
+
+/// The worker.
+pub struct Purger {
+    app: Arc<App>,
+    config: PurgerConfig,
+    /// Those that are this node's to pay.
+    debts: BTreeMap<ImageId, Debt>,
+    /// Why they are not paid.
+    causes: BTreeMap<ImageId, String>,
+    retries: Retries<ImageId>,
+    next_pass: Instant,
+    /// Of the pass through the ids that is under way: the last one that is done.
+    after: Option<ImageId>,
+    /// Ids that a dry pass would have freed.
+    spared: u64,
+    done: Report,
+}
+
+impl Purger {
+    /// One that has done nothing yet.
+    pub fn new(app: Arc<App>) -> Self {
+        Self {
+            config: app.config.workers.purger.clone(),
+            debts: BTreeMap::new(),
+            causes: BTreeMap::new(),
+            retries: Retries::new(&app.config.workers),
+            next_pass: Instant::now(),
+            after: None,
+            spared: 0,
+            done: Report::default(),
+            app,
+        }
+    }
+
+    fn is_dry(&self) -> bool {
+        notes::settings(&self.app.registry, Self::NAME).dry_run
+    }
+
+    /// Takes up the debts of this node, and those of nodes that are no more.
+    fn pick(&mut self) -> Result<(), Error> {
+        let (registry, tokens) = (&self.app.registry, &self.app.key_manager.tokens);
+        // A view for each: a token comes after its note.
+        tokens.retain(|image| !matches!(secrets::debt(&registry.read_local(), image), Ok(None)));
+        let view = registry.read_local();
+        let (cluster, mut debts) = (view.cluster()?, secrets::debts(&view)?);
+        let is_others =
+            |node| node != registry.node() && cluster.live().any(|it| it.raft_id == node);
+        debts.retain(|image, debt| !is_others(debt.node) && !tokens.is_in_use(*image));
+        let new = debts.keys().filter(|it| !self.debts.contains_key(it));
+        self.done.found += new.count() as u64;
+        self.retries.retain(|image| debts.contains_key(image));
+        self.causes.retain(|image, _| debts.contains_key(image));
+        self.debts = debts;
+        Ok(())
+    }
+
+    /// Sees to one debt. Whether there was one that is due.
+    async fn key(&mut self) -> Result<bool, Error> {
+        self.pick()?;
+        let due = self.debts.keys().find(|image| self.retries.is_due(image));
+        let Some(image) = due.copied().filter(|_| !self.is_dry()) else {
+            return Ok(false);
+        };
+        let app = Arc::clone(&self.app);
+        let (view, now) = (app.registry.read().await?, app.registry.clock());
+        let Some(Debt { secret, since, .. }) = secrets::debt(&view, image)? else {
+            return Ok(true);
+        };
+        if app.key_manager.tokens.is_in_use(image) {
+            return Ok(true);
+        }
+        let is_deleted = view.image(image)?.is_none_or(|image| image.is_deleted());
+        drop(view);
+        let age = Duration::from_micros(now.0.saturating_sub(since.0));
+        let outcome = match fate(is_deleted, age, &self.config) {
+            Fate::Wait => Err("its image is not deleted yet".to_owned()),
+            Fate::Void => Ok(()),
+            Fate::Pay => {
+                let token = app.key_manager.tokens.of(image);
+                let paid = secrets::delete(&app, image, &secret, token.as_ref()).await;
+                self.done.healed += u64::from(paid.is_ok());
+                paid.map_err(|error| error.to_string())
+            }
+            Fate::GiveUp => {
+                tracing::error!(image.id = %image, secret, "the encryption key of a deleted image is given up");
+                Ok(())
+            }
+        };
+        match outcome {
+            Ok(()) => secrets::strike(&app, image).await.map(|()| true),
+            Err(cause) => {
+                let is_put_off = self.retries.failed(image, &cause);
+                self.causes.insert(image, cause);
+                Ok(is_put_off)
+            }
+        }
+    }
+
+    /// Frees a batch of ids. Whether there are more to look at. Any node may: the registry decides about each.
+    async fn ids(&mut self) -> Result<bool, Error> {
+        let (registry, keep) = (self.app.registry.clone(), self.config.keep_ids);
+        if keep.is_zero() || Instant::now() < self.next_pass {
+            return Ok(false);
+        }
+        let keep = keep.as_micros().try_into().unwrap_or(u64::MAX);
+        let before = Timestamp(registry.clock().0.saturating_sub(keep));
+        let batch = self.app.config.workers.reaper.batch;
+        let seen = registry
+            .read_local()
+            .tombstones(self.after, batch, before)?;
+        let ids = Vec::from_iter(seen.iter().filter(|(_, may)| *may).map(|(id, _)| *id));
+        let count = ids.len() as u64;
+        if self.after.is_none() {
+            self.spared = 0;
+        }
+        self.done.found += count;
+        if self.is_dry() {
+            self.spared += count;
+        } else if count > 0 {
+            match registry.upkeep(UpkeepCommand::Purge { ids, before }).await {
+                Ok(()) => self.done.healed += count,
+                Err(Error::Rejected(Rejection::NodeTooOld)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        self.after = seen.last().map(|(id, _)| *id);
+        if self.after.is_none() {
+            self.next_pass = Instant::now() + self.config.interval;
+            self.done.passes += 1;
+            self.done.last_pass = Some(registry.clock());
+        }
+        Ok(self.after.is_some())
+    }
+}
+
+impl Worker for Purger {
+    const NAME: &'static str = "purger";
+    /// What is broken off is done again.
+    const ONLY_READS: bool = true;
+    const CAN_DRY_RUN: bool = true;
+
+    async fn step(&mut self) -> Result<Progress, StepError> {
+        let (key, ids) = (self.key().await, self.ids().await);
+        Ok(match key? | ids? {
+            true => Progress::Busy,
+            false => Progress::Idle,
+        })
+    }
+
+    async fn wait(&mut self) {
+        sleep(self.app.config.workers.reaper.interval).await;
+    }
+
+    fn hurry(&mut self) {
+        self.next_pass = Instant::now();
+        self.retries.hurry();
+    }
+
+    fn report(&self) -> Report {
+        let ids = (self.spared > 0).then(|| {
+            let wrong = format!("{} are older than keep_ids", self.spared);
+            Finding::new("ids of deleted images", wrong, "the purger frees them")
+        });
+        let keys = self.debts.iter().map(|(image, Debt { secret, .. })| {
+            let cause = self.causes.get(image).map_or("not tried", String::as_str);
+            Finding::new(
+                format!("encryption key of image {image}"),
+                format!("it is not deleted: {cause}"),
+                format!("the purger tries again; if it is refused, have its owner delete secret {secret}"),
+            )
+        });
+        let findings = ids.into_iter().chain(keys).take(Report::MOST_FINDINGS);
+        Report {
+            cursor: self.after.map(|id| id.to_string()),
+            backlog: self.debts.len() as u64,
+            backlog_since: self.debts.values().map(|debt| debt.since).min(),
+            findings: findings.collect(),
+            ..self.done.clone()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_goes_only_after_its_image_and_no_debt_stays_for_ever() {
+        let config = PurgerConfig::default();
+        for (is_deleted, age, expected) in [
+            (false, Duration::ZERO, Fate::Wait),
+            (false, config.delete_patience, Fate::Void),
+            (false, config.secret_patience, Fate::Void),
+            (true, Duration::ZERO, Fate::Pay),
+            (true, config.delete_patience, Fate::Pay),
+            (true, config.secret_patience, Fate::GiveUp),
+        ] {
+            assert_eq!(fate(is_deleted, age, &config), expected, "{age:?}");
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! Encryption keys that go with their image, where Cinder has left that to this service (image-api 2.2).
+//!
+//! The debt is noted in the registry before the image is deleted, so that no outage and no crash hides it. It is paid with
+//! the token of who deleted the image, which is kept in memory only. Never with the service's own: anybody can name any
+//! key in an image of his.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use glimpse_registry::{
+    Error, View,
+    image::{Image, ImageId, Timestamp},
+    outcome::Rejection,
+};
+use http::HeaderValue;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::{app::App, key_manager, signatures, workers::notes};
+
+const NOTES: &str = "secret/";
+
+/// The note on a key that is to be deleted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Debt {
+    pub(super) secret: String,
+    pub(super) since: Timestamp,
+    /// Raft id of the node that has the token.
+    pub(super) node: u64,
+}
+
+/// A caller's token. His request holds it too while it runs.
+type Token = Arc<Option<HeaderValue>>;
+
+/// The tokens for the debts of this process.
+#[derive(Debug, Default)]
+pub(crate) struct Tokens(Mutex<BTreeMap<ImageId, Token>>);
+
+impl Tokens {
+    pub(super) fn of(&self, image: ImageId) -> Option<HeaderValue> {
+        self.0.lock().get(&image)?.as_ref().clone()
+    }
+
+    pub(super) fn is_in_use(&self, image: ImageId) -> bool {
+        let tokens = self.0.lock();
+        let token = tokens.get(&image);
+        token.is_some_and(|token| Arc::strong_count(token) > 1)
+    }
+
+    pub(super) fn retain(&self, is_owed: impl Fn(ImageId) -> bool) {
+        self.0.lock().retain(|image, _| is_owed(*image));
+    }
+}
+
+/// A key whose image is about to be deleted.
+pub(crate) struct Owed {
+    image: ImageId,
+    secret: String,
+    token: Token,
+}
+
+/// Notes that the image's key is to go with it, if it is.
+pub(crate) async fn owe(
+    app: &App,
+    image: &Image,
+    token: Option<&HeaderValue>,
+) -> Result<Option<Owed>, Error> {
+    let property = |name: &str| image.attributes.properties.get(name)?.as_deref();
+    let goes = property("cinder_encryption_key_deletion_policy") == Some("on_image_deletion");
+    let secret = property("cinder_encryption_key_id").and_then(signatures::secret_id);
+    let Some(secret) = secret.filter(|_| goes && !image.attributes.protected) else {
+        // That of a delete that failed, when the image said otherwise.
+        return strike(app, image.id).await.map(|()| None);
+    };
+    let (registry, most) = (&app.registry, app.config.workers.purger.max_secrets);
+    let debt = Debt {
+        secret: secret.to_string(),
+        since: registry.clock(),
+        node: registry.node(),
+    };
+    let mut token = token.cloned();
+    token.iter_mut().for_each(|token| token.set_sensitive(true));
+    let token = Arc::new(token);
+    let has_room = registry.read_local().notes_under(NOTES, most)?.len() < most;
+    if has_room {
+        match notes::write(registry, &key(image.id), &debt).await {
+            Ok(()) => {
+                let tokens = &app.key_manager.tokens;
+                tokens.0.lock().insert(image.id, Arc::clone(&token));
+            }
+            Err(Error::Rejected(Rejection::NodeTooOld)) => {}
+            Err(error) => return Err(error),
+        }
+    } else {
+        strike(app, image.id).await?;
+    }
+    Ok(Some(Owed {
+        image: image.id,
+        secret: debt.secret,
+        token,
+    }))
+}
+
+impl Owed {
+    /// The image is deleted, whatever comes of this. Only what an outage has prevented is left to the purger.
+    pub(crate) async fn pay(self, app: &App) {
+        let (image, secret) = (self.image, self.secret.as_str());
+        if let Err(error) = delete(app, image, secret, Option::as_ref(&self.token)).await {
+            tracing::warn!(image.id = %image, secret, %error, "the image's encryption key is not deleted");
+            if matches!(error, key_manager::Error::Unavailable(_)) {
+                return;
+            }
+        }
+        if let Err(error) = strike(app, image).await {
+            tracing::debug!(image.id = %image, %error, "the note on a key is left to the purger");
+        }
+    }
+}
+
+/// One that is gone already is deleted.
+pub(super) async fn delete(
+    app: &App,
+    image: ImageId,
+    secret: &str,
+    token: Option<&HeaderValue>,
+) -> Result<(), key_manager::Error> {
+    let Some(secret) = signatures::secret_id(secret) else {
+        return Ok(());
+    };
+    match app.key_manager.delete(secret, token).await {
+        Ok(()) => tracing::info!(image.id = %image, "the image's encryption key is deleted"),
+        Err(key_manager::Error::NotFound) => {}
+        Err(error) => return Err(error),
+    }
+    Ok(())
+}
+
+fn key(image: ImageId) -> String {
+    format!("{NOTES}{image}")
+}
+
+pub(super) fn debt(view: &View, image: ImageId) -> Result<Option<Debt>, Error> {
+    let note = view.note(&key(image))?;
+    Ok(note.and_then(|note| serde_json::from_str(&note).ok()))
+}
+
+/// All of them; `max_secrets` bounds how many there are.
+pub(super) fn debts(view: &View) -> Result<BTreeMap<ImageId, Debt>, Error> {
+    let notes = view.notes_under(NOTES, usize::MAX)?.into_iter();
+    let read = |(image, note): (String, String)| {
+        Some((image.parse().ok()?, serde_json::from_str(&note).ok()?))
+    };
+    Ok(notes.filter_map(read).collect())
+}
+
+/// Ends a debt, if there is one.
+pub(super) async fn strike(app: &App, image: ImageId) -> Result<(), Error> {
+    if app.registry.has_note(&key(image))? {
+        app.registry.put_note(&key(image), None).await?;
+        app.key_manager.tokens.0.lock().remove(&image);
+    }
+    Ok(())
+}

@@ -1,0 +1,76 @@
+//! What the updater does about an image, from facts alone.
+
+/// The facts of an image.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Facts {
+    /// It is active or deactivated, and no task holds it.
+    pub(super) is_settled: bool,
+    /// A read would put its locations right.
+    pub(super) has_stale_location: bool,
+    /// It has no manifest, or not the hashes that images are to have.
+    pub(super) is_undescribed: bool,
+    /// Its size is known, and a configured store has it.
+    pub(super) is_readable: bool,
+    /// Nobody has changed it for `min_age`.
+    pub(super) is_old: bool,
+}
+
+/// What is to be done.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Errand {
+    HealLocations,
+    Describe,
+}
+
+impl Errand {
+    /// What is wrong, and what is done about it.
+    pub(super) const fn words(self) -> (&'static str, &'static str) {
+        match self {
+            Self::HealLocations => (
+                "a location has a stale store id or credentials",
+                "the updater puts it right",
+            ),
+            Self::Describe => (
+                "it lacks hashes or a manifest",
+                "the updater reads it and records them",
+            ),
+        }
+    }
+}
+
+pub(super) fn errand(facts: Facts) -> Option<Errand> {
+    if !facts.is_settled {
+        None
+    } else if facts.has_stale_location {
+        Some(Errand::HealLocations)
+    } else {
+        (facts.is_undescribed && facts.is_readable && facts.is_old).then_some(Errand::Describe)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn locations_are_healed_at_once_and_data_is_read_only_when_its_image_has_come_to_rest() {
+        let (heal, describe) = (Some(Errand::HealLocations), Some(Errand::Describe));
+        for (row, expected) in [
+            ([true, true, true, false, false], heal),
+            ([true, false, true, true, true], describe),
+            ([false, true, true, true, true], None),
+            ([true, false, false, true, true], None),
+            ([true, false, true, false, true], None),
+            ([true, false, true, true, false], None),
+        ] {
+            let facts = Facts {
+                is_settled: row[0],
+                has_stale_location: row[1],
+                is_undescribed: row[2],
+                is_readable: row[3],
+                is_old: row[4],
+            };
+            assert_eq!(errand(facts), expected, "{facts:?}");
+        }
+    }
+}

@@ -1,0 +1,353 @@
+//! The updater: gives records what they would get only if somebody read their images, or never: current store ids, a
+//! manifest, hashes. One node does it for all. The records themselves say what is left to do, so a restart loses nothing.
+
+mod decide;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use glimpse_registry::{
+    Error,
+    image::{Image, ImageId, Timestamp, Version},
+    outcome::Rejection,
+    status::Status,
+};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use self::decide::{Errand, Facts};
+use super::{Finding, Pace, Progress, Report, Retries, StepError, Work, Worker, duty::Duty, notes};
+use crate::{
+    app::App,
+    config::UpdaterConfig,
+    data::describe::{self, Describing},
+    stores::healing,
+};
+
+/// Records that one step passes over at most.
+const PAGE: usize = 64;
+
+/// The note, which all nodes share.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct Ledger {
+    /// Of the pass that is under way: when it began, and the row of the first image that is not done.
+    pass: Option<(Timestamp, u32)>,
+    last_pass: Option<Timestamp>,
+    passes: u64,
+}
+
+/// An image that is not done: it is being read, has failed, or was found by a dry run.
+struct Waiting {
+    since: Timestamp,
+    finding: Finding,
+    /// At this version it is of no use to try again.
+    refused: Option<Version>,
+}
+
+/// The worker.
+pub struct Updater {
+    app: Arc<App>,
+    config: UpdaterConfig,
+    duty: Duty,
+    ledger: Ledger,
+    /// The note as it was last seen, and when it was written.
+    saved: Ledger,
+    saved_at: Instant,
+    reading: Option<Describing>,
+    waiting: BTreeMap<ImageId, Waiting>,
+    retries: Retries<ImageId>,
+    is_hurried: bool,
+    found: u64,
+    healed: u64,
+}
+
+fn later(time: Timestamp, by: Duration) -> Timestamp {
+    let by = by.as_micros().try_into().unwrap_or(u64::MAX);
+    Timestamp(time.0.saturating_add(by))
+}
+
+impl Updater {
+    /// That of this node.
+    pub fn new(app: Arc<App>) -> Self {
+        Self {
+            config: app.config.workers.updater.clone(),
+            duty: Self::duty(&app),
+            ledger: Ledger::default(),
+            saved: Ledger::default(),
+            saved_at: Instant::now(),
+            reading: None,
+            waiting: BTreeMap::new(),
+            retries: Retries::new(&app.config.workers),
+            is_hurried: false,
+            found: 0,
+            healed: 0,
+            app,
+        }
+    }
+
+    fn duty(app: &App) -> Duty {
+        let is_in_cluster = !app.config.cluster.listen.is_empty();
+        let lease = is_in_cluster.then_some(app.config.workers.duty_lease);
+        Duty::new(Self::NAME, lease)
+    }
+
+    fn errand(&self, image: &Image) -> Option<Errand> {
+        let (stores, now) = (&self.app.stores, self.app.registry.clock());
+        let lacks_hash = image.checksum.is_none() || image.os_hash_value.is_none();
+        let mut places = image.locations.iter().map(|at| stores.get(&at.store));
+        decide::errand(Facts {
+            is_settled: matches!(image.status, Status::Active | Status::Deactivated)
+                && image.import.as_ref().is_none_or(|it| it.task.is_none()),
+            has_stale_location: healing::healed(stores, image).is_some(),
+            is_undescribed: image.manifest.is_none()
+                || lacks_hash && self.app.config.locations.do_secure_hash,
+            is_readable: image.size.is_some() && places.any(|store| store.is_some()),
+            is_old: later(image.updated_at, self.config.min_age) <= now,
+        })
+    }
+
+    /// One interval after the last pass, or else after the oldest image was made.
+    fn next_pass(&self) -> Result<Option<Timestamp>, Error> {
+        // What was noted while the clock was far ahead holds nothing up.
+        let (registry, interval) = (&self.app.registry, self.config.interval);
+        let is_sane = |last: &Timestamp| *last <= later(registry.clock(), interval);
+        let from = match self.ledger.last_pass.filter(is_sane) {
+            _ if interval.is_zero() => None,
+            Some(last) => Some(last),
+            None => {
+                let oldest = registry.read_local().images_from(0, 1)?;
+                oldest.first().map(|image| image.created_at)
+            }
+        };
+        Ok(from.map(|from| later(from, interval)))
+    }
+
+    /// The next image of the pass, or else one that is to be tried again. The cursor stays at an image until it is done.
+    fn pick(&mut self) -> Result<Option<(Arc<Image>, Errand)>, Error> {
+        let view = self.app.registry.read_local();
+        let Some((began, row)) = self.ledger.pass else {
+            let Some(id) = self.retries.due().next().copied() else {
+                return Ok(None);
+            };
+            let image = view.image(id)?;
+            let picked = image.and_then(|image| self.errand(&image).map(|to_do| (image, to_do)));
+            if picked.is_none() {
+                self.forget(id);
+            }
+            return Ok(picked);
+        };
+        let images = view.images_from(row, PAGE)?;
+        if images.is_empty() {
+            self.ledger = Ledger {
+                pass: None,
+                last_pass: Some(self.app.registry.clock()),
+                passes: self.ledger.passes + 1,
+            };
+        }
+        for image in images {
+            let refused = self.waiting.get(&image.id).and_then(|it| it.refused);
+            match self.errand(&image) {
+                None => self.forget(image.id),
+                Some(_) if refused == Some(image.version) || !self.retries.is_due(&image.id) => {}
+                Some(errand) => {
+                    self.ledger.pass = Some((began, image.row));
+                    return Ok(Some((image, errand)));
+                }
+            }
+            self.ledger.pass = Some((began, image.row.saturating_add(1)));
+        }
+        Ok(None)
+    }
+
+    fn forget(&mut self, id: ImageId) {
+        self.waiting.remove(&id);
+        self.retries.forget(&id);
+    }
+
+    /// Does the next piece of work.
+    async fn advance(&mut self) -> Result<Work, Error> {
+        let (app, slice) = (Arc::clone(&self.app), self.config.slice);
+        let reading = self.reading.take();
+        let (image, errand) = match &reading {
+            Some(reading) => (Arc::clone(&reading.image), Errand::Describe),
+            None => match self.pick()? {
+                Some(picked) => picked,
+                None => return Ok(Work::default()),
+            },
+        };
+        self.note(image.id, errand);
+        let mut work = Work { bytes: 0, items: 1 };
+        if notes::settings(&app.registry, Self::NAME).dry_run {
+            self.retries.forget(&image.id);
+            self.pass_over(&image);
+            return Ok(Work::default());
+        }
+        let act = async {
+            if errand == Errand::HealLocations {
+                let healed = healing::heal(&app, Arc::clone(&image)).await;
+                let is_saved = healed.version != image.version;
+                return is_saved.then_some(None).ok_or(describe::Error::Changed);
+            }
+            let mut reading = match reading {
+                Some(reading) => reading,
+                None => Describing::begin(&app, Arc::clone(&image)).await?,
+            };
+            work.bytes = reading.read(&app, slice).await?;
+            match work.bytes < slice {
+                true => reading.record(&app).await.map(|()| None),
+                false => Ok(Some(reading)),
+            }
+        };
+        match self.duty.during(&app.registry, act).await {
+            None => {}
+            Some(Ok(Some(reading))) => self.reading = Some(reading),
+            Some(Ok(None)) => {
+                self.healed += 1;
+                self.forget(image.id);
+                self.pass_over(&image);
+            }
+            Some(Err(error)) => self.failed(&image, &error),
+        }
+        Ok(work)
+    }
+
+    fn note(&mut self, id: ImageId, errand: Errand) {
+        if self.waiting.contains_key(&id) {
+            return;
+        }
+        self.found += 1;
+        if self.waiting.len() < self.app.config.workers.max_failing {
+            let (wrong, remedy) = errand.words();
+            let waiting = Waiting {
+                since: self.app.registry.clock(),
+                finding: Finding::new(format!("image {id}"), wrong, remedy),
+                refused: None,
+            };
+            self.waiting.insert(id, waiting);
+        }
+    }
+
+    fn failed(&mut self, image: &Image, error: &describe::Error) {
+        tracing::warn!(image.id = %image.id, %error, "a record is not brought up to date");
+        let is_final = matches!(error, describe::Error::Refused(_));
+        if let Some(waiting) = self.waiting.get_mut(&image.id) {
+            waiting.refused = is_final.then_some(image.version);
+            waiting.finding.wrong = format!("it cannot be brought up to date: {error}");
+            waiting.finding.remedy = match is_final {
+                true => "put the right data back, or delete the image".to_owned(),
+                false => "the updater tries again".to_owned(),
+            };
+        }
+        match is_final {
+            true => self.retries.forget(&image.id),
+            // Else the next pass finds it.
+            false => drop(self.retries.failed(image.id, error)),
+        }
+        self.pass_over(image);
+    }
+
+    fn pass_over(&mut self, image: &Image) {
+        if let Some((_, row)) = &mut self.ledger.pass
+            && *row == image.row
+        {
+            *row = row.saturating_add(1);
+        }
+    }
+
+    async fn save(&mut self) -> Result<(), Error> {
+        self.saved_at = Instant::now();
+        if self.saved != self.ledger {
+            match notes::write(&self.app.registry, Self::NAME, &self.ledger).await {
+                Ok(()) => self.saved.clone_from(&self.ledger),
+                // Until all nodes are updated, it lasts as long as this process.
+                Err(Error::Rejected(Rejection::NodeTooOld)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Worker for Updater {
+    const NAME: &'static str = "updater";
+    /// Each change is one command.
+    const ONLY_READS: bool = true;
+    const CAN_DRY_RUN: bool = true;
+
+    async fn step(&mut self) -> Result<Progress, StepError> {
+        let app = Arc::clone(&self.app);
+        let (registry, now) = (&app.registry, app.registry.clock());
+        let noted: Ledger = notes::read(registry, Self::NAME);
+        if noted != self.saved {
+            // Another node or process has gone on, and knows what is left.
+            (self.ledger, self.saved, self.reading) = (noted.clone(), noted, None);
+            self.waiting.clear();
+            self.retries.retain(|_| false);
+        }
+        let begins = self.ledger.pass.is_none()
+            && (self.is_hurried || self.next_pass()?.is_some_and(|next| next <= now));
+        let goes_on = self.ledger.pass.is_some() || self.reading.is_some();
+        if !begins && !goes_on && self.retries.due().next().is_none() {
+            let is_gone = |id: ImageId| matches!(registry.image_local(id), Ok(None));
+            self.waiting.retain(|id, _| !is_gone(*id));
+            if self.duty.until().is_some() {
+                self.duty = Self::duty(&app);
+                registry.leave_duty(Self::NAME).await?;
+            }
+            return Ok(Progress::Idle);
+        }
+        if !self.duty.take(registry).await? {
+            self.reading = None;
+            return Ok(Progress::Idle);
+        }
+        if begins {
+            (self.ledger.pass, self.is_hurried) = (Some((now, 0)), false);
+        }
+        let work = self.advance().await?;
+        if self.ledger.pass.is_none() || self.saved_at.elapsed() >= self.config.checkpoint_interval
+        {
+            self.save().await?;
+        }
+        Ok(Progress::Did(work))
+    }
+
+    async fn wait(&mut self) {
+        sleep(self.config.checkpoint_interval).await;
+    }
+
+    fn hurry(&mut self) {
+        self.is_hurried = true;
+        self.retries.hurry();
+        for waiting in self.waiting.values_mut() {
+            waiting.refused = None;
+        }
+    }
+
+    fn pace(&self) -> Pace {
+        Pace {
+            rate: Some(self.config.rate),
+            items_per_second: Some(self.config.reads_per_second),
+            ..Pace::default()
+        }
+    }
+
+    fn report(&self) -> Report {
+        let (waiting, pass) = (self.waiting.values(), self.ledger.pass);
+        let since = waiting.clone().map(|it| it.since);
+        let findings = waiting.map(|it| it.finding.clone());
+        let mut quarantine = Report::default();
+        self.retries.tell(&mut quarantine, ImageId::to_string);
+        Report {
+            passes: self.ledger.passes,
+            last_pass: self.ledger.last_pass,
+            next_pass: self.next_pass().ok().flatten().filter(|_| pass.is_none()),
+            cursor: pass.map(|(_, row)| format!("row {row}")),
+            found: self.found,
+            healed: self.healed,
+            backlog: self.waiting.len() as u64,
+            backlog_since: since.chain(pass.map(|(began, _)| began)).min(),
+            findings: findings.take(Report::MOST_FINDINGS).collect(),
+            ..quarantine
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! The updater and the auditor of the registry in a cluster.
+
+use glimpse_tests::{Origin, Setup, eventually, md5_hex, sha512_hex};
+use serde_json::json;
+
+use crate::cluster::{patient, start_each};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_image_that_nobody_reads_gets_its_hashes_and_no_registry_has_a_flaw() {
+    let setup = || {
+        patient(Setup::new().http_store("web"))
+            .set("api.show_multiple_locations", true)
+            .set("workers.updater.interval", "200ms")
+            .set("workers.updater.min_age", "0s")
+            .set("workers.updater.checkpoint_interval", "50ms")
+    };
+    let (nodes, origin) = (start_each(3, setup).await, Origin::start().await);
+    origin.put("a", "data");
+    let client = nodes[0].client();
+    let id = client.created(json!({})).await;
+    let location = json!({"url": origin.url("a"), "metadata": {}});
+    let add = json!([{"op": "add", "path": "/locations/-", "value": location}]);
+    client.patch(&id, add).await.expect(200);
+    let image = eventually("it has hashes", async || {
+        let image = client.show(&id).await.expect(200).json();
+        image["checksum"].is_string().then_some(image)
+    })
+    .await;
+    assert_eq!(image["checksum"], md5_hex(b"data"));
+    assert_eq!(image["os_hash_value"], sha512_hex(b"data"));
+
+    for node in &nodes {
+        let data = node.client().download(&id).await.expect(200);
+        assert_eq!(data.text(), "data");
+        let run = node.admin().call("POST", "/workers/registry-auditor/run");
+        run.send().await.expect(200);
+        let status = node
+            .worker("registry-auditor", |it| it["report"]["passes"] == 1)
+            .await;
+        assert_eq!(status["report"]["findings"], json!([]));
+        let told = node.command(&["doctor", "registry"]).await;
+        assert_eq!(told.code, Some(0), "{}{}", told.stdout, told.stderr);
+    }
+}
