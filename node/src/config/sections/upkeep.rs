@@ -47,7 +47,7 @@ impl Default for RegistryAuditorConfig {
             max_hold: Duration::from_secs(600),
             max_findings: 256,
             max_owners: 64 << 10,
-            max_recount: 50_000,
+            max_recount: 10_000,
         }
     }
 }
