@@ -54,3 +54,35 @@ async fn what_is_held_up_or_was_given_up_is_told_with_its_remedy() {
     }
     assert!(!told.stdout.contains("configuration"), "{}", told.stdout);
 }
+
+#[tokio::test]
+async fn a_store_that_is_away_and_a_worker_that_fails_are_wrong() {
+    let away = toml::toml! {
+        name = "bucket"
+        type = "s3"
+        retries = 0
+        s3 = { endpoint = "http://127.0.0.1:1", bucket = "b", access_key = "a", secret_key = "s" }
+    };
+    let setup = Setup::new()
+        .with_store(away)
+        .set("cache.prefetch_attempts", 1000);
+    let node = setup.start().await;
+    let id = node.client().active(json!({}), "data").await;
+    std::fs::remove_file(&node.stored_files()[0]).unwrap();
+    let queue = node.client().call("PUT", &format!("/v2/cache/{id}"));
+    queue.send().await.expect(202);
+    eventually("both are told", async || {
+        let told = node.command(&["doctor", "node", "workers"]).await;
+        let words = [
+            "node: 1 WRONG",
+            "store \"bucket\"",
+            "worker prefetcher",
+            "times in a row",
+        ];
+        words
+            .iter()
+            .all(|words| told.stdout.contains(words))
+            .then_some(())
+    })
+    .await;
+}
