@@ -8,6 +8,7 @@ pub mod app;
 pub mod auth;
 pub mod backup;
 pub mod cli;
+mod client;
 pub mod clock;
 pub mod cluster;
 pub mod config;
@@ -27,6 +28,7 @@ pub mod policy;
 pub mod quotas;
 pub mod readiness;
 pub mod reload;
+mod replicate;
 pub mod serve;
 pub mod signatures;
 #[cfg(test)]

@@ -20,6 +20,7 @@ mod persona;
 mod raw;
 pub mod samples;
 mod script;
+pub mod sites;
 mod swift;
 mod tls;
 mod web;

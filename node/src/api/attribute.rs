@@ -93,7 +93,7 @@ impl Invalid {
 
 /// What a name stands for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     /// An attribute of every image that clients set.
     Base,
     /// Anything else.
@@ -121,7 +121,7 @@ pub(super) fn defaults() -> Attributes {
 ///
 /// # Errors
 /// 403 for names of the service, 400 for one that is no key.
-pub(super) fn kind(name: &str) -> Result<Kind, Invalid> {
+pub(crate) fn kind(name: &str) -> Result<Kind, Invalid> {
     match name {
         "name" | "visibility" | "protected" | "os_hidden" | "owner" | "disk_format"
         | "container_format" | "min_disk" | "min_ram" | "tags" => Ok(Kind::Base),

@@ -82,10 +82,20 @@ async fn receive(
     let expects_continue = parts.headers.contains_key(header::EXPECT);
     let declared = declared_size(&parts.headers);
     let accepted = accept_upload(app, context, id, &parts.headers, declared, target).await;
-    let accepted = match accepted {
-        Ok(accepted) => accepted,
-        Err(error) => return Err(unread(app, error, body, expects_continue)),
-    };
+    match accepted {
+        Ok(accepted) => take(app, id, accepted, body, expects_continue).await,
+        Err(error) => Err(unread(app, error, body, expects_continue)),
+    }
+}
+
+/// Makes the body the data of the image.
+pub(super) async fn take(
+    app: &Arc<App>,
+    id: &str,
+    accepted: Accepted,
+    body: Body,
+    expects_continue: bool,
+) -> Result<Response, ApiError> {
     let Accepted {
         image,
         registry,
@@ -219,12 +229,7 @@ pub(crate) async fn download(
     check(app, context, &image, rules)?;
     drop(view);
     let image = healing::heal(app, image).await;
-    if image.status == Status::Deactivated && !context.is_admin {
-        return Err(ApiError::new(
-            StatusCode::FORBIDDEN,
-            "the image has been deactivated; its data cannot be downloaded",
-        ));
-    }
+    check_not_withheld(context, &image)?;
     if let Some(unknown) = prefer.iter().find(|name| app.stores.get(name).is_none()) {
         return Err(ApiError::new(
             StatusCode::BAD_REQUEST,
@@ -237,16 +242,7 @@ pub(crate) async fn download(
         return Ok(age.told(StatusCode::NO_CONTENT.into_response()));
     }
     // HEAD too: both may have to wait until a lost manifest is made from all of the data.
-    let slot = app
-        .download_slots
-        .take(context.project_id.as_deref())
-        .map_err(|taken| {
-            app.metrics.refuse_download("slots");
-            ApiError::busy(match taken {
-                Taken::Node => "downloads",
-                Taken::Project => "downloads of the project",
-            })
-        })?;
+    let slot = download_slot(app, context)?;
     // A part, or an answer that depends on the data's tag, waits until there is a manifest to vouch for it.
     let manifests = &app.data.manifests;
     let names = match request.method == Method::GET && conditional::is_plain(&request.headers) {
@@ -261,6 +257,30 @@ pub(crate) async fn download(
     })?;
     let response = answer(app, context, &image, names, &prefer, &request, slot).await?;
     Ok(age.told(response))
+}
+
+/// The data of a deactivated image is for admins only.
+pub(super) fn check_not_withheld(context: &Context, image: &Image) -> Result<(), ApiError> {
+    if image.status == Status::Deactivated && !context.is_admin {
+        return Err(ApiError::new(
+            StatusCode::FORBIDDEN,
+            "the image has been deactivated; its data cannot be downloaded",
+        ));
+    }
+    Ok(())
+}
+
+/// The right to get data now.
+pub(super) fn download_slot(app: &App, context: &Context) -> Result<Slot, ApiError> {
+    app.download_slots
+        .take(context.project_id.as_deref())
+        .map_err(|taken| {
+            app.metrics.refuse_download("slots");
+            ApiError::busy(match taken {
+                Taken::Node => "downloads",
+                Taken::Project => "downloads of the project",
+            })
+        })
 }
 
 /// Says so where a project downloads what it was offered and has rejected: it may, as in the reference.
@@ -457,7 +477,21 @@ fn target_store(app: &App, headers: &HeaderMap) -> Result<NamedStore, ApiError> 
 
 /// The announced size: `x-openstack-image-size`, else `Content-Length`; both must agree.
 fn declared_size(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
-    let read = |name: &str| match headers.get(name) {
+    let read = |name| byte_count(headers, name);
+    match (read("x-openstack-image-size")?, read("content-length")?) {
+        (Some(declared), Some(length)) if declared != length => Err(ApiError::new(
+            StatusCode::BAD_REQUEST,
+            format!(
+                "x-openstack-image-size announces {declared} bytes, Content-Length {length} bytes"
+            ),
+        )),
+        (declared, length) => Ok(declared.or(length)),
+    }
+}
+
+/// The number of bytes in a header.
+pub(super) fn byte_count(headers: &HeaderMap, name: &str) -> Result<Option<u64>, ApiError> {
+    match headers.get(name) {
         None => Ok(None),
         Some(value) => value
             .to_str()
@@ -471,15 +505,6 @@ fn declared_size(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
                     format!("{name} is not a number of bytes"),
                 )
             }),
-    };
-    match (read("x-openstack-image-size")?, read("content-length")?) {
-        (Some(declared), Some(length)) if declared != length => Err(ApiError::new(
-            StatusCode::BAD_REQUEST,
-            format!(
-                "x-openstack-image-size announces {declared} bytes, Content-Length {length} bytes"
-            ),
-        )),
-        (declared, length) => Ok(declared.or(length)),
     }
 }
 

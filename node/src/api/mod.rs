@@ -5,12 +5,13 @@
 
 mod access;
 mod actions;
-mod attribute;
+pub(crate) mod attribute;
 mod authorize;
 mod body;
 mod cache;
 mod cache_status;
 mod caller;
+mod chunks;
 mod cors;
 pub mod create_rate;
 pub mod error;

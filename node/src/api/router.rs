@@ -13,8 +13,8 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::{
     api::{
-        actions, body, cache, error::ApiError, image_data, images, import, info, layers::Api,
-        locations, members, metadefs, resumable, tags, tasks,
+        actions, body, cache, chunks, error::ApiError, image_data, images, import, info,
+        layers::Api, locations, members, metadefs, resumable, tags, tasks,
     },
     auth::Context,
     stores::projects::entrust_holders,
@@ -27,6 +27,8 @@ pub(super) enum Resource<'p> {
     Image(&'p str),
     File(&'p str),
     Upload(&'p str, &'p str),
+    Manifest(&'p str),
+    Delta(&'p str),
     Stage(&'p str),
     Import(&'p str),
     ImageTasks(&'p str),
@@ -86,6 +88,10 @@ routes! { path;
     "images/{id}/file" => ["images", id, "file"] => Resource::File(id),
     "images/{id}/uploads/{upload}" => ["images", id, "uploads", upload]
         => Resource::Upload(id, upload),
+    "images/{id}/glimpse/v1/manifest" => ["images", id, "glimpse", "v1", "manifest"]
+        => Resource::Manifest(id),
+    "images/{id}/glimpse/v1/delta" => ["images", id, "glimpse", "v1", "delta"]
+        => Resource::Delta(id),
     "images/{id}/stage" => ["images", id, "stage"] => Resource::Stage(id),
     "images/{id}/import" => ["images", id, "import"] => Resource::Import(id),
     "images/{id}/tasks" => ["images", id, "tasks"] => Resource::ImageTasks(id),
@@ -168,6 +174,8 @@ impl<'p> Resource<'p> {
             Self::Image(_) => "/v2/images/{id}",
             Self::File(_) => "/v2/images/{id}/file",
             Self::Upload(..) => "/v2/images/{id}/uploads/{upload}",
+            Self::Manifest(_) => "/v2/images/{id}/glimpse/v1/manifest",
+            Self::Delta(_) => "/v2/images/{id}/glimpse/v1/delta",
             Self::Stage(_) => "/v2/images/{id}/stage",
             Self::Import(_) => "/v2/images/{id}/import",
             Self::ImageTasks(_) => "/v2/images/{id}/tasks",
@@ -229,6 +237,8 @@ impl<'p> Resource<'p> {
             Self::Image(id)
             | Self::File(id)
             | Self::Upload(id, _)
+            | Self::Manifest(id)
+            | Self::Delta(id)
             | Self::Stage(id)
             | Self::Import(id)
             | Self::ImageTasks(id)
@@ -279,7 +289,7 @@ impl<'p> Resource<'p> {
             Self::Image(_) => "GET, PATCH, DELETE",
             Self::File(_) => "GET, HEAD, PUT",
             Self::Upload(..) => "GET, HEAD, PATCH, DELETE",
-            Self::Stage(_) => "PUT",
+            Self::Stage(_) | Self::Delta(_) => "PUT",
             Self::Import(_)
             | Self::Deactivate(_)
             | Self::Reactivate(_)
@@ -288,6 +298,7 @@ impl<'p> Resource<'p> {
             | Self::CacheClean
             | Self::CachePrune => "POST",
             Self::ImageTasks(_)
+            | Self::Manifest(_)
             | Self::Schema(_)
             | Self::InfoImport
             | Self::InfoStores
@@ -342,6 +353,7 @@ impl<'p> Resource<'p> {
             Self::Member(..) => matches!(*method, Method::GET | Method::DELETE),
             Self::Schema(name) => !matches!(name, "task" | "tasks"),
             Self::ImageTasks(_)
+            | Self::Manifest(_)
             | Self::Deactivate(_)
             | Self::Reactivate(_)
             | Self::Restore(_)
@@ -359,6 +371,7 @@ impl<'p> Resource<'p> {
                 part != "properties" && matches!(*method, Method::GET | Method::DELETE)
             }
             Self::Images
+            | Self::Delta(_)
             | Self::Stage(_)
             | Self::Import(_)
             | Self::Locations(_)
@@ -407,7 +420,7 @@ pub(super) async fn call(
         ));
     }
     if api.app.stores.has_projects()
-        && (method != Method::GET || matches!(resource, Resource::File(_)))
+        && (method != Method::GET || matches!(resource, Resource::File(_) | Resource::Manifest(_)))
         && let Some(id) = resource.image()
     {
         Box::pin(entrust_holders(&api.app, &context, request.headers(), id)).await;
@@ -457,6 +470,8 @@ async fn answer(
         (R::Upload(id, upload), GET | HEAD | PATCH | DELETE) => {
             Box::pin(resumable::call(app, caller, id, upload, request)).await
         }
+        (R::Manifest(id), GET) => Box::pin(chunks::manifest(app, caller, id, query)).await,
+        (R::Delta(id), PUT) => Box::pin(chunks::delta(app, &context, id, request)).await,
         (R::Stage(id), PUT) => Box::pin(image_data::stage(app, caller, id, request)).await,
         (R::Import(id), POST) => Box::pin(import::start(app, caller, id, request)).await,
         (R::ImageTasks(id), GET) => tasks::of_image(app, caller, id).await,

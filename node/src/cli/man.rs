@@ -127,7 +127,7 @@ fn page(command: &Command, out: &mut impl io::Write) -> io::Result<()> {
         .manual("Glimpse")
         .render(out)?;
     let name = command.get_display_name().unwrap_or_default();
-    let asks_a_cloud = ["image", "task", "metadefs"]
+    let asks_a_cloud = ["image", "task", "metadefs", "replicate"]
         .iter()
         .any(|part| name.starts_with(&format!("glimpse-{part}")));
     let sections: &[Section] = match command.get_name() {

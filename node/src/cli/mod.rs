@@ -15,6 +15,7 @@ mod output;
 mod policy;
 mod progress;
 mod reload;
+mod replicate;
 pub(crate) mod status;
 mod store;
 pub(crate) mod surroundings;
@@ -92,6 +93,9 @@ enum Command {
     /// Have a running node do all its checks at once, and say what is wrong and what would be done; changes
     /// nothing; exit code 1 if anything is wrong
     Doctor(doctor::DoctorCommand),
+    /// Compare or copy images between two Image APIs, or through a directory
+    #[command(subcommand)]
+    Replicate(replicate::ReplicateCommand),
     /// List, show and cancel tasks
     Task(task::TaskCommand),
     /// Load metadata definitions from files into a running node, or write them to files
@@ -165,6 +169,7 @@ pub fn run(cli: &Cli) -> ExitCode {
         Command::Store(command) => store::run(command),
         Command::Worker(command) => worker::run(command),
         Command::Doctor(command) => doctor::run(command),
+        Command::Replicate(command) => replicate::run(command),
         Command::Task(command) => task::run(command),
         Command::Metadefs(command) => metadefs::run(command),
         Command::Config(ConfigCommand::FromGlance { files }) => from_glance::run(files),

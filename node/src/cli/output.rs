@@ -11,6 +11,8 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::status;
+use crate::client::NoClient;
+pub(super) use crate::client::plain;
 
 /// How an answer is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -33,6 +35,15 @@ pub(super) enum Failure {
 impl From<String> for Failure {
     fn from(cause: String) -> Self {
         Self::Failed(cause)
+    }
+}
+
+impl From<NoClient> for Failure {
+    fn from(error: NoClient) -> Self {
+        match error {
+            NoClient::Settings(cause) => Self::Usage(cause),
+            NoClient::Login(cause) => Self::Failed(cause),
+        }
     }
 }
 
@@ -113,15 +124,6 @@ pub(super) fn columns(rows: &[Vec<String>]) -> String {
         text.push('\n');
     }
     text
-}
-
-/// With control characters escaped.
-pub(super) fn plain(text: &str) -> String {
-    let escaped = |c: char| match c.is_control() {
-        true => c.escape_default().to_string(),
-        false => c.to_string(),
-    };
-    text.chars().map(escaped).collect()
 }
 
 /// Writes to standard output and gives the exit code: `code`, or 1 where it cannot be written.

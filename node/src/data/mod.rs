@@ -21,6 +21,7 @@ mod ahead;
 mod borrow;
 pub mod cached;
 pub mod chunk_use;
+pub(crate) mod delta;
 pub(crate) mod describe;
 pub mod download;
 mod gather;

@@ -1,11 +1,11 @@
 //! Stage `differential`: the same generated requests to the reference service and to the node, answers
 //! compared; `tests/differential` has the generator and the list of differences that are meant. The load harness, which is
-//! for any service of that API, is let loose on the reference as well.
+//! for any service of that API, is let loose on the reference as well, and images are replicated from it and to it.
 
 use std::process::Command;
 
 use crate::{
-    command,
+    command, rust_tests,
     stage::{Budget, Outcome},
     tools,
     workspace::Workspace,
@@ -41,6 +41,14 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
             compare(Some(seed))?;
         }
     }
+    let mut replicate = rust_tests::black_box(workspace);
+    replicate
+        .args(["--test", "replicate", "--", "--include-ignored"])
+        .env("GLIMPSE_REFERENCE", &venv);
+    if budget == Budget::Full {
+        replicate.env("GLIMPSE_IMAGES", "500");
+    }
+    command::run_tests(&mut replicate, 1, &[])?;
     workspace.build_harness()?;
     let mut load = Command::new("python3");
     load.arg(workspace.path("tests/differential/load.py"))

@@ -185,6 +185,23 @@ async fn a_signed_image_takes_the_data_that_was_signed_and_no_other() {
 }
 
 #[tokio::test]
+async fn the_target_of_a_replication_verifies_a_signature_with_the_token_of_its_own_cloud() {
+    let manager = StandIn::start().await;
+    let (source, target) = tokio::join!(manager.setup().start(), manager.setup().start());
+    let signed = changed(&manager.certificate(&vectors()["good"][4]), &[]);
+    let id = caller(&source).active(signed, data()).await;
+    let [from, to] = [&source, &target].map(|node| format!("http://{}", node.address()));
+    let clouds = json!({"clouds": {"there": {"token": TOKEN, "endpoint": to}}});
+    std::fs::write(source.folder().join("clouds.yaml"), clouds.to_string()).unwrap();
+    for (to, code, status) in [(to.as_str(), 1, "queued"), ("there", 0, "active")] {
+        let words = ["replicate", "livecopy", &from, to, "--retry-for", "0"];
+        let told = glimpse_tests::glimpse(source.folder(), &words, &[]).await;
+        assert_eq!(told.code, Some(code), "{told:?}");
+        target.client().reaches(&id, status).await;
+    }
+}
+
+#[tokio::test]
 async fn data_that_was_not_signed_leaves_no_bytes_in_the_quota() {
     let manager = StandIn::start().await;
     let size = i64::try_from(data().len()).unwrap();

@@ -3,6 +3,7 @@
 mod audit_rate;
 mod heal;
 mod listing;
+mod livecopy;
 mod quiet;
 
 use std::{
@@ -28,6 +29,8 @@ pub(crate) fn workers(options: &Options) -> Result<Vec<Row>> {
         ("audit-rate", audit_rate::run),
         ("heal", heal::run),
         ("list-1m", listing::run),
+        ("livecopy", livecopy::between_nodes),
+        ("livecopy-ref", livecopy::from_reference),
     ];
     let (mut rows, mut failed) = (Vec::new(), Vec::new());
     for (id, run) in all.into_iter().filter(|(id, _)| options.wants(id)) {

@@ -165,6 +165,30 @@ const OPERATIONS: &[Operation] = &[
     .gives(204, Nothing)
     .fails(&[400, 403, 404, 409, 412]),
     op(
+        GET,
+        "images/{id}/glimpse/v1/manifest",
+        "Get the names of the chunks of image data",
+        "download_image",
+    )
+    .with(&[Query("wait", "false: 204 where they would have to be found by reading the data")])
+    .gives(200, Data)
+    .gives(204, Nothing)
+    .fails(&[400, 403, 404]),
+    op(
+        PUT,
+        "images/{id}/glimpse/v1/delta",
+        "Upload image data, of which chunks may be those of images that the caller may download",
+        "upload_image",
+    )
+    .with(&[
+        Header("If-Match", IF_MATCH),
+        Header("x-image-meta-store", "The store that takes the data"),
+        Header("x-openstack-image-size", "Bytes of the image; 400 without it"),
+    ])
+    .takes(Data)
+    .gives(204, Nothing)
+    .fails(&[400, 403, 404, 408, 409, 410, 412, 413, 415]),
+    op(
         PUT,
         "images/{id}/stage",
         "Stage image data for an import",

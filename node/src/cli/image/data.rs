@@ -1,31 +1,13 @@
-//! What transfers of image data have in common: they are hashed on the way, and tried again within a
-//! bound where they are cut.
+//! What the commands that move image data have in common.
 
 use std::{os::fd::AsFd, time::Duration};
 
-use bytes::{Bytes, BytesMut};
 use clap::Args;
-use http::StatusCode;
 use serde_json::Value;
-use tokio::{fs::File, io::AsyncReadExt as _, time::Instant};
+use tokio::fs::File;
 
-use crate::{
-    cli::{
-        client::{failed, read_answer, refusal},
-        output::say,
-    },
-    data::hashes::{Algorithm, Pair},
-};
-
-/// A transfer in which nothing moves for so long is cut.
-pub(super) const STALL: Duration = Duration::from_secs(60);
-
-/// Bytes that are read, hashed and sent at once.
-const PIECE: usize = 1 << 20;
-
-/// Before the second attempt; doubled for each further one, up to the last.
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
-const LAST_PAUSE: Duration = Duration::from_secs(30);
+use crate::cli::output::say;
+pub(super) use crate::client::transfer::{Attempts, Broken, Hashes, STALL, piece};
 
 /// How long a transfer that was cut is tried again.
 #[derive(Debug, Args)]
@@ -35,79 +17,9 @@ pub(super) struct Patience {
     retry_for: u64,
 }
 
-/// Why a transfer ended before its end.
-pub(super) enum Broken {
-    /// It may go on with another request.
-    Cut(String),
-    /// It cannot.
-    Refused(String),
-}
-
-impl Broken {
-    /// Why.
-    pub(super) fn cause(self) -> String {
-        match self {
-            Self::Cut(cause) | Self::Refused(cause) => cause,
-        }
-    }
-
-    /// Of a request without an answer.
-    pub(super) fn cut(error: reqwest::Error) -> Self {
-        Self::Cut(failed(error))
-    }
-
-    /// Of an answer without success.
-    pub(super) async fn of(response: reqwest::Response) -> Self {
-        let status = response.status();
-        let answer = read_answer(response).await;
-        let body = answer.map_or(Vec::new(), |answer| answer.body);
-        Self::of_status(status, &body)
-    }
-
-    /// A server that is busy, starts, or has waited in vain may do better in a moment.
-    pub(super) fn of_status(status: StatusCode, body: &[u8]) -> Self {
-        let cause = refusal(status, body);
-        match status {
-            StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => Self::Cut(cause),
-            _ if status.is_server_error() => Self::Cut(cause),
-            _ => Self::Refused(cause),
-        }
-    }
-}
-
-/// The attempts of one transfer.
-pub(super) struct Attempts {
-    patience: Duration,
-    moved: Instant,
-    pause: Duration,
-}
-
 impl Patience {
     pub(super) fn begin(&self) -> Attempts {
-        Attempts {
-            patience: Duration::from_secs(self.retry_for),
-            moved: Instant::now(),
-            pause: FIRST_PAUSE,
-        }
-    }
-}
-
-impl Attempts {
-    /// Something came through.
-    pub(super) fn moved(&mut self) {
-        self.moved = Instant::now();
-        self.pause = FIRST_PAUSE;
-    }
-
-    /// Waits before the next attempt, or gives it back where there is none.
-    pub(super) async fn again(&mut self, broken: Broken) -> Result<(), Broken> {
-        let goes_on = self.moved.elapsed() + self.pause < self.patience;
-        if matches!(broken, Broken::Refused(_)) || !goes_on {
-            return Err(broken);
-        }
-        tokio::time::sleep(self.pause).await;
-        self.pause = (self.pause * 2).min(LAST_PAUSE);
-        Ok(())
+        Attempts::within(Duration::from_secs(self.retry_for))
     }
 }
 
@@ -117,63 +29,10 @@ pub(super) fn standard(stream: impl AsFd) -> std::io::Result<File> {
     Ok(File::from_std(owned.into()))
 }
 
-/// Reads the next piece; an empty one is the end.
-pub(super) async fn piece(from: &mut File) -> std::io::Result<Bytes> {
-    let mut buffer = BytesMut::with_capacity(PIECE);
-    from.read_buf(&mut buffer).await?;
-    Ok(buffer.freeze())
-}
-
-/// The hashes of data, from its first byte to its last.
-pub(super) struct Hashes {
-    algorithm: Algorithm,
-    pair: Pair,
-    /// Bytes so far.
-    pub(super) at: u64,
-}
-
-impl Hashes {
-    /// By the algorithm of this image, as far as that is known.
-    pub(super) fn start(image: &Value) -> Result<Self, String> {
-        let named = image["os_hash_algo"].as_str().and_then(Algorithm::parse);
-        let algorithm = named.unwrap_or(Algorithm::Sha512);
-        let pair = Pair::start(algorithm).map_err(|cause| cause.to_string())?;
-        Ok(Self {
-            algorithm,
-            pair,
-            at: 0,
-        })
+/// Whether the data is what the server says of the image's.
+pub(super) async fn verify(hashes: Hashes, image: &Value) -> Result<(), String> {
+    if !hashes.verify(image).await? {
+        say("the server says no hash of the image: its data is not verified");
     }
-
-    pub(super) async fn update(&mut self, piece: &Bytes) -> Result<(), String> {
-        let hashed = self.pair.update(piece).await;
-        hashed.map_err(|cause| cause.to_string())?;
-        self.at += piece.len() as u64;
-        Ok(())
-    }
-
-    /// Whether the data is what the server says of the image's.
-    pub(super) async fn verify(self, image: &Value) -> Result<(), String> {
-        let (md5, hash) = self
-            .pair
-            .finish()
-            .await
-            .map_err(|cause| cause.to_string())?;
-        let text = |key: &str| image[key].as_str().filter(|text| !text.is_empty());
-        let same_kind = text("os_hash_algo") == Some(self.algorithm.as_str());
-        let (name, own, its) = match (text("os_hash_value"), text("checksum")) {
-            (Some(its), _) if same_kind => (self.algorithm.as_str(), hex::encode(hash), its),
-            (_, Some(its)) => ("md5", hex::encode(md5), its),
-            (_, None) => {
-                say("the server says no hash of the image: its data is not verified");
-                return Ok(());
-            }
-        };
-        match own.eq_ignore_ascii_case(its) {
-            true => Ok(()),
-            false => Err(format!(
-                "the data is not what the server says: its {name} is {own}, not {its}"
-            )),
-        }
-    }
+    Ok(())
 }

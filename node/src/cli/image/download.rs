@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::{io::AsyncWriteExt as _, time::timeout};
 
 use super::{
-    data::{Attempts, Broken, Hashes, Patience, STALL, piece, standard},
+    data::{Attempts, Broken, Hashes, Patience, STALL, piece, standard, verify},
     find::{find, id},
 };
 use crate::cli::{
@@ -45,7 +45,7 @@ impl Download {
             let out = standard(std::io::stdout());
             let mut out = out.map_err(|cause| format!("stdout: {cause}"))?;
             self.fetch(client, &image, &mut out, &mut hashes).await?;
-            hashes.verify(&image).await?;
+            verify(hashes, &image).await?;
             return Ok(ExitCode::SUCCESS);
         }
         self.check_target()?;
@@ -71,7 +71,7 @@ impl Download {
             let hint = format!("what came is in {part}; the same command goes on from there");
             return Err(format!("{cause} ({hint})").into());
         }
-        if let Err(cause) = hashes.verify(&image).await {
+        if let Err(cause) = verify(hashes, &image).await {
             drop(std::fs::remove_file(&part));
             return Err(cause.into());
         }

@@ -5,7 +5,7 @@ mod data;
 mod download;
 mod find;
 mod import;
-mod list;
+pub(super) mod list;
 mod marker;
 mod record;
 mod resume;

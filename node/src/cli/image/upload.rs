@@ -12,7 +12,7 @@ use reqwest::Method;
 use serde_json::Value;
 
 use super::{
-    data::{Broken, Hashes, Patience},
+    data::{Broken, Hashes, Patience, verify},
     find::{find, id},
     marker::Marker,
     record::Record,
@@ -65,7 +65,7 @@ impl Upload {
                     let hint = "the data is there, and not verified";
                     Failure::Failed(format!("{cause} ({hint})"))
                 })?;
-                hashes.verify(&image).await.map(|()| image)
+                verify(hashes, &image).await.map(|()| image)
             }
             Err(Broken::Cut(cause)) if marker.is_some() => {
                 let hint = "the same command goes on from there";

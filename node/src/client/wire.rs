@@ -16,17 +16,26 @@ const ANSWER: Duration = Duration::from_secs(60);
 const ANSWER_BYTES: usize = 64 << 20;
 
 /// What a server answered.
-pub(in crate::cli) struct Answer {
-    pub(in crate::cli) status: StatusCode,
-    pub(in crate::cli) headers: HeaderMap,
-    pub(in crate::cli) body: Vec<u8>,
+pub(crate) struct Answer {
+    pub(crate) status: StatusCode,
+    pub(crate) headers: HeaderMap,
+    pub(crate) body: Vec<u8>,
+}
+
+/// What becomes of a connection whose server takes nothing of what is sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stalls {
+    /// It is cut after a minute.
+    Cut,
+    /// The caller knows how long that may take, and watches it.
+    Watched,
 }
 
 pub(super) struct Wire(reqwest::Client);
 
 impl Wire {
     /// For requests to the server of this URL.
-    pub(super) fn new(cloud: &Cloud, url: &str) -> Result<Self, String> {
+    pub(super) fn new(cloud: &Cloud, url: &str, stalls: Stalls) -> Result<Self, String> {
         tls::use_ring();
         let mut builder = reqwest::Client::builder()
             .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
@@ -34,7 +43,7 @@ impl Wire {
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT)
             // A peer that is gone without a word.
-            .tcp_user_timeout(ANSWER);
+            .tcp_user_timeout((stalls == Stalls::Cut).then_some(ANSWER));
         if cloud.says("insecure", true) || cloud.says("verify", false) {
             builder = builder.tls_danger_accept_invalid_certs(true);
         }
@@ -80,7 +89,7 @@ impl Wire {
 }
 
 /// Reads the answer to its end.
-pub(in crate::cli) async fn read_answer(mut response: reqwest::Response) -> Result<Answer, String> {
+pub(crate) async fn read_answer(mut response: reqwest::Response) -> Result<Answer, String> {
     let mut body = Vec::new();
     while let Some(piece) = response.chunk().await.map_err(failed)? {
         if body.len() + piece.len() > ANSWER_BYTES {
@@ -96,7 +105,7 @@ pub(in crate::cli) async fn read_answer(mut response: reqwest::Response) -> Resu
 }
 
 /// Which server, and all causes; nothing else of the URL, which may have secrets.
-pub(in crate::cli) fn failed(error: reqwest::Error) -> String {
+pub(crate) fn failed(error: reqwest::Error) -> String {
     let server = error.url().map(|url| url.origin().ascii_serialization());
     match server {
         Some(server) => format!("{server}: {}", chain(error)),

@@ -22,22 +22,22 @@ const PASSED_OVER: [ErrorKind; 3] = [
 ];
 
 /// Variables by name.
-pub(super) type Environment = BTreeMap<String, String>;
+pub(crate) type Environment = BTreeMap<String, String>;
 
 /// What a cloud is reached with, by the names of openstacksdk; those of `auth` stand among the
 /// others. Holds secrets, so that it cannot be shown.
 #[derive(Default)]
-pub(super) struct Cloud(BTreeMap<String, String>);
+pub(crate) struct Cloud(BTreeMap<String, String>);
 
 impl Cloud {
     /// The value of the first of these names that has one.
-    pub(super) fn text(&self, names: &[&str]) -> Option<&str> {
+    pub(crate) fn text(&self, names: &[&str]) -> Option<&str> {
         let mut values = names.iter().filter_map(|name| self.0.get(*name));
         values.find(|value| !value.is_empty()).map(String::as_str)
     }
 
     /// Whether a switch is set to this.
-    pub(super) fn says(&self, name: &str, value: bool) -> bool {
+    pub(crate) fn says(&self, name: &str, value: bool) -> bool {
         let text = self.text(&[name]).unwrap_or_default().to_ascii_lowercase();
         match value {
             true => matches!(text.as_str(), "true" | "yes" | "on" | "1"),
@@ -46,7 +46,7 @@ impl Cloud {
     }
 
     /// Puts this in place of what was set.
-    pub(super) fn set(&mut self, name: &str, value: &str) {
+    pub(crate) fn set(&mut self, name: &str, value: &str) {
         self.0.insert(name.to_owned(), value.to_owned());
     }
 
@@ -73,10 +73,17 @@ impl Cloud {
     }
 }
 
+/// The variables of this process.
+pub(crate) fn environment() -> Environment {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect()
+}
+
 /// Finds the cloud of this name, or that which the environment means: the named one, else that of the
 /// variables, else the only one in the files unless `is_elsewhere` (who says where the API is, has no
 /// need of a cloud). Where there is none, what the variables say besides.
-pub(super) fn find(
+pub(crate) fn find(
     name: Option<&str>,
     region: Option<&str>,
     is_elsewhere: bool,

@@ -4,17 +4,21 @@ use http::{HeaderValue, StatusCode};
 use reqwest::Method;
 use serde_json::{Map, Value, json};
 
-use super::{api::refusal, cloud::Cloud, wire::Wire};
+use super::{
+    api::refusal,
+    cloud::Cloud,
+    wire::{Stalls, Wire},
+};
 
 /// How the caller shows who it is.
-pub(super) enum Login {
+pub(crate) enum Login {
     /// Not at all, or with a token that it brings along.
     Ready(Option<HeaderValue>),
     /// With a token that Keystone makes, again when it has expired.
     Keystone(Box<Keystone>),
 }
 
-pub(super) struct Keystone {
+pub(crate) struct Keystone {
     wire: Wire,
     /// Ends in `/v3`.
     url: String,
@@ -29,8 +33,17 @@ pub(super) struct Keystone {
 }
 
 impl Login {
+    /// Where the cloud says that the API is; without that the catalog does.
+    pub(crate) fn endpoint<'c>(&self, cloud: &'c Cloud) -> Option<&'c str> {
+        let known = cloud.text(&["image_endpoint_override", "image_endpoint"]);
+        match self {
+            Self::Keystone(_) => known,
+            Self::Ready(_) => known.or_else(|| cloud.text(&["endpoint", "url"])),
+        }
+    }
+
     /// What a cloud's settings come to.
-    pub(super) fn of(cloud: &Cloud) -> Result<Self, String> {
+    pub(crate) fn of(cloud: &Cloud) -> Result<Self, String> {
         let token = cloud.text(&["token", "auth_token"]);
         let kind = match cloud.text(&["auth_type", "auth_plugin"]) {
             Some(kind) => kind,
@@ -100,7 +113,7 @@ impl Login {
         let interfaces = cloud.text(&["image_interface", "interface", "endpoint_type"]);
         let interfaces = interfaces.unwrap_or("public").split(',');
         Ok(Self::Keystone(Box::new(Keystone {
-            wire: Wire::new(cloud, url)?,
+            wire: Wire::new(cloud, url, Stalls::Cut)?,
             url: match url.ends_with("/v3") {
                 true => url.to_owned(),
                 false => format!("{url}/v3"),

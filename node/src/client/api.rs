@@ -1,4 +1,4 @@
-//! The Image API as the commands ask it.
+//! The Image API as a client asks it.
 
 use http::{HeaderValue, StatusCode};
 use parking_lot::Mutex;
@@ -9,12 +9,22 @@ use serde_json::Value;
 use super::{
     cloud::Cloud,
     login::{Keystone, Login},
-    wire::{Answer, Wire, failed, read_answer},
+    wire::{Answer, Stalls, Wire, failed, read_answer},
 };
-use crate::cli::output::{Failure, plain};
+
+/// Why there is no client.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NoClient {
+    /// What is said of the cloud makes no sense.
+    #[error("{0}")]
+    Settings(String),
+    /// The login did not work.
+    #[error("{0}")]
+    Login(String),
+}
 
 /// A client with an identity.
-pub(in crate::cli) struct Client {
+pub(crate) struct Client {
     wire: Wire,
     base: String,
     token: Mutex<Option<HeaderValue>>,
@@ -23,24 +33,27 @@ pub(in crate::cli) struct Client {
 
 impl Client {
     /// Of the API at `endpoint`, or where Keystone says that it is. Logs in where the login asks for it.
-    pub(super) async fn new(
+    pub(crate) async fn new(
         cloud: &Cloud,
         login: Login,
         endpoint: Option<String>,
-    ) -> Result<Self, Failure> {
+        stalls: Stalls,
+    ) -> Result<Self, NoClient> {
         let (token, keystone, endpoint) = match (login, endpoint) {
             (Login::Ready(token), Some(endpoint)) => (token, None, endpoint),
             (Login::Ready(_), None) => {
-                return Err(Failure::Usage("it is not said where the API is".to_owned()));
+                return Err(NoClient::Settings(
+                    "it is not said where the API is".to_owned(),
+                ));
             }
             (Login::Keystone(keystone), Some(endpoint)) if !keystone.renews() => {
                 (keystone.given, None, endpoint)
             }
             (Login::Keystone(keystone), endpoint) => {
-                let (token, catalog) = keystone.token().await?;
+                let (token, catalog) = keystone.token().await.map_err(NoClient::Login)?;
                 let endpoint = match endpoint {
                     Some(endpoint) => endpoint,
-                    None => keystone.endpoint(&catalog)?,
+                    None => keystone.endpoint(&catalog).map_err(NoClient::Login)?,
                 };
                 (Some(token), Some(keystone), endpoint)
             }
@@ -49,7 +62,7 @@ impl Client {
         // Links in the API's answers have the version in them.
         let base = endpoint.strip_suffix("/v2").unwrap_or(endpoint);
         Ok(Self {
-            wire: Wire::new(cloud, base).map_err(Failure::Usage)?,
+            wire: Wire::new(cloud, base, stalls).map_err(NoClient::Settings)?,
             base: base.to_owned(),
             token: Mutex::new(token),
             keystone,
@@ -57,12 +70,12 @@ impl Client {
     }
 
     /// Where the API is.
-    pub(in crate::cli) fn base(&self) -> &str {
+    pub(crate) fn base(&self) -> &str {
         &self.base
     }
 
     /// The beginning of a request to a path of the API.
-    pub(in crate::cli) fn request(&self, method: Method, path: &str) -> RequestBuilder {
+    pub(crate) fn request(&self, method: Method, path: &str) -> RequestBuilder {
         let request = self.wire.request(method, &format!("{}{path}", self.base));
         match &*self.token.lock() {
             Some(token) => request.header("x-auth-token", token.clone()),
@@ -72,7 +85,7 @@ impl Client {
 
     /// Sends a request and gives the answer with its body unread. A token that has expired is renewed
     /// once.
-    pub(in crate::cli) async fn open(
+    pub(crate) async fn open(
         &self,
         method: Method,
         path: &str,
@@ -92,7 +105,7 @@ impl Client {
     }
 
     /// Sends a request whose answer is short, and reads that.
-    pub(in crate::cli) async fn call(
+    pub(crate) async fn call(
         &self,
         method: Method,
         path: &str,
@@ -103,7 +116,7 @@ impl Client {
     }
 
     /// `GET` of a path; `None`: 404.
-    pub(in crate::cli) async fn find(&self, path: &str) -> Result<Option<Value>, String> {
+    pub(crate) async fn find(&self, path: &str) -> Result<Option<Value>, String> {
         let answer = self.call(Method::GET, path, |request| request).await?;
         match answer.status {
             StatusCode::NOT_FOUND => Ok(None),
@@ -112,13 +125,13 @@ impl Client {
     }
 
     /// `GET` of a path that must be there.
-    pub(in crate::cli) async fn get(&self, path: &str) -> Result<Value, String> {
+    pub(crate) async fn get(&self, path: &str) -> Result<Value, String> {
         let answer = self.call(Method::GET, path, |request| request).await?;
         answer.json()
     }
 
     /// All of a list, page by page; `most` at most.
-    pub(in crate::cli) async fn list(
+    pub(crate) async fn list(
         &self,
         first: &str,
         key: &str,
@@ -142,7 +155,7 @@ impl Client {
     }
 
     /// A change that must succeed; gives what the answer says.
-    pub(in crate::cli) async fn change(
+    pub(crate) async fn change(
         &self,
         method: Method,
         path: &str,
@@ -158,7 +171,7 @@ impl Client {
 
 impl Answer {
     /// What a successful answer says; null if nothing.
-    pub(in crate::cli) fn json(&self) -> Result<Value, String> {
+    pub(crate) fn json(&self) -> Result<Value, String> {
         if !self.status.is_success() {
             return Err(refusal(self.status, &self.body));
         }
@@ -171,7 +184,7 @@ impl Answer {
 }
 
 /// The status and, in the server's words, why.
-pub(in crate::cli) fn refusal(status: StatusCode, body: &[u8]) -> String {
+pub(crate) fn refusal(status: StatusCode, body: &[u8]) -> String {
     let answer: Value = serde_json::from_slice(body).unwrap_or_default();
     let message = answer["message"].as_str();
     let message = message.or_else(|| answer["error"]["message"].as_str());
@@ -184,8 +197,17 @@ pub(in crate::cli) fn refusal(status: StatusCode, body: &[u8]) -> String {
     }
 }
 
+/// With control characters escaped.
+pub(crate) fn plain(text: &str) -> String {
+    let escaped = |c: char| match c.is_control() {
+        true => c.escape_default().to_string(),
+        false => c.to_string(),
+    };
+    text.chars().map(escaped).collect()
+}
+
 /// A text within a path or a query.
-pub(in crate::cli) fn escape(text: &str) -> String {
+pub(crate) fn escape(text: &str) -> String {
     const ESCAPED: &percent_encoding::AsciiSet = &NON_ALPHANUMERIC
         .remove(b'_')
         .remove(b'-')

@@ -1,23 +1,18 @@
-//! A client of the Image API for the commands that ask one, this node's or any other: as whom and
-//! where is said as to the `openstack` client, by `clouds.yaml` and the variables `OS_*`.
-
-mod api;
-mod cloud;
-mod login;
-mod wire;
-mod yaml;
+//! Which Image API a command asks, and as whom: that is said as to the `openstack` client, by `clouds.yaml` and the
+//! variables `OS_*`.
 
 use std::{path::PathBuf, process::ExitCode};
 
-pub(super) use api::{Client, escape, refusal};
 use clap::Args;
-use cloud::Cloud;
-use login::Login;
-pub(super) use wire::{failed, read_answer};
 
 use super::{
     ConfigFile, OutputFormat, USAGE,
     output::{Failure, fail},
+};
+pub(super) use crate::client::{Client, escape};
+use crate::client::{
+    Login, Stalls,
+    cloud::{self, Cloud},
 };
 
 /// Who is asked, and as whom.
@@ -60,36 +55,20 @@ impl Server {
             Ok(settings) => settings,
             Err(cause) => return fail(USAGE, &cause),
         };
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build();
-        let runtime = match runtime {
-            Ok(runtime) => runtime,
-            Err(cause) => return fail(1, &format!("cannot start: {cause}")),
-        };
-        let done = runtime.block_on(async {
-            let client = Client::new(&cloud, login, endpoint).await?;
+        block_on(async {
+            let client = Client::new(&cloud, login, endpoint, Stalls::Cut).await?;
             work(&client).await
-        });
-        // A read of standard input that nobody waits for any more may never end.
-        runtime.shutdown_background();
-        done.unwrap_or_else(|failure| match failure {
-            Failure::Usage(cause) => fail(USAGE, &cause),
-            Failure::Failed(cause) => fail(1, &cause),
         })
     }
 
     /// The cloud, how to log in there, and where the API is if the catalog is not to say it.
     fn settings(&self) -> Result<(Cloud, Login, Option<String>), String> {
-        let environment = std::env::vars_os()
-            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-            .collect();
         let is_local = self.config.config.is_some();
         let mut cloud = cloud::find(
             self.os_cloud.as_deref(),
             self.os_region_name.as_deref(),
             self.endpoint.is_some() || is_local,
-            &environment,
+            &cloud::environment(),
         )?;
         if let Some(region) = &self.os_region_name {
             cloud.set("region_name", region);
@@ -104,15 +83,11 @@ impl Server {
             cloud.set("insecure", "true");
         }
         let login = Login::of(&cloud)?;
-        let known = cloud.text(&["image_endpoint_override", "image_endpoint"]);
-        let endpoint = match (&self.endpoint, &login) {
-            (Some(endpoint), _) => Some(endpoint.clone()),
-            (None, _) if is_local => Some(self.local()?),
-            (None, Login::Keystone(_)) => known.map(str::to_owned),
-            (None, Login::Ready(_)) => match known.or_else(|| cloud.text(&["endpoint", "url"])) {
-                Some(endpoint) => Some(endpoint.to_owned()),
-                None => Some(self.local()?),
-            },
+        let endpoint = match (&self.endpoint, login.endpoint(&cloud), &login) {
+            (Some(endpoint), ..) => Some(endpoint.clone()),
+            (None, ..) if is_local => Some(self.local()?),
+            (None, None, Login::Ready(_)) => Some(self.local()?),
+            (None, known, _) => known.map(str::to_owned),
         };
         Ok((cloud, login, endpoint))
     }
@@ -126,4 +101,22 @@ impl Server {
         };
         Ok(format!("{scheme}://{}", config.api.listen))
     }
+}
+
+/// Does the work of a command, and says why where it fails.
+pub(super) fn block_on(work: impl Future<Output = Result<ExitCode, Failure>>) -> ExitCode {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let runtime = match runtime {
+        Ok(runtime) => runtime,
+        Err(cause) => return fail(1, &format!("cannot start: {cause}")),
+    };
+    let done = runtime.block_on(work);
+    // A read of standard input that nobody waits for any more may never end.
+    runtime.shutdown_background();
+    done.unwrap_or_else(|failure| match failure {
+        Failure::Usage(cause) => fail(USAGE, &cause),
+        Failure::Failed(cause) => fail(1, &cause),
+    })
 }

@@ -1,0 +1,176 @@
+//! `livecopy` and `livecopy-ref`: images that have most of their chunks in common, from one site to another.
+
+use std::{
+    fs::File,
+    io::{self, Read as _, Seek as _, SeekFrom},
+    net::{Shutdown, TcpListener, TcpStream},
+    path::Path,
+    process::Command,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Instant,
+};
+
+use anyhow::{Result, ensure};
+
+use crate::{
+    Options,
+    api::Api,
+    glimpse::Glimpse,
+    process,
+    reference::Reference,
+    row::{Bar, Row},
+    rows::fresh,
+};
+
+const MIB: u64 = 1 << 20;
+const IMAGE: u64 = 64 * MIB;
+
+/// Between two nodes: the bytes on the lines to both, each by itself.
+pub(super) fn between_nodes(options: &Options) -> Result<Vec<Row>> {
+    let source = Glimpse::start(options, &fresh(options, "livecopy-source")?)?;
+    let target = Glimpse::start(options, &fresh(options, "livecopy-target")?)?;
+    let ids = fill(options, source.api)?;
+    let (from, to) = (Counted::to(source.api)?, Counted::to(target.api)?);
+    livecopy(options, from.api, to.api, ids.len())?;
+    let all = [(ids.len() as u64 * IMAGE / MIB) as f64];
+    let row = |(line, which): (Counted, &str)| {
+        let what = format!(
+            "{} images, 90 % shared: on the line to the {which}",
+            ids.len()
+        );
+        let moved = line.moved.load(Ordering::Relaxed) as f64 / MIB as f64;
+        Row::new("livecopy", what, "MiB", &[moved], &all, Bar::AtMost(0.15))
+    };
+    drop((source, target));
+    fresh(options, "livecopy-source")?;
+    fresh(options, "livecopy-target")?;
+    Ok([(from, "source"), (to, "target")].map(row).into())
+}
+
+/// From the reference to an empty node, by turns with the `openstack` client.
+pub(super) fn from_reference(options: &Options) -> Result<Vec<Row>> {
+    let packages = ["python-openstackclient==10.5.0"];
+    let clients = process::venv(&options.dir, "venv-openstack", "openstack", &packages)?;
+    let reference = Reference::start(&options.dir)?;
+    let ids = fill(options, reference.api)?;
+    let rate = |copy: &dyn Fn(Api) -> Result<()>| -> Result<f64> {
+        let target = Glimpse::start(options, &fresh(options, "livecopy-target")?)?;
+        let begun = Instant::now();
+        copy(target.api)?;
+        Ok((ids.len() as u64 * IMAGE) as f64 / 1e6 / begun.elapsed().as_secs_f64())
+    };
+    let (mut ours, mut peer) = (Vec::new(), Vec::new());
+    for _ in 0..options.rounds {
+        ours.push(rate(&|to| livecopy(options, reference.api, to, ids.len()))?);
+        let each = |to| {
+            ids.iter()
+                .try_for_each(|id| pipe(&clients, reference.api, to, id))
+        };
+        peer.push(rate(&each)?);
+    }
+    fresh(options, "livecopy-target")?;
+    let what = format!(
+        "{} images from the reference; save | create, one by one",
+        ids.len()
+    );
+    Ok(vec![Row::new(
+        "livecopy-ref",
+        what,
+        "MB/s",
+        &ours,
+        &peer,
+        Bar::AtLeast(3.0),
+    )])
+}
+
+/// Images of which a tenth of the chunks, on average, is their own.
+fn fill(options: &Options, api: Api) -> Result<Vec<String>> {
+    let path = options.dir.join("livecopy-image");
+    let mut file = File::create(&path)?;
+    let mut renew = |from: u64| {
+        file.seek(SeekFrom::Start(from))?;
+        io::copy(
+            &mut File::open("/dev/urandom")?.take(IMAGE - from),
+            &mut file,
+        )
+    };
+    renew(0)?;
+    let mut ids = Vec::new();
+    for number in 0..if options.quick { 25 } else { 100 } {
+        renew(IMAGE - MIB * if number % 5 < 2 { 7 } else { 6 })?;
+        let id = api.create(&format!("image-{number}"))?;
+        api.upload(&id, &path)?;
+        ids.push(id);
+    }
+    std::fs::remove_file(path)?;
+    Ok(ids)
+}
+
+fn url(api: Api) -> String {
+    format!("http://127.0.0.1:{}", api.port)
+}
+
+fn livecopy(options: &Options, from: Api, to: Api, images: usize) -> Result<()> {
+    let mut command = Command::new(&options.glimpse);
+    command.args(["replicate", "livecopy", &url(from), &url(to), "-o", "json"]);
+    let report: serde_json::Value = serde_json::from_str(&process::output(&mut command)?)?;
+    ensure!(
+        report["counts"]["copied"] == images,
+        "not all were copied: {report}"
+    );
+    Ok(())
+}
+
+fn pipe(clients: &Path, from: Api, to: Api, id: &str) -> Result<()> {
+    let script = r#"set -o pipefail
+        "$0" --os-auth-type none --os-endpoint "$1" image save "$3" |
+        "$0" --os-auth-type none --os-endpoint "$2" image create --id "$3" --disk-format raw "$3""#;
+    let mut shell = Command::new("bash");
+    shell
+        .args(["-c", script])
+        .arg(clients.join("bin/openstack"));
+    process::run(shell.args([&url(from), &url(to), id]))?;
+    ensure!(
+        to.get(&format!("/v2/images/{id}"))?["size"] == IMAGE,
+        "{id} has not arrived"
+    );
+    Ok(())
+}
+
+/// A line to a server that counts what crosses it either way.
+struct Counted {
+    api: Api,
+    moved: Arc<AtomicU64>,
+}
+
+impl Counted {
+    fn to(server: Api) -> Result<Self> {
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        let (api, moved) = (Api::at(listener.local_addr()?.port()), Arc::default());
+        let counter = Arc::clone(&moved);
+        std::thread::spawn(move || -> io::Result<()> {
+            loop {
+                let (near, _) = listener.accept()?;
+                let far = TcpStream::connect(("127.0.0.1", server.port))?;
+                for (from, to) in [(near.try_clone()?, far.try_clone()?), (far, near)] {
+                    let counter = Arc::clone(&counter);
+                    std::thread::spawn(move || pass(from, to, &counter));
+                }
+            }
+        });
+        Ok(Self { api, moved })
+    }
+}
+
+fn pass(mut from: TcpStream, mut to: TcpStream, moved: &AtomicU64) -> io::Result<()> {
+    to.set_nodelay(true)?;
+    let mut buffer = vec![0; 256 << 10];
+    while let Ok(count @ 1..) = from.read(&mut buffer) {
+        moved.fetch_add(count as u64, Ordering::Relaxed);
+        io::Write::write_all(&mut to, &buffer[..count])?;
+    }
+    to.shutdown(Shutdown::Write)
+}

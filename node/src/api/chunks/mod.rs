@@ -1,0 +1,86 @@
+//! `/v2/images/{id}/glimpse/v1/`: image data by its chunks, under the policies of `/file`.
+//!
+//! A name is never a right. Nothing here finds a chunk by its name: the caller names an image that it may download.
+
+mod expansion;
+
+use std::sync::Arc;
+
+use axum::{body::Body, response::Response};
+use glimpse_registry::{image::Image, status::Status};
+use http::{HeaderValue, Request, header};
+
+use self::expansion::Expansion;
+use crate::{
+    api::{
+        error::ApiError,
+        image_data::{self, Target},
+        images,
+    },
+    app::App,
+    auth::Context,
+    stores::healing,
+};
+
+const SIZE: &str = "x-openstack-image-size";
+
+/// `GET .../manifest`: its body, and its name as the tag, which is that of the data too.
+pub(super) async fn manifest(
+    app: &Arc<App>,
+    context: &Context,
+    id: &str,
+    query: Option<&str>,
+) -> Result<Response, ApiError> {
+    let waits = !query.is_some_and(|query| query.split('&').any(|pair| pair == "wait=false"));
+    let image = downloadable(app, context, id).await?;
+    let Some(image) = image.filter(|image| waits || image.manifest.is_some()) else {
+        return Ok(images::no_content());
+    };
+    let _slot = image_data::download_slot(app, context)?;
+    let known = app.data.manifests.of(&image, app).await?;
+    let mut response = images::large(app.memory.room(), known.manifest.encode().1)?;
+    let headers = response.headers_mut();
+    let media = HeaderValue::from_static("application/octet-stream");
+    headers.insert(header::CONTENT_TYPE, media);
+    headers.insert(header::ETAG, known.etag.clone());
+    Ok(response)
+}
+
+/// `PUT .../delta`: an upload like any other, of the data that the entries come to (`data/delta.rs`).
+pub(super) async fn delta(
+    app: &Arc<App>,
+    context: &Arc<Context>,
+    id: &str,
+    request: Request<Body>,
+) -> Result<Response, ApiError> {
+    let (parts, body) = request.into_parts();
+    let headers = parts.headers;
+    let expects_continue = headers.contains_key(header::EXPECT);
+    let size = image_data::byte_count(&headers, SIZE).and_then(|size| match size {
+        None => Err(ApiError::bad_request(format!("{SIZE} is needed"))),
+        size => Ok(size),
+    });
+    let accepted = image_data::accept_upload(app, context, id, &headers, size, Target::Store);
+    let accepted = match accepted.await {
+        Ok(accepted) => accepted,
+        Err(error) => return Err(image_data::unread(app, error, body, expects_continue)),
+    };
+    let size = accepted.declared.unwrap_or_default();
+    let expansion = Expansion::new(Arc::clone(app), Arc::clone(context), headers, body, size);
+    let (data, mut refusal) = expansion.into_body();
+    let taken = image_data::take(app, id, accepted, data, expects_continue).await;
+    // The upload knows no more than that its body broke.
+    taken.map_err(|error| refusal.try_recv().map_or(error, image_data::closing))
+}
+
+/// The image, if the caller may download it; `None`: it has no data.
+async fn downloadable(
+    app: &Arc<App>,
+    context: &Context,
+    id: &str,
+) -> Result<Option<Arc<Image>>, ApiError> {
+    let image = image_data::find(app, context, id, &["download_image"]).await?;
+    image_data::check_not_withheld(context, &image)?;
+    let image = healing::heal(app, image).await;
+    Ok(Some(image).filter(|image| !image.locations.is_empty() && image.status != Status::Queued))
+}

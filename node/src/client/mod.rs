@@ -1,0 +1,13 @@
+//! A client of the Image API, this node's or any other, for the commands that ask one and for replication to other
+//! sites. Clouds and logins are described as for openstacksdk.
+
+mod api;
+pub(crate) mod cloud;
+mod login;
+pub(crate) mod transfer;
+mod wire;
+mod yaml;
+
+pub(crate) use api::{Client, NoClient, escape, plain};
+pub(crate) use login::Login;
+pub(crate) use wire::{Answer, Stalls};

@@ -1,0 +1,248 @@
+//! Images in a directory: `ID.json` with record and members, `ID.data` with the bytes.
+//!
+//! Data is written to `ID.part`, and gets its name when it is verified; the record comes last. So an image is in a dump
+//! when its record is, and the next run goes on where a part ends.
+
+use std::{
+    fs::{DirBuilder, TryLockError},
+    io::{self, SeekFrom},
+    os::unix::fs::DirBuilderExt as _,
+    path::{Path, PathBuf},
+};
+
+use async_trait::async_trait;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use glimpse_registry::image::ImageId;
+use tokio::{
+    fs::{self, File},
+    io::{AsyncSeekExt as _, AsyncWriteExt as _},
+};
+
+use super::{
+    Pieces, Source,
+    copier::Manner,
+    meter::Meter,
+    plan::Obstacle,
+    record::Record,
+    report::{Line, Outcome},
+};
+use crate::client::transfer::{Attempts, Broken, Hashes, piece};
+
+pub(crate) struct Dump(pub(crate) PathBuf);
+
+/// What says which file an error is about.
+fn at(path: &Path) -> impl Fn(io::Error) -> Broken + Copy {
+    move |cause| Broken::Refused(format!("{}: {cause}", path.display()))
+}
+
+impl Dump {
+    /// Makes the directory, for its owner alone, and keeps other writers out for as long as the result lives.
+    pub(crate) fn claim(&self) -> Result<std::fs::File, Broken> {
+        let made = DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.0);
+        let folder = made
+            .and_then(|()| std::fs::File::open(&self.0))
+            .map_err(at(&self.0))?;
+        match folder.try_lock() {
+            Err(TryLockError::WouldBlock) => {
+                Err(at(&self.0)(io::Error::other("another command writes it")))
+            }
+            // Some file systems know no locks.
+            Ok(()) | Err(TryLockError::Error(_)) => Ok(folder),
+        }
+    }
+
+    /// Its images, and a line for each one that is not whole.
+    pub(crate) async fn list(&self) -> Result<(Vec<Record>, Vec<Line>), Broken> {
+        let mut ids = std::collections::BTreeSet::new();
+        let mut entries = fs::read_dir(&self.0).await.map_err(at(&self.0))?;
+        while let Some(entry) = entries.next_entry().await.map_err(at(&self.0))? {
+            let path = entry.path();
+            ids.extend(
+                path.file_stem()
+                    .and_then(|stem| stem.to_str()?.parse::<ImageId>().ok()),
+            );
+        }
+        let (mut whole, mut broken) = (Vec::new(), Vec::new());
+        for id in ids {
+            let detail = match self.record(id).await {
+                Ok(Some(record)) => {
+                    whole.push(record);
+                    continue;
+                }
+                Ok(None) => "its dump was broken off".to_owned(),
+                Err(cause) => cause.cause(),
+            };
+            let (id, name, result) = (id.to_string(), None, Outcome::Failed);
+            broken.push(Line {
+                id,
+                name,
+                result,
+                detail,
+            });
+        }
+        Ok((whole, broken))
+    }
+
+    /// Makes the dump's image what `wanted` is.
+    pub(crate) async fn keep(
+        &self,
+        source: &dyn Source,
+        wanted: &Record,
+        meter: &Meter,
+        manner: Manner,
+    ) -> Line {
+        let there = self.record(wanted.id).await.ok().flatten();
+        let had_data = there.as_ref().filter(|there| there.has_data());
+        if had_data.is_some_and(|there| !there.has_data_of(wanted)) {
+            return Line::new(wanted, Outcome::Conflict, Obstacle::OtherData.to_string());
+        }
+        let size = fs::metadata(self.path(wanted.id, "data"))
+            .await
+            .map(|file| file.len());
+        let is_whole = size.is_ok_and(|size| wanted.size().is_none_or(|wanted| wanted == size));
+        let lacks_data = wanted.has_data() && !(is_whole && had_data.is_some());
+        if !lacks_data && there.as_ref() == Some(wanted) {
+            return Line::new(wanted, Outcome::Equal, "");
+        }
+        if !manner.is_dry_run
+            && let Err(broken) = self.write(source, wanted, lacks_data, meter, manner).await
+        {
+            return Line::new(wanted, Outcome::Failed, broken.cause());
+        }
+        Line::new(
+            wanted,
+            Outcome::of(lacks_data || there.is_none(), manner.is_dry_run),
+            "",
+        )
+    }
+
+    async fn write(
+        &self,
+        source: &dyn Source,
+        image: &Record,
+        with_data: bool,
+        meter: &Meter,
+        manner: Manner,
+    ) -> Result<(), Broken> {
+        let mut attempts = Attempts::within(manner.retry_for);
+        while with_data && let Err(broken) = self.fetch(source, image, meter, &mut attempts).await {
+            attempts.again(broken).await?;
+        }
+        let new = self.path(image.id, "new");
+        let text = serde_json::to_vec_pretty(image)
+            .map_err(io::Error::other)
+            .map_err(at(&new))?;
+        let mut file = File::create(&new).await.map_err(at(&new))?;
+        file.write_all(&text).await.map_err(at(&new))?;
+        self.publish(file, &new, &self.path(image.id, "json")).await
+    }
+
+    async fn fetch(
+        &self,
+        source: &dyn Source,
+        image: &Record,
+        meter: &Meter,
+        attempts: &mut Attempts,
+    ) -> Result<(), Broken> {
+        let (part, data) = (self.path(image.id, "part"), self.path(image.id, "data"));
+        // Data without its record, or of another size, is proved like a part.
+        drop(fs::rename(&data, &part).await);
+        let mut options = File::options();
+        let file = options.read(true).append(true).create(true).open(&part);
+        let mut file = file.await.map_err(at(&part))?;
+        if image.size().is_none() {
+            // Nobody can tell whether anything is missing.
+            file.set_len(0).await.map_err(at(&part))?;
+        }
+        let mut hashes = Hashes::start(&image.image).map_err(Broken::Refused)?;
+        loop {
+            let piece = piece(&mut file).await.map_err(at(&part))?;
+            if piece.is_empty() {
+                break;
+            }
+            hashes.update(&piece).await.map_err(Broken::Refused)?;
+        }
+        let known = hashes.at;
+        if image.size().is_none_or(|size| known < size) {
+            let mut pieces = source.read(image, known, None).await?;
+            while let Some(piece) = pieces.try_next().await? {
+                meter.pass(piece.len()).await;
+                file.write_all(&piece).await.map_err(at(&part))?;
+                // Nothing may be on its way into the file when the next try reads it.
+                file.flush().await.map_err(at(&part))?;
+                hashes.update(&piece).await.map_err(Broken::Refused)?;
+                attempts.moved();
+                if image.size().is_some_and(|size| hashes.at > size) {
+                    break;
+                }
+            }
+        }
+        let verified = match image.size().filter(|size| *size != hashes.at) {
+            Some(size) => Err(format!("the data has {} bytes, not {size}", hashes.at)),
+            None => hashes.verify(&image.image).await,
+        };
+        if let Err(cause) = verified {
+            fs::remove_file(&part).await.map_err(at(&part))?;
+            // What was there before may be to blame.
+            return Err(if known > 0 {
+                Broken::Cut(cause)
+            } else {
+                Broken::Refused(cause)
+            });
+        }
+        self.publish(file, &part, &data).await
+    }
+
+    /// Gives a file its name, durably.
+    async fn publish(&self, mut file: File, from: &Path, to: &Path) -> Result<(), Broken> {
+        let published = async {
+            file.flush().await?;
+            file.sync_all().await?;
+            fs::rename(from, to).await?;
+            File::open(&self.0).await?.sync_all().await
+        };
+        published.await.map_err(at(to))
+    }
+
+    async fn record(&self, id: ImageId) -> Result<Option<Record>, Broken> {
+        let path = self.path(id, "json");
+        let text = match fs::read(&path).await {
+            Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(None),
+            read => read.map_err(at(&path))?,
+        };
+        let record: Record = serde_json::from_slice(&text)
+            .map_err(io::Error::other)
+            .map_err(at(&path))?;
+        match record.text("id").and_then(|id| id.parse().ok()) == Some(id) {
+            true => Ok(Some(Record { id, ..record })),
+            false => Err(at(&path)(io::Error::other("it is of another image"))),
+        }
+    }
+
+    fn path(&self, id: ImageId, extension: &str) -> PathBuf {
+        self.0.join(format!("{id}.{extension}"))
+    }
+}
+
+#[async_trait]
+impl Source for Dump {
+    async fn read(&self, image: &Record, start: u64, _end: Option<u64>) -> Result<Pieces, Broken> {
+        let path = self.path(image.id, "data");
+        let mut file = File::open(&path).await.map_err(at(&path))?;
+        let size = file.metadata().await.map_err(at(&path))?.len();
+        if image.size().is_some_and(|said| said != size) {
+            return Err(at(&path)(io::Error::other(
+                "it has not the size of the image",
+            )));
+        }
+        file.seek(SeekFrom::Start(start)).await.map_err(at(&path))?;
+        let pieces = stream::try_unfold((file, path), |(mut file, path)| async move {
+            let piece = piece(&mut file).await.map_err(at(&path))?;
+            Ok((!piece.is_empty()).then_some((piece, (file, path))))
+        });
+        Ok(pieces.boxed())
+    }
+}

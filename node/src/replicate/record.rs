@@ -1,0 +1,97 @@
+//! An image as a service shows it, with its members where they were asked for.
+
+use std::collections::BTreeMap;
+
+use glimpse_registry::image::ImageId;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use crate::api::attribute::{self, Invalid};
+
+/// The status of each, by project.
+pub(crate) type Members = BTreeMap<String, String>;
+
+/// One image. A dump has it in this form.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Record {
+    #[serde(skip, default = "no_id")]
+    pub(crate) id: ImageId,
+    pub(crate) image: Value,
+    /// `None`: not asked for, or the image is not shared.
+    pub(crate) members: Option<Members>,
+}
+
+fn no_id() -> ImageId {
+    ImageId([0; 16])
+}
+
+impl Record {
+    /// Of what a service shows. The id becomes part of paths and of names of files, so it must be a UUID.
+    pub(crate) fn new(image: Value) -> Result<Self, String> {
+        let id = image["id"].as_str().and_then(|id| id.parse().ok());
+        let id = id.ok_or_else(|| format!("{} is not the id of an image", image["id"]))?;
+        let members = None;
+        Ok(Self { id, image, members })
+    }
+
+    /// An attribute that is text and not empty.
+    pub(crate) fn text(&self, name: &str) -> Option<&str> {
+        self.image[name].as_str().filter(|text| !text.is_empty())
+    }
+
+    pub(crate) fn status(&self) -> &str {
+        self.text("status").unwrap_or_default()
+    }
+
+    pub(crate) fn size(&self) -> Option<u64> {
+        self.image["size"].as_u64()
+    }
+
+    pub(crate) fn has_data(&self) -> bool {
+        matches!(self.status(), "active" | "deactivated")
+    }
+
+    /// Whether it has data or waits for some; in any other status something is happening to it.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.has_data() || self.status() == "queued"
+    }
+
+    pub(crate) fn is_shared(&self) -> bool {
+        self.text("visibility") == Some("shared")
+    }
+
+    /// What clients set. What is null is left out, and tags are in order.
+    pub(crate) fn attributes(&self) -> Map<String, Value> {
+        let is_of_service = |name| {
+            matches!(
+                attribute::kind(name),
+                Err(Invalid::ReadOnly(_) | Invalid::Reserved(_))
+            )
+        };
+        let all = self.image.as_object().into_iter().flatten();
+        let set = all.filter(|(name, value)| !value.is_null() && !is_of_service(name.as_str()));
+        let mut set: Map<_, _> = set
+            .map(|(name, value)| (name.clone(), value.clone()))
+            .collect();
+        if let Some(Value::Array(tags)) = set.get_mut("tags") {
+            tags.sort_by(|a, b| a.as_str().cmp(&b.as_str()));
+        }
+        set
+    }
+
+    /// Whether both have data, and size and hashes agree as far as both tell them.
+    pub(crate) fn has_data_of(&self, other: &Self) -> bool {
+        let agree = |name| match (self.text(name), other.text(name)) {
+            (Some(own), Some(its)) => own.eq_ignore_ascii_case(its),
+            _ => true,
+        };
+        self.has_data()
+            && other.has_data()
+            && self
+                .size()
+                .zip(other.size())
+                .is_none_or(|(own, its)| own == its)
+            && agree("checksum")
+            && (!agree("os_hash_algo") || agree("os_hash_value"))
+    }
+}

@@ -1,0 +1,146 @@
+//! `/v2/images/{id}/glimpse/v1/`: manifests, and uploads that name chunks of other images.
+
+use glimpse_tests::{Answer, Client, Persona, Setup, random_bytes, sha512_hex};
+use serde_json::json;
+use uuid::Uuid;
+
+const MIB: usize = 1 << 20;
+
+async fn manifest(client: &Client, id: &str) -> Answer {
+    client
+        .get(&format!("/v2/images/{id}/glimpse/v1/manifest"))
+        .await
+}
+
+/// The name of the only chunk of an image, with which its manifest ends.
+async fn name(client: &Client, id: &str) -> Vec<u8> {
+    let body = manifest(client, id).await.expect(200).body;
+    body[body.len() - 32..].to_vec()
+}
+
+fn held(name: &[u8], image: &str, index: u32) -> Vec<u8> {
+    let image = Uuid::parse_str(image).unwrap();
+    [&[2], name, image.as_bytes(), &index.to_le_bytes()].concat()
+}
+
+fn sent(name: &[u8], data: &[u8]) -> Vec<u8> {
+    [&[1], name, data].concat()
+}
+
+async fn delta(client: &Client, id: &str, size: usize, entries: Vec<u8>) -> Answer {
+    client
+        .call("PUT", &format!("/v2/images/{id}/glimpse/v1/delta"))
+        .header("content-type", "application/octet-stream")
+        .header("x-openstack-image-size", &size.to_string())
+        .body(entries)
+        .send()
+        .await
+}
+
+#[tokio::test]
+async fn a_delta_of_held_sent_and_zero_chunks_is_an_upload_like_any_other() {
+    let node = Setup::trusted().start().await;
+    let client = node.client_of(&Persona::member("a"));
+    let (first, last) = (random_bytes(MIB, 1), random_bytes(77, 2));
+    let holder = client.active(json!({}), first.clone()).await;
+    let other = client.active(json!({}), last.clone()).await;
+    let entries = [
+        held(&name(&client, &holder).await, &holder, 0),
+        vec![0],
+        sent(&name(&client, &other).await, &last),
+    ];
+    let (id, data) = (
+        client.created(json!({})).await,
+        [&first[..], &vec![0; MIB], &last].concat(),
+    );
+    manifest(&client, &id).await.expect(204);
+    delta(&client, &id, data.len(), entries.concat())
+        .await
+        .expect(204);
+    client.remove(&holder).await.expect(204);
+    assert_eq!(
+        client.show(&id).await.field("os_hash_value"),
+        sha512_hex(&data)
+    );
+    let download = client.download(&id).await.expect(200);
+    assert!(download.body == data);
+    assert_eq!(
+        manifest(&client, &id).await.header("etag"),
+        download.header("etag")
+    );
+    delta(&client, &id, 1, vec![0]).await.expect(409);
+
+    // The inspector sees what is named as what is sent.
+    let id = client.created(json!({"disk_format": "qcow2"})).await;
+    let entry = held(&name(&client, &other).await, &other, 0);
+    delta(&client, &id, last.len(), entry).await.expect(415);
+}
+
+#[tokio::test]
+async fn the_name_of_a_chunk_gives_no_right_to_it_and_no_word_of_it() {
+    let node = Setup::trusted().start().await;
+    let [owner, stranger] = ["a", "b"].map(|project| node.client_of(&Persona::member(project)));
+    let admin = node.client_of(&Persona::admin());
+    let private = owner.active(json!({}), "secret").await;
+    let withheld = owner
+        .active(json!({"visibility": "community"}), "secret")
+        .await;
+    admin.act(&withheld, "deactivate").await.expect(204);
+    let own = stranger.active(json!({}), "public").await;
+    let (secret, absent) = (name(&owner, &private).await, Uuid::new_v4().to_string());
+    manifest(&stranger, &private).await.expect(404);
+    manifest(&stranger, &withheld).await.expect(403);
+    manifest(&node.client(), &private).await.expect(401);
+
+    let id = stranger.created(json!({})).await;
+    let mut answers = Vec::new();
+    for image in [&private, &withheld, &absent, &own] {
+        let answer = delta(&stranger, &id, 6, held(&secret, image, 0)).await;
+        answers.push(answer.expect(409).text().replace(image, ""));
+        stranger.reaches(&id, "queued").await;
+    }
+    answers.dedup();
+    assert_eq!(answers.len(), 1, "{answers:?}");
+    delta(&owner, &id, 6, held(&secret, &private, 0))
+        .await
+        .expect(404);
+    let reader = node.client_of(&Persona::reader("b"));
+    delta(&reader, &id, 6, vec![0]).await.expect(403);
+
+    owner.share(&private, "b").await.expect(200);
+    delta(&stranger, &id, 6, held(&secret, &private, 0))
+        .await
+        .expect(204);
+}
+
+#[tokio::test]
+async fn a_delta_that_is_not_what_it_says_leaves_the_image_queued() {
+    let node = Setup::new().start().await;
+    let client = node.client();
+    let holder = client.active(json!({}), "abc").await;
+    let (name, id) = (
+        name(&client, &holder).await,
+        client.created(json!({})).await,
+    );
+    for (size, entries, status) in [
+        (3, sent(&name, b"abd"), 400),
+        (3, sent(&name, b"ab"), 400),
+        (3, sent(&name, b"abc\0"), 400),
+        (3, sent(&name[..9], b""), 400),
+        (3, vec![3], 400),
+        (3, vec![], 400),
+        (MIB + 1, vec![0], 400),
+        (4, held(&name, &holder, 0), 409),
+        (3, held(&name, &holder, 1), 409),
+        (3, held(&name, &holder, u32::MAX), 409),
+        (3, held(&name, &id, 0), 409),
+        (1 << 50, vec![0], 413),
+    ] {
+        delta(&client, &id, size, entries).await.expect(status);
+        client.reaches(&id, "queued").await;
+    }
+    let without_size = client.call("PUT", &format!("/v2/images/{id}/glimpse/v1/delta"));
+    let without_size = without_size.header("content-type", "application/octet-stream");
+    without_size.body(vec![0]).send().await.expect(400);
+    node.keeps(1).await;
+}

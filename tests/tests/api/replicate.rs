@@ -1,0 +1,275 @@
+//! `glimpse replicate` between two nodes. With the reference service: `tests/replicate.rs`.
+
+use std::fs;
+
+use glimpse_tests::{
+    Client, Fault, Line, Node, Setup, TestCertificate, command, eventually, glimpse, random_bytes,
+    sites::{Mixed, replicate, seen},
+};
+use serde_json::{Value, json};
+
+const MIB: usize = 1 << 20;
+
+fn url(node: &Node) -> String {
+    format!("http://{}", node.address())
+}
+
+async fn two() -> (Node, Node) {
+    tokio::join!(Node::start(), Node::start())
+}
+
+/// The result and detail of an image in a report.
+fn about(report: &Value, id: &str) -> String {
+    let mut lines = report["images"].as_array().unwrap().iter();
+    let line = lines
+        .find(|line| line["id"] == id)
+        .unwrap_or_else(|| panic!("no {id} in {report}"));
+    format!(
+        "{}: {}",
+        line["result"].as_str().unwrap(),
+        line["detail"].as_str().unwrap()
+    )
+}
+
+#[tokio::test]
+async fn mixed_images_arrive_equal_though_the_command_is_killed_and_a_second_run_moves_nothing() {
+    let (a, b) = two().await;
+    let images = Mixed::make(&a.client(), 20).await;
+    images.copy_interrupted(&url(&a), b.address(), 5).await;
+    images.are_equal(&a.client(), &b.client()).await;
+    let size = replicate(&["size", &url(&b)], 0).await;
+    assert_eq!(size, json!({"images": 20, "bytes": images.bytes()}));
+}
+
+#[tokio::test]
+async fn only_chunks_that_the_target_lacks_cross_either_line() {
+    let (a, b) = two().await;
+    let base = random_bytes(3 * MIB, 0);
+    let data = |seed| [&base[..], &vec![0; MIB], &random_bytes(1000, seed)].concat();
+    let from = Line::start(a.address(), Fault::Cut, 0, 0).await;
+    let to = Line::start(b.address(), Fault::Cut, 0, 0).await;
+    // Those of one run wait for each other; the next run learns what is there.
+    for seeds in [1..5, 5..6] {
+        let mut images = Mixed(Vec::new());
+        for data in seeds.map(data) {
+            let id = a.client().active(json!({}), data.clone()).await;
+            images.0.push((id, Some(data.into())));
+        }
+        replicate(&["livecopy", &from.url(), &to.url()], 0).await;
+        images.are_equal(&a.client(), &b.client()).await;
+    }
+    for line in [from, to] {
+        assert_eq!(line.moved() / MIB as u64, 3);
+    }
+}
+
+#[tokio::test]
+async fn differences_are_told_and_a_dry_run_changes_nothing_and_the_next_run_ends_them() {
+    let (a, b) = two().await;
+    let (source, target, from, to) = (a.client(), b.client(), url(&a), url(&b));
+    let id = source.active(json!({"old": "1"}), "data").await;
+    source.share(&id, "leaves").await.expect(200);
+    replicate(&["livecopy", &from, &to], 0).await;
+    assert_eq!(seen(&target, &id).await["members"], json!({}));
+    replicate(&["livecopy", &from, &to, "--members"], 0).await;
+    replicate(&["compare", &from, &to, "--members"], 0).await;
+
+    source
+        .patch(&id, json!([{"op": "remove", "path": "/old"}]))
+        .await
+        .expect(200);
+    source
+        .delete(&format!("/v2/images/{id}/members/leaves"))
+        .await
+        .expect(204);
+    source.act(&id, "deactivate").await.expect(204);
+    let new = source.active(json!({}), "new").await;
+    let extra = target.active(json!({}), "extra").await;
+    replicate(&["livecopy", &from, &to, "--members", "--dry-run"], 0).await;
+    let report = replicate(&["compare", &from, &to, "--members"], 1).await;
+    assert_eq!(
+        about(&report, &id),
+        "differs: deactivate, set /old, members"
+    );
+    assert_eq!(about(&report, &new), "missing: create, data");
+    assert_eq!(about(&report, &extra), "extra: ");
+
+    let told = glimpse(
+        a.folder(),
+        &["replicate", "livecopy", &from, &to, "--members"],
+        &[],
+    )
+    .await;
+    assert!(
+        told.stdout.ends_with("1 copied, 1 updated, 3 B moved\n"),
+        "{told:?}"
+    );
+    assert_eq!(seen(&target, &id).await, seen(&source, &id).await);
+    target.download(&extra).await.expect(200);
+}
+
+#[tokio::test]
+async fn filters_choose_images() {
+    let node = Node::start().await;
+    let (client, site) = (node.client(), url(&node));
+    let id = client
+        .active(json!({"owner": "p", "os_hidden": true}), "1")
+        .await;
+    client
+        .active(json!({"visibility": "community", "k": "v"}), "22")
+        .await;
+    client.active(json!({"owner": "q", "k": "w"}), "4444").await;
+    for (words, bytes) in [
+        (&["--image", &id][..], 1),
+        (&["--project", "p", "--project", "q"], 5),
+        (&["--property", "k=v"], 2),
+        (&["--visibility", "shared", "--min-size", "2B"], 4),
+        (&["--max-size", "2B"], 3),
+        (&["--min-age", "1d"], 0),
+        (&["--max-age", "1d"], 7),
+    ] {
+        let told = replicate(&[&["size", &site], words].concat(), 0).await;
+        assert_eq!(told["bytes"], bytes, "{words:?}");
+    }
+}
+
+#[tokio::test]
+async fn what_cannot_be_copied_is_named_and_left_alone_and_stops_nothing_else() {
+    let (a, b) = two().await;
+    let (source, target, from, to) = (a.client(), b.client(), url(&a), url(&b));
+    let mut ids = Vec::new();
+    for _ in 0..5 {
+        ids.push(source.active(json!({}), "ours").await);
+    }
+    let [other, squatted, deleted, saving, sound] = &ids[..] else {
+        unreachable!()
+    };
+    target
+        .active(json!({"id": other, "name": "theirs"}), "else")
+        .await;
+    target
+        .created(json!({"id": squatted, "owner": "squatter"}))
+        .await;
+    for id in [deleted, saving] {
+        target.created(json!({"id": id})).await;
+    }
+    target.remove(deleted).await.expect(204);
+    let standing = b.standing_upload(saving, 100).await;
+    target.reaches(saving, "saving").await;
+
+    let report = replicate(&["livecopy", &from, &to, "--retry-for", "0"], 1).await;
+    for (id, begins) in [
+        (other, "conflict: the target has other data"),
+        (
+            squatted,
+            "conflict: the target has an image of this id that another project owns",
+        ),
+        (deleted, "failed: the id is taken"),
+        (saving, "failed: the image is saving"),
+        (sound, "copied"),
+    ] {
+        assert!(about(&report, id).starts_with(begins), "{report}");
+    }
+    assert_eq!(target.download(other).await.text(), "else");
+    assert_eq!(target.show(other).await.field("name"), "theirs");
+    target.download(squatted).await.expect(204);
+
+    drop(standing);
+    replicate(&["livecopy", &from, &to, "--image", saving], 0).await;
+    assert_eq!(target.download(saving).await.text(), "ours");
+}
+
+#[tokio::test]
+async fn a_cut_is_tried_again_and_a_turned_bit_makes_no_image() {
+    let (a, b) = two().await;
+    let data = random_bytes(2 * MIB, 1);
+    let id = a.client().active(json!({}), data.clone()).await;
+    let flips = Line::start(a.address(), Fault::Flip, MIB as u64, 1).await;
+    let report = replicate(&["livecopy", &flips.url(), &url(&b), "--retry-for", "0"], 1).await;
+    assert!(
+        about(&report, &id).contains("not what its name says"),
+        "{report}"
+    );
+    b.client().reaches(&id, "queued").await;
+
+    let cuts = Line::start(b.address(), Fault::Cut, MIB as u64, 2).await;
+    replicate(&["livecopy", &url(&a), &cuts.url()], 0).await;
+    assert_eq!(cuts.left(), 0);
+    assert!(b.client().download(&id).await.body == data);
+}
+
+#[tokio::test]
+async fn a_killed_dump_goes_on_where_it_ended_and_only_sound_images_are_loaded() {
+    let (a, b) = two().await;
+    let (dump, from, to) = (a.folder().join("dump"), url(&a), url(&b));
+    let (folder, file) = (dump.to_str().unwrap(), |id: &str, kind: &str| {
+        dump.join(format!("{id}.{kind}"))
+    });
+    let mut images = Mixed::make(&a.client(), 10).await;
+    let large = images.0[0].0.clone();
+    let line = Line::start(a.address(), Fault::Stand, MIB as u64 / 2, 1).await;
+    let words = ["replicate", "dump", &line.url(), folder, "--image", &large];
+    let mut running = command(a.folder(), &words, &[]).spawn().unwrap();
+    let written = || fs::metadata(file(&large, "part")).map_or(0, |part| part.len());
+    eventually("a part", async || (written() > 0).then_some(())).await;
+    running.kill().await.unwrap();
+    let report = replicate(&["load", folder, &to], 1).await;
+    assert_eq!(about(&report, &large), "failed: its dump was broken off");
+
+    let (left, words) = (
+        images.bytes() - written(),
+        ["dump", &from, folder, "--members"],
+    );
+    assert_eq!(replicate(&words, 0).await["bytes_moved"], left);
+    assert_eq!(replicate(&words, 0).await["counts"], json!({"equal": 10}));
+
+    let (rotten, data) = images.0.remove(2);
+    fs::write(file(&rotten, "data"), vec![7; data.unwrap().len()]).unwrap();
+    let report = replicate(
+        &["load", folder, &to, "--members", "--unchecked-signatures"],
+        1,
+    )
+    .await;
+    assert_eq!(report["counts"], json!({"copied": 9, "failed": 1}));
+    assert!(
+        about(&report, &rotten).contains("its sha512 is"),
+        "{report}"
+    );
+    b.client().reaches(&rotten, "queued").await;
+    images.are_equal(&a.client(), &b.client()).await;
+}
+
+#[tokio::test]
+async fn each_site_is_a_cloud_with_its_own_trust() {
+    let (a, certificate) = (Node::start().await, TestCertificate::generate());
+    let (cert, key) = certificate.write(a.folder());
+    let setup = Setup::new().set("api.tls.cert", cert.to_str().unwrap());
+    let b = setup
+        .set("api.tls.key", key.to_str().unwrap())
+        .start()
+        .await;
+    let id = a.client().active(json!({}), "data").await;
+    let to = format!("https://{}", b.address());
+    let clouds = json!({"clouds": {
+        "here": {"auth_type": "none", "endpoint": url(&a)},
+        "there": {"auth_type": "none", "endpoint": to, "cacert": cert},
+        "unproved": {"auth_type": "none", "endpoint": to},
+    }});
+    fs::write(a.folder().join("clouds.yaml"), clouds.to_string()).unwrap();
+    for (target, code) in [("unknown", 2), ("unproved", 1), ("there", 0)] {
+        let words = [
+            "replicate",
+            "livecopy",
+            "here",
+            target,
+            "--retry-for",
+            "0",
+            "--owner",
+            "p",
+        ];
+        let told = glimpse(a.folder(), &words, &[]).await;
+        assert_eq!(told.code, Some(code), "{told:?}");
+    }
+    let copy = Client::secure(&to, &certificate, None).show(&id).await;
+    assert_eq!([copy.field("status"), copy.field("owner")], ["active", "p"]);
+}

@@ -1,0 +1,68 @@
+//! `glimpse replicate` with the reference service. Stage `differential` installs that and names its Python environment
+//! in `GLIMPSE_REFERENCE`; `GLIMPSE_IMAGES` says how many images there are.
+
+use std::{path::Path, process::Command};
+
+use glimpse_tests::{
+    Client, Node, Script,
+    sites::{Mixed, replicate, seen},
+};
+
+async fn reference(folder: &Path) -> (Script, String) {
+    let venv = std::env::var("GLIMPSE_REFERENCE").expect("GLIMPSE_REFERENCE is set");
+    let mut serve = Command::new("python3");
+    serve
+        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("differential/serve.py"))
+        .arg(venv)
+        .arg(folder)
+        .args(["", "anonymous"]);
+    Script::start(&mut serve).await
+}
+
+#[tokio::test]
+#[ignore = "needs the reference: cargo xtask test --stage differential"]
+async fn mixed_images_come_from_the_reference_and_go_back_to_one_though_each_way_is_interrupted_ten_times()
+ {
+    let count = std::env::var("GLIMPSE_IMAGES").map_or(20, |count| count.parse().unwrap());
+    let node = Node::start().await;
+    let folders = ["first", "second"].map(|name| node.folder().join(name));
+    let ((_first, first), (_second, second)) =
+        tokio::join!(reference(&folders[0]), reference(&folders[1]));
+    let (origin, ours) = (Client::new(&first), format!("http://{}", node.address()));
+    let images = Mixed::make(&origin, count).await;
+
+    images.copy_interrupted(&first, node.address(), 10).await;
+    images.are_equal(&origin, &node.client()).await;
+    images
+        .copy_interrupted(&ours, second.replace("http://", ""), 10)
+        .await;
+    images.are_equal(&origin, &Client::new(&second)).await;
+    replicate(&["compare", &ours, &first, "--members"], 0).await;
+
+    // What changes later follows, also to the reference.
+    let changes = serde_json::json!([
+        {"op": "remove", "path": "/a~1b~0c d"},
+        {"op": "replace", "path": "/name", "value": null},
+        {"op": "replace", "path": "/tags", "value": ["new"]},
+        {"op": "replace", "path": "/owner", "value": "another"},
+        {"op": "add", "path": "/os_distro", "value": "fedora"},
+    ]);
+    let (client, id) = (node.client(), |number: usize| &images.0[number].0);
+    client.patch(id(0), changes).await.expect(200);
+    client
+        .delete(&format!("/v2/images/{}/members/accepted", id(1)))
+        .await
+        .expect(204);
+    client.act(id(8), "reactivate").await.expect(204);
+    let report = replicate(&["livecopy", &ours, &first, "--members"], 0).await;
+    assert_eq!(
+        (&report["counts"]["updated"], &report["bytes_moved"]),
+        (&3.into(), &0.into())
+    );
+    for number in [0, 1, 8] {
+        assert_eq!(
+            seen(&origin, id(number)).await,
+            seen(&client, id(number)).await
+        );
+    }
+}
