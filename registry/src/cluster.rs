@@ -14,7 +14,7 @@ pub const FEATURES: u32 = UPKEEP;
 /// From these [`FEATURES`] on there is [`ClusterCommand::PutNote`].
 pub(crate) const NOTES: u32 = 2;
 
-/// From these on there is [`crate::command::Command::Upkeep`].
+/// From these on there are [`crate::command::Command::Upkeep`] and [`crate::command::Command::Copies`].
 pub(crate) const UPKEEP: u32 = 3;
 
 /// A node.

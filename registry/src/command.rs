@@ -232,6 +232,34 @@ pub enum Command {
     Cluster(ClusterCommand),
     /// Repairs or purges the registry itself.
     Upkeep(UpkeepCommand),
+    /// Changes what is known of stored copies.
+    Copies(CopyCommand),
+}
+
+/// What workers record of stored copies. Variants are only ever appended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CopyCommand {
+    /// Replaces the locations of an image with data that is still at `expected`, and that no task has.
+    Set {
+        /// Which.
+        id: ImageId,
+        /// The version that the proposer read.
+        expected: Version,
+        /// The whole new set. What it no longer names is not removed for that.
+        locations: Vec<Location>,
+        /// For the reaper, whether `locations` names them or not.
+        discarded: Vec<Location>,
+    },
+    /// As [`Command::DataReaped`], while that process has that duty. So the word of an owner of before cannot come
+    /// late, and let a new copy be made where the present one is about to remove.
+    Reaped {
+        /// [`crate::cluster::Duty::name`]
+        duty: String,
+        /// Who has removed it.
+        incarnation: u128,
+        /// [`crate::image::PendingDelete::sequence`]
+        sequences: Vec<u64>,
+    },
 }
 
 impl Command {
@@ -259,6 +287,7 @@ impl Command {
             | Self::DataReaped { .. }
             | Self::CondemnUpload { .. }
             | Self::Upkeep(_)
+            | Self::Copies(_)
             | Self::Cluster(_) => false,
             Self::Task { command, .. } => matches!(command, TaskCommand::Begin { .. }),
         }

@@ -15,6 +15,7 @@ mod changes;
 mod checkpoint;
 pub mod cluster;
 pub mod command;
+pub mod copies;
 mod encoding;
 mod expr;
 pub mod image;

@@ -5,6 +5,7 @@
 //! cannot be read, or a log that ends its number space, is a fault.
 
 mod cluster;
+mod copies;
 mod data;
 mod images;
 mod members;
@@ -354,6 +355,7 @@ impl<V: StateView> Draft<'_, V> {
             Command::Task { id, command } => self.task(*id, command),
             Command::Cluster(command) => self.cluster(command),
             Command::Upkeep(command) => self.upkeep(command),
+            Command::Copies(command) => self.copies(command),
         }
     }
 
@@ -377,19 +379,21 @@ impl<V: StateView> Draft<'_, V> {
         Ok(after)
     }
 
-    /// Queues data for the reaper.
-    fn queue_delete(&mut self, image_id: ImageId, location: Location) -> Step<()> {
-        self.counters.last_sequence = self
-            .counters
-            .last_sequence
-            .checked_add(1)
-            .ok_or_else(|| fault("queueing a delete")("out of sequence numbers"))?;
-        self.changes.push(Change::PutPendingDelete(PendingDelete {
-            sequence: self.counters.last_sequence,
-            image_id,
-            location,
-            queued_at: self.now,
-        }));
+    /// Queues each copy of a location for the reaper.
+    fn queue_delete(&mut self, image_id: ImageId, location: &Location) -> Step<()> {
+        for location in location.copies() {
+            self.counters.last_sequence = self
+                .counters
+                .last_sequence
+                .checked_add(1)
+                .ok_or_else(|| fault("queueing a delete")("out of sequence numbers"))?;
+            self.changes.push(Change::PutPendingDelete(PendingDelete {
+                sequence: self.counters.last_sequence,
+                image_id,
+                location,
+                queued_at: self.now,
+            }));
+        }
         Ok(())
     }
 

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use crate::{
     Config, Error, OpenError, Result,
-    cluster::{ClusterCommand, Duty, NOTES, Node},
+    cluster::{Cluster, ClusterCommand, Duty, NOTES, Node},
     command::{Bounds, Command, CommandId, Envelope, ImageData, UploadedData},
     encoding::{encode_envelope, fault},
     image::{Attributes, Image, ImageId, Member, MemberStatus, Timestamp, UploadId, Version},
@@ -597,12 +597,15 @@ impl Registry {
 
     /// `NodeTooOld` unless all nodes have these features.
     pub(crate) async fn require(&self, features: u32) -> Result<()> {
-        let known = self.read().await?.cluster()?;
-        let is_alone = known.live().next().is_none() && self.status().members.len() <= 1;
-        if known.features < features && !is_alone {
-            return Err(Rejection::NodeTooOld.into());
+        match self.all_know(features, &self.read().await?.cluster()?) {
+            true => Ok(()),
+            false => Err(Rejection::NodeTooOld.into()),
         }
-        Ok(())
+    }
+
+    pub(crate) fn all_know(&self, features: u32, known: &Cluster) -> bool {
+        let is_alone = known.live().next().is_none() && self.status().members.len() <= 1;
+        known.features >= features || is_alone
     }
 
     async fn cluster(&self, command: ClusterCommand) -> Result<()> {

@@ -9,11 +9,11 @@ use crate::{
     changes::{ALL, Span},
     cluster::Cluster,
     encoding::{decode, fault},
-    image::{Image, ImageId, Member, PendingDelete, Timestamp, UploadRow, Visibility},
+    image::{Image, ImageId, Location, Member, PendingDelete, Timestamp, UploadRow, Visibility},
     machine::MetadefView as _,
     metadef::{Definition, Kind, Namespace, NamespaceId, ResourceType},
     metadef_tables::{NAMESPACES, RESOURCE_TYPES},
-    postings::Posting,
+    postings::{self, Posting},
     query::{Direction, Scope},
     state::State,
     status::Status,
@@ -124,6 +124,38 @@ impl View {
     /// Whether data of the image is still to be removed from that store.
     pub fn is_leaving(&self, id: ImageId, store: &str) -> Result<bool> {
         Ok(crate::writer::is_leaving(&self.0, id, store)?)
+    }
+
+    /// The copies of the image that are still to be removed.
+    pub fn leaving(&self, id: ImageId) -> Result<Vec<Location>> {
+        let mut copies = Vec::new();
+        for sequence in tables::deletes_of(&self.0, id)? {
+            let pending: Option<PendingDelete> = self
+                .0
+                .get(tables::PENDING_DELETES, &sequence.to_be_bytes())?;
+            copies.extend(pending.map(|pending| pending.location));
+        }
+        Ok(copies)
+    }
+
+    /// Images of any status whose record has changed after that time, the earliest first; about `limit` at most.
+    pub fn changed_after(&self, time: Timestamp, limit: usize) -> Result<Vec<Arc<Image>>> {
+        let first = Posting::value(
+            postings::Kind::UpdatedAt,
+            &time.0.saturating_add(1).to_be_bytes(),
+        );
+        let (first, end) = (first.chunk(0), [postings::Kind::UpdatedAt as u8 + 1]);
+        let span = (Bound::Included(&*first), Bound::Excluded(end.as_slice()));
+        let mut images = Vec::new();
+        for entry in self.0.sets(span, Direction::Ascending)? {
+            if images.len() >= limit {
+                break;
+            }
+            for row in entry?.1.rows()? {
+                images.push(self.record(row)?);
+            }
+        }
+        Ok(images)
     }
 
     /// Uploads in progress, by image id, those of deleted images included.

@@ -76,7 +76,7 @@ impl<V: StateView> Draft<'_, V> {
         for location in &before.locations {
             let kept = |other: &crate::image::Location| other.url == location.url;
             if !after.locations.iter().any(kept) {
-                self.queue_delete(id, location.clone())?;
+                self.queue_delete(id, location)?;
             }
         }
         let after = self.put_image(before, after)?;

@@ -85,11 +85,11 @@ impl<V: StateView> Draft<'_, V> {
         };
         self.check_move(image.status, Status::Deleted)?;
         for location in &image.locations {
-            self.queue_delete(id, location.clone())?;
+            self.queue_delete(id, location)?;
         }
         self.recount(Some(&image), None)?;
         if let Some(staged) = image.import.as_ref().and_then(|i| i.staged.as_ref()) {
-            self.queue_delete(id, staged.location.clone())?;
+            self.queue_delete(id, &staged.location)?;
         }
         let (live, reserved) = (charged(&image), staged_charge(&image));
         if live > 0 || reserved > 0 {

@@ -13,7 +13,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     cluster::{Cluster, ClusterCommand, Duty, Node},
-    command::{Bounds, Command, CommandId, Envelope, ImageData, UploadedData},
+    command::{Bounds, Command, CommandId, CopyCommand, Envelope, ImageData, UploadedData},
     encoding::{decode, decode_envelope, encode, encode_envelope},
     image::{
         Attributes, Image, ImageId, Location, ManifestRef, Member, MemberStatus, PendingDelete,
@@ -729,6 +729,22 @@ fn what_logs_and_tables_hold_is_encoded_as_ever() {
     ] {
         golden.command(Command::Upkeep(command));
     }
+    let location = Location {
+        url: "url".to_owned(),
+        store: "store".to_owned(),
+        metadata: BTreeMap::new(),
+    };
+    golden.command(Command::Copies(CopyCommand::Set {
+        id: ImageId([90; 16]),
+        expected: 91,
+        locations: vec![location.clone().with_defect(Some("missing"))],
+        discarded: vec![location.exact()],
+    }));
+    golden.command(Command::Copies(CopyCommand::Reaped {
+        duty: "duty".to_owned(),
+        incarnation: 92,
+        sequences: vec![93],
+    }));
     if std::env::var("GLIMPSE_GOLDEN").as_deref() == Ok("write") {
         std::fs::write(FILE, &golden.0).unwrap();
     }

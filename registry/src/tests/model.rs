@@ -462,7 +462,10 @@ impl Model {
                 }
                 Ok(Outcome::Done)
             }
-            Command::Task { .. } | Command::Cluster(_) | Command::Upkeep(_) => {
+            Command::Task { .. }
+            | Command::Copies(_)
+            | Command::Cluster(_)
+            | Command::Upkeep(_) => {
                 unreachable!("random commands are none of tasks and nodes")
             }
         }

@@ -2,6 +2,7 @@
 
 mod applying;
 mod cluster;
+mod copies;
 mod data;
 mod images;
 mod members;

@@ -105,6 +105,18 @@ impl Owner {
         }
     }
 
+    /// What tells a marked directory from all others, and is the same for all who mount it. Markers of before note
+    /// none: their age stands in for it. Blocks.
+    pub fn directory_id(dir: &Path) -> io::Result<String> {
+        let path = dir.join(MARKER);
+        if let Some(id) = value(&fs::read_to_string(&path)?, "id") {
+            return Ok(id.to_owned());
+        }
+        let age = fs::metadata(&path)?.modified()?.duration_since(UNIX_EPOCH);
+        // Not every client of a network file system is told more than seconds.
+        Ok(age.unwrap_or_default().as_secs().to_string())
+    }
+
     /// Takes the directory at a start, marking it where that is due. `known`: the store has had a
     /// directory before, so none is made in its place. Blocks.
     pub fn claim(&self, dir: &Path, known: bool) -> Result<(), NotOurs> {
@@ -160,7 +172,7 @@ impl Owner {
         let (path, new) = (dir.join(MARKER), dir.join(format!("{NEW}{unique}")));
         let write = || {
             let mut file = File::create(&new)?;
-            file.write_all(self.text(since).as_bytes())?;
+            file.write_all(self.text(since, &unique).as_bytes())?;
             file.sync_all()?;
             fs::rename(&new, &path)?;
             File::open(dir)?.sync_all()
@@ -168,11 +180,11 @@ impl Owner {
         write().map_err(at(&path))
     }
 
-    fn text(&self, since: Duration) -> String {
+    fn text(&self, since: Duration, id: &str) -> String {
         let Self { cluster, store } = self;
         format!(
             "# A store of images: the files here are not to be touched by others.\n\
-             version = {VERSION}\ncluster = {cluster}\nstore = {store}\nsince = {}\n",
+             version = {VERSION}\ncluster = {cluster}\nstore = {store}\nsince = {}\nid = {id}\n",
             since.as_nanos()
         )
     }

@@ -28,7 +28,7 @@ fn set(now: &Image, quota: Option<u64>, change: impl FnOnce(&mut ImageData)) -> 
     }
 }
 
-fn active(node: &mut Node, urls: &[&str]) -> Image {
+pub(super) fn active(node: &mut Node, urls: &[&str]) -> Image {
     let made = node.create(1, attributes());
     let command = set(&made, None, |data| {
         data.status = Status::Active;

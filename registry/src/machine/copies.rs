@@ -1,0 +1,65 @@
+//! What workers change of the copies of an image. Each change is made at the version that was looked at: so of two nodes
+//! that each give up their copy, trusting in the other's, only one does.
+
+use glimpse_replication::planted::is_planted;
+
+use super::{Change, Draft, StateView, Step, charged, tasks::holder};
+use crate::{
+    command::CopyCommand,
+    image::Image,
+    outcome::{Outcome, Rejection},
+    status::Status,
+};
+
+impl<V: StateView> Draft<'_, V> {
+    pub(super) fn copies(&mut self, command: &CopyCommand) -> Step {
+        match command {
+            CopyCommand::Set {
+                id,
+                expected,
+                locations,
+                discarded,
+            } => {
+                let before = match is_planted("copies change whatever the version") {
+                    true => self.image(*id)?,
+                    false => self.at_version(*id, *expected)?,
+                };
+                let status = before.status;
+                if !matches!(status, Status::Active | Status::Deactivated) {
+                    let (from, to) = (status, Status::Active);
+                    return Err(Rejection::ForbiddenMove { from, to }.into());
+                }
+                // A task removes what lies under the image's key in its stores.
+                if holder(&before).is_some() {
+                    return Err(Rejection::ImportLocked.into());
+                }
+                if locations.is_empty() {
+                    return Err(Rejection::LastLocation.into());
+                }
+                let after = Image {
+                    locations: locations.clone(),
+                    ..Image::clone(&before)
+                };
+                self.recharge(&before, before.attributes.owner.as_deref(), charged(&after))?;
+                for copy in discarded {
+                    self.queue_delete(*id, copy)?;
+                }
+                self.put_image(before, after)?;
+            }
+            CopyCommand::Reaped {
+                duty,
+                incarnation,
+                sequences,
+            } => {
+                let duties = self.view.cluster()?.duties;
+                let mut duties = duties.iter();
+                if !duties.any(|held| (&held.name, held.incarnation) == (duty, *incarnation)) {
+                    return Err(Rejection::DutyHeld.into());
+                }
+                let struck = sequences.iter().copied().map(Change::RemovePendingDelete);
+                self.changes.extend(struck);
+            }
+        }
+        Ok(Outcome::Done)
+    }
+}

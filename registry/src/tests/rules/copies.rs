@@ -1,0 +1,98 @@
+//! What workers may change of an image's copies.
+
+use crate::{
+    cluster::{ClusterCommand, Duty},
+    command::{Command, CopyCommand},
+    copies::HOLDER,
+    image::{Image, Location, Timestamp},
+    outcome::{Outcome, Rejection},
+    tests::{
+        fixture::{Node, attributes, rejection},
+        rules::data::active,
+    },
+};
+
+fn on(holder: &str) -> Location {
+    Location {
+        url: "file:///images/1".to_owned(),
+        store: "local".to_owned(),
+        metadata: [(HOLDER.to_owned(), holder.to_owned())].into(),
+    }
+}
+
+fn set(image: &Image, holders: &[&str], discarded: &[&str]) -> Command {
+    let copies = Vec::from_iter(holders.iter().copied().map(on));
+    Command::Copies(CopyCommand::Set {
+        id: image.id,
+        expected: image.version,
+        locations: Vec::from_iter(Location::of_copies(&copies)),
+        discarded: discarded.iter().copied().map(on).collect(),
+    })
+}
+
+fn queued(node: &Node) -> Vec<String> {
+    let queue = node.view().pending_deletes(0, 9).unwrap();
+    Vec::from_iter(
+        queue
+            .iter()
+            .map(|one| one.location.holder().unwrap().to_owned()),
+    )
+}
+
+#[test]
+fn of_two_holders_that_trust_each_other_only_one_gives_its_copy_up() {
+    let mut node = Node::new();
+    let image = active(&mut node, &["file:///images/1"]);
+    assert_eq!(node.run(set(&image, &["a", "b", "c"], &[])), Outcome::Done);
+    let image = node.view().image(image.id).unwrap().unwrap();
+    assert_eq!(node.run(set(&image, &["b", "c"], &["a"])), Outcome::Done);
+    let late = rejection(node.run(set(&image, &["a", "c"], &["b"])));
+    assert!(matches!(late, Rejection::VersionConflict { .. }));
+    assert_eq!(queued(&node), ["a"]);
+
+    let image = node.view().image(image.id).unwrap().unwrap();
+    assert_eq!(
+        rejection(node.run(set(&image, &[], &[]))),
+        Rejection::LastLocation
+    );
+    let (id, expected) = (image.id, None);
+    node.run(Command::DeleteImage { id, expected });
+    assert_eq!(queued(&node), ["a", "b", "c"]);
+}
+
+#[test]
+fn an_image_without_data_gets_no_copies() {
+    let mut node = Node::new();
+    let image = node.create(1, attributes());
+    let refused = rejection(node.run(set(&image, &["a"], &[])));
+    assert!(matches!(refused, Rejection::ForbiddenMove { .. }));
+}
+
+#[test]
+fn only_who_has_the_duty_strikes_a_removal() {
+    let mut node = Node::new();
+    let image = active(&mut node, &["file:///images/1"]);
+    node.run(set(&image, &["b"], &["a"]));
+    let duty = Duty {
+        name: "reaper".to_owned(),
+        node: 1,
+        incarnation: 7,
+        lease_until: Timestamp(1),
+    };
+    let stood_still = None;
+    node.run(Command::Cluster(ClusterCommand::TakeDuty {
+        duty,
+        stood_still,
+    }));
+    let reaped = |incarnation| {
+        Command::Copies(CopyCommand::Reaped {
+            duty: "reaper".to_owned(),
+            incarnation,
+            sequences: vec![1],
+        })
+    };
+    assert_eq!(rejection(node.run(reaped(6))), Rejection::DutyHeld);
+    assert_eq!(queued(&node), ["a"]);
+    assert_eq!(node.run(reaped(7)), Outcome::Done);
+    assert!(queued(&node).is_empty());
+}
