@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use glimpse_cache::{Cache, Keep, Manifests};
-use glimpse_registry::{Registry, image::Location, task::STAGING};
+use glimpse_registry::{Registry, copies::HOLDER, image::Location, task::STAGING};
 use glimpse_store::{Store, layers::Meter};
 use parking_lot::Mutex;
 
@@ -20,10 +20,7 @@ use crate::{
     overload::Overload,
     policy::Policy,
     quotas::{Allowed, Quotas},
-    stores::{
-        Health, Shares,
-        elsewhere::{Elsewhere, HOLDER},
-    },
+    stores::{Health, Shares, elsewhere::Elsewhere},
     tls::Certificate,
 };
 
@@ -148,24 +145,52 @@ impl NamedStore {
         self.elsewhere.as_ref().map_or(&self.store, |all| all.own())
     }
 
+    /// The location of what this node has put there.
+    pub fn location(&self, url: String) -> Location {
+        let mut metadata = self.shares.of(&url);
+        let holder = self.elsewhere.as_ref().map(|all| all.node());
+        metadata.extend(holder.map(|node| (HOLDER.to_owned(), node)));
+        metadata.insert("store".to_owned(), self.name.clone());
+        Location {
+            url,
+            store: self.name.clone(),
+            metadata,
+        }
+    }
+
+    /// How soon a copy in it is asked for among those of its location, the least first: this node's own, others', those
+    /// of nodes that do not answer.
+    pub fn distance_to(&self, copy: &Location) -> u8 {
+        match self
+            .elsewhere
+            .as_ref()
+            .zip(copy.holder().filter(|_| copy.is_exact()))
+        {
+            Some((all, node)) if node != all.node() => 1 + u8::from(all.is_silent(node)),
+            Some(_) | None => 0,
+        }
+    }
+
     /// The same without this node's part, where another node has put the data there.
     pub fn away(&self, location: &Location) -> Option<Arc<dyn Store>> {
-        let (all, node) = self.elsewhere.as_ref().zip(location.metadata.get(HOLDER))?;
-        Some(Arc::new(all.away(node)?))
+        let (all, node) = self.elsewhere.as_ref().zip(location.holder())?;
+        let away = all.away(node).filter(|_| !location.is_exact())?;
+        Some(Arc::new(away))
     }
 
     /// Which tiers of the cache get what is at a location.
     pub fn keep_of(&self, location: &Location) -> Keep {
-        let own = self.elsewhere.as_ref().is_none_or(|all| {
-            let holder = location.metadata.get(HOLDER);
-            holder.is_none_or(|holder| *holder == all.node())
-        });
+        let own = self
+            .elsewhere
+            .as_ref()
+            .is_none_or(|all| location.holder().is_none_or(|holder| holder == all.node()));
         if own { self.keep } else { Keep::Both }
     }
 
     /// The store for who looks for what is at a location.
     pub fn of(&self, location: &Location) -> Arc<dyn Store> {
-        match (&self.elsewhere, location.metadata.get(HOLDER)) {
+        match (&self.elsewhere, location.holder()) {
+            (Some(all), Some(node)) if location.is_exact() => all.part_of(node),
             (Some(all), Some(node)) => Arc::new(all.held_by(node)),
             _ => Arc::clone(&self.store),
         }

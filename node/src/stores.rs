@@ -84,8 +84,14 @@ pub(crate) fn open(
             read_shares(store).map_err(|problem| refused(format!("metadata_file {problem}")))?;
         let is_remote = opened.capabilities().is_remote();
         let elsewhere = cluster.filter(|_| !is_remote).map(|cluster| {
-            let (own, cluster) = (Arc::clone(&opened), Arc::clone(cluster));
-            Arc::new(Elsewhere::new(&store.name, own, cluster, store.timeout))
+            let (own, peers) = (Arc::clone(&opened), Arc::new(Arc::clone(cluster)));
+            Arc::new(Elsewhere::new(
+                &store.name,
+                own,
+                peers,
+                store.timeout,
+                cluster.patience(),
+            ))
         });
         let places = config.cache.max_fills;
         let named = NamedStore {

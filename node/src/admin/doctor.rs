@@ -39,6 +39,15 @@ const CHECKS: &[(&str, Examine)] = &[
         Box::pin(async { Ok(workers::registry_auditor::examine(&admin.app).await?) })
     }),
     ("upkeep", |admin| Box::pin(async { Ok(upkeep(admin)) })),
+    ("objects", |admin| {
+        Box::pin(workers::store_auditor::examine(&admin.app))
+    }),
+    ("copies", |admin| {
+        Box::pin(workers::replicator::examine(&admin.app))
+    }),
+    ("orphans", |admin| {
+        Box::pin(workers::reaper::examine(&admin.app))
+    }),
 ];
 
 /// Checks may read all that the stores have: there is room for one doctor, and for one that was just broken off.

@@ -21,7 +21,7 @@ use crate::{
     api::timestamp,
     config::values::parse_size,
     serve::Client,
-    workers::{Control, Settings, notes},
+    workers::{Control, Settings, Worker as _, notes, reaper::Reaper},
 };
 
 pub(super) async fn list(State(admin): State<Arc<Admin>>) -> Response {
@@ -58,8 +58,18 @@ pub(super) async fn order(
             named(&admin, &name).for_each(|worker| worker.hurry());
             Ok(())
         }
+        "confirm" if name == Reaper::NAME && admin.app.data.tidings.confirm_orphans() => {
+            named(&admin, &name).for_each(|worker| worker.hurry());
+            Ok(())
+        }
+        "confirm" => {
+            return refusal(
+                StatusCode::CONFLICT,
+                "on this node it waits for no confirmation",
+            );
+        }
         "pause" if !worker.can_pause => {
-            let why = "it cannot be paused: rights that are taken away would stay";
+            let why = "it cannot be paused: what it has to say cannot wait";
             return refusal(StatusCode::CONFLICT, why);
         }
         "pause" => notes::set_paused(registry, &name, true).await,
@@ -78,7 +88,7 @@ pub(super) async fn order(
         _ => {
             return refusal(
                 StatusCode::NOT_FOUND,
-                "the orders are run, pause, resume and set",
+                "the orders are run, pause, resume, set and confirm",
             );
         }
     };

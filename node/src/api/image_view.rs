@@ -1,6 +1,7 @@
 //! An image as JSON, written straight to bytes: show and list spend their time here.
 
 use glimpse_registry::{
+    copies::is_internal,
     image::{Attributes, Image, Location},
     status::Status,
     task::Import,
@@ -12,7 +13,6 @@ use crate::{
     auth::Context,
     outbound::without_credentials,
     policy::protection::Action,
-    stores::elsewhere::HOLDER,
 };
 
 /// Properties that no client sees (image-api 2.1).
@@ -100,8 +100,28 @@ pub(super) fn write(out: &mut Vec<u8>, app: &App, context: &Context, image: &Ima
     if let Some(import) = &image.import {
         imports(out, context, image, import);
     }
+    if image.is_lost() && is_owner(context, image) {
+        loss(out, image);
+    }
     locations(out, app, context, image);
     out.push(b'}');
+}
+
+/// An admin counts as one.
+fn is_owner(context: &Context, image: &Image) -> bool {
+    let owner = &image.attributes.owner;
+    context.is_admin || owner.is_some() && *owner == context.project_id
+}
+
+/// Why an image that is active cannot be downloaded. It stays as it is otherwise: a copy may be put back.
+fn loss(out: &mut Vec<u8>, image: &Image) {
+    out.extend_from_slice(b",\"os_glance_data_error\":\"No sound copy of the data is left: ");
+    separated(out, &image.locations, |out, location| {
+        inner(out, location.defect().unwrap_or_default());
+        inner(out, " in store ");
+        inner(out, &location.store);
+    });
+    out.push(b'"');
 }
 
 /// What imports left: progress and lock for all (image-api 2.1), why the last one failed for the owner
@@ -123,9 +143,8 @@ fn imports(out: &mut Vec<u8>, context: &Context, image: &Image, import: &Import)
         out.extend_from_slice(b",\"os_glance_import_task\":");
         string(out, &task.to_string());
     }
-    let owner = &image.attributes.owner;
     if let Some(failure) = &import.failure
-        && (context.is_admin || owner.is_some() && *owner == context.project_id)
+        && is_owner(context, image)
     {
         out.extend_from_slice(b",\"");
         out.extend_from_slice(LAST_IMPORT_ERROR.as_bytes());
@@ -180,7 +199,7 @@ pub(super) fn location(out: &mut Vec<u8>, location: &Location) {
     for (name, value) in location
         .metadata
         .iter()
-        .filter(|(name, _)| *name != "store" && *name != HOLDER)
+        .filter(|(name, _)| *name != "store" && !is_internal(name))
     {
         out.push(b',');
         string(out, name);

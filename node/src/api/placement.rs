@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use glimpse_registry::{command::ImageData, image::Location, status::Status};
+use glimpse_registry::{command::ImageData, copies::is_internal, image::Location, status::Status};
 use serde_json::{Map, Value};
 
 use crate::{
@@ -16,7 +16,6 @@ use crate::{
     app::App,
     data::{hashes::Algorithm, learn, objects},
     outbound::without_credentials,
-    stores::elsewhere::HOLDER,
 };
 
 /// Why locations are refused. No text has a URL in it.
@@ -282,7 +281,7 @@ impl Placement {
         data.size = Some(size);
         let mut metadata = wanted.metadata.clone();
         metadata.insert("store".to_owned(), store.name.clone());
-        metadata.remove(HOLDER);
+        metadata.retain(|key, _| !is_internal(key));
         Ok(Location {
             url: url.clone(),
             store: store.name.clone(),
@@ -307,9 +306,9 @@ fn restated(before: &[Location], wanted: &[Wanted]) -> Result<Vec<Location>, Bad
         let location = left.swap_remove(left.iter().position(is_it)?);
         let mut metadata = wanted.metadata.clone();
         metadata.insert("store".to_owned(), location.store.clone());
-        metadata.remove(HOLDER);
-        let holder = location.metadata.get_key_value(HOLDER);
-        metadata.extend(holder.map(|(key, node)| (key.clone(), node.clone())));
+        metadata.retain(|key, _| !is_internal(key));
+        let own = location.metadata.clone().into_iter();
+        metadata.extend(own.filter(|(key, _)| is_internal(key)));
         Some(Location {
             metadata,
             ..location.clone()

@@ -1,8 +1,9 @@
 //! `glimpse cluster`: who is a member, and who is to be.
 
-use std::process::ExitCode;
+use std::{process::ExitCode, time::Instant};
 
 use clap::Subcommand;
+use indicatif::HumanBytes;
 
 use super::{
     ConfigFile, OutputFormat, USAGE,
@@ -10,7 +11,7 @@ use super::{
     output::{Output, columns, fail, print, print_json},
 };
 use crate::{
-    cluster::{ClusterStatus, Question, ask_own, join},
+    cluster::{ClusterStatus, Question, ask_own, ask_what_is_left, join},
     config::Config,
 };
 
@@ -38,6 +39,22 @@ pub(super) enum ClusterCommand {
         /// In place of the node that has this name so far, whose disk is lost
         #[arg(long)]
         replace: bool,
+        #[command(flatten)]
+        config: ConfigFile,
+    },
+    /// Have a node give the copies on its own disks to the others, and wait until it has none
+    ///
+    /// It goes on serving, and passes on what is uploaded to it. That lasts until it is removed, whether or not this
+    /// command waits.
+    Drain {
+        /// Its node.name
+        node: String,
+        /// End that: it takes copies again
+        #[arg(long)]
+        cancel: bool,
+        /// Say what is left now, and do not wait
+        #[arg(long, conflicts_with = "cancel")]
+        no_wait: bool,
         #[command(flatten)]
         config: ConfigFile,
     },
@@ -77,6 +94,7 @@ pub(super) fn run(command: &ClusterCommand) -> ExitCode {
         ClusterCommand::Snapshot(command) => return backup::run(command),
         ClusterCommand::Status { config, output } => (config, output.output),
         ClusterCommand::Join { config, .. }
+        | ClusterCommand::Drain { config, .. }
         | ClusterCommand::Remove { config, .. }
         | ClusterCommand::Promote { config, .. }
         | ClusterCommand::Transfer { config, .. } => (config, Output::Table),
@@ -114,6 +132,18 @@ async fn ask(config: &Config, command: &ClusterCommand) -> Result<Option<Cluster
             print(said.as_bytes(), 0);
             return Ok(None);
         }
+        ClusterCommand::Drain {
+            node,
+            cancel,
+            no_wait,
+            ..
+        } => {
+            ask_own(config, Question::Drain(node.clone(), !cancel)).await?;
+            if !cancel {
+                follow_drain(config, node, !no_wait).await?;
+            }
+            return Ok(None);
+        }
         ClusterCommand::Snapshot(_) => return Ok(None),
         ClusterCommand::Status { .. } => Question::Status,
         ClusterCommand::Remove {
@@ -126,6 +156,29 @@ async fn ask(config: &Config, command: &ClusterCommand) -> Result<Option<Cluster
         ClusterCommand::Transfer { node, .. } => Question::Transfer(node.clone()),
     };
     ask_own(config, question).await
+}
+
+/// Says what the node has left, whenever that changes.
+async fn follow_drain(config: &Config, node: &str, waits: bool) -> Result<(), String> {
+    let mut said = String::new();
+    loop {
+        let asked = Instant::now();
+        let left = ask_what_is_left(config, node).await?;
+        let line = match (left.images, &left.obstacle) {
+            (0, _) => format!("{node} holds no copies: it can be removed\n"),
+            (images, None) => format!("{node} holds {images} images, {}\n", HumanBytes(left.bytes)),
+            (images, Some(why)) => format!("{node} holds {images} images, and waits: {why}\n"),
+        };
+        if line != said {
+            print(line.as_bytes(), 0);
+            said = line;
+        }
+        if left.images == 0 || !waits {
+            return Ok(());
+        }
+        // Each answer takes a walk through all records.
+        tokio::time::sleep(config.workers.replicator.poll + asked.elapsed() * 10).await;
+    }
 }
 
 fn table(status: &ClusterStatus) -> String {

@@ -36,6 +36,10 @@ enum Action {
     Pause(Name),
     /// End its pause
     Resume(Name),
+    /// Let this node's reaper remove what looks orphaned now, though it is suspiciously much
+    ///
+    /// First make sure that the store is the right one: `glimpse worker show reaper` names the objects.
+    Confirm(Name),
     /// Change how one works on all nodes, whoever restarts meanwhile
     Set {
         #[command(flatten)]
@@ -63,6 +67,7 @@ impl Action {
             Self::Run(name) => ("POST", name, "/run".to_owned()),
             Self::Pause(name) => ("POST", name, "/pause".to_owned()),
             Self::Resume(name) => ("POST", name, "/resume".to_owned()),
+            Self::Confirm(name) => ("POST", name, "/confirm".to_owned()),
             Self::Set { name, settings } => {
                 let query = Vec::from_iter(settings.iter().map(encoded)).join("&");
                 ("POST", name, format!("/set?{query}"))

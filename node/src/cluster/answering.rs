@@ -32,7 +32,7 @@ use percent_encoding::percent_decode_str;
 use super::{Cluster, connection::Io};
 use crate::{
     api::ImageApi,
-    app::App,
+    app::{App, NamedStore},
     data::{objects, once},
     serve::Service as _,
     stores::elsewhere::{FOREIGN, SIZE, status},
@@ -79,7 +79,6 @@ async fn answer(app: &Arc<App>, api: &ImageApi, from: u64, mut request: Request<
 }
 
 async fn data(app: &Arc<App>, from: u64, asked: &Parts) -> Result<Response, StoreError> {
-    let unknown = || StoreError::Unsupported("there is no such request between nodes");
     let mut parts = asked.uri.path().trim_start_matches('/').split('/');
     let mut next = || {
         let part = percent_decode_str(parts.next()?).decode_utf8().ok()?;
@@ -104,10 +103,24 @@ async fn data(app: &Arc<App>, from: u64, asked: &Parts) -> Result<Response, Stor
         _ => {}
     }
     let named = app.stores.get(&name).ok_or(StoreError::NotFound)?;
-    let (store, what) = (named.own(), next().ok_or_else(unknown)?);
+    answer_for_store(named, &kind, &next().ok_or_else(unknown)?, asked).await
+}
+
+fn unknown() -> StoreError {
+    StoreError::Unsupported("there is no such request between nodes")
+}
+
+/// What is asked of this node's part of a store, below `/{kind}/{store}/{what}`.
+pub(crate) async fn answer_for_store(
+    named: &NamedStore,
+    kind: &str,
+    what: &str,
+    asked: &Parts,
+) -> Result<Response, StoreError> {
+    let store = named.own();
     let mut response = Response::new(Body::empty());
     let headers = response.headers_mut();
-    match (kind.as_str(), &asked.method) {
+    match (kind, &asked.method) {
         ("objects", &Method::GET) => {
             let range = asked.uri.query().and_then(|query| {
                 let (from, to) = query.split_once('-')?;
@@ -116,15 +129,15 @@ async fn data(app: &Arc<App>, from: u64, asked: &Parts) -> Result<Response, Stor
             let range = range.ok_or_else(unknown)?;
             let length = range.end.saturating_sub(range.start);
             headers.insert(header::CONTENT_LENGTH, length.into());
-            *response.body_mut() = Body::from_stream(store.get(&what, range).await?);
+            *response.body_mut() = Body::from_stream(store.get(what, range).await?);
         }
         ("objects", &Method::HEAD) => {
-            let stat = store.stat(&what).await?;
+            let stat = store.stat(what).await?;
             headers.insert(SIZE, stat.size.into());
             headers.insert(FOREIGN, u64::from(stat.foreign).into());
         }
-        ("objects", &Method::DELETE) => store.delete(&what).await?,
-        ("keys", &Method::DELETE) => drop(objects::remove_key(named, &what).await?),
+        ("objects", &Method::DELETE) => store.delete(what).await?,
+        ("keys", &Method::DELETE) => drop(objects::remove_key(named, what).await?),
         _ => return Err(unknown()),
     }
     Ok(response)

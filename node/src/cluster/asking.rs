@@ -20,11 +20,12 @@ use tokio::time::timeout;
 use super::{
     Cluster,
     connection::{self, Proof},
+    draining::{self, Left},
     founders, sole_data,
     tls::{Keys, Tls},
     wire::{self, Hello, Reply, VERSION, Wants},
 };
-use crate::{app::App, config::Config};
+use crate::{app::App, config::Config, workers::roster};
 
 /// What can be asked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +46,10 @@ pub(crate) enum Question {
     Knows(u64),
     /// What would be lost with the disks of a node, by its name.
     SoleData(String),
+    /// To have a node give its copies to the others, or to end that.
+    Drain(String, bool),
+    /// What a node has still to give to them.
+    Left(String),
 }
 
 /// How fast a node is, as it says itself.
@@ -53,6 +58,8 @@ pub(crate) struct Pace {
     /// Milliseconds of the slowest fsync of its log lately.
     sync_ms: u64,
 }
+
+const ANOTHER: &str = "an answer to another question";
 
 /// An fsync that takes longer makes all writes slow that wait for it.
 const SLOW_SYNC: u64 = 100;
@@ -153,7 +160,7 @@ impl Role {
 /// Answers; why not is for people.
 pub(super) async fn answer(
     cluster: &Arc<Cluster>,
-    app: &App,
+    app: &Arc<App>,
     proof: &Proof,
     question: Question,
     relayed: bool,
@@ -202,6 +209,12 @@ pub(super) async fn answer(
             Ok(Reply::Knows(live.any(|node| node.raft_id == raft_id)))
         }
         Question::SoleData(name) => Ok(Reply::SoleData(sole_data::find(app, &name).await?)),
+        Question::Drain(name, is) => {
+            let set = roster::set_draining(registry, named(&name)?.raft_id, is).await;
+            set.map_err(|error| error.to_string())?;
+            Ok(Reply::Done)
+        }
+        Question::Left(name) => Ok(Reply::Left(draining::left(app, &named(&name)?.name).await?)),
         Question::Remove(ref name) | Question::Abandon(ref name) => {
             let node = named(name)?;
             if known.live().count() == 1 {
@@ -211,7 +224,7 @@ pub(super) async fn answer(
                 && let Some(images) = sole_data::find(app, name).await?
             {
                 return Err(format!(
-                    "only {name} has the data of {images}: copy them into a store of which others have a part, too, or \
+                    "only {name} has the data of {images}: drain it first (`glimpse cluster drain`), or \
                      say --lose-data"
                 ));
             }
@@ -360,6 +373,28 @@ pub(crate) async fn ask_own(
     config: &Config,
     question: Question,
 ) -> Result<Option<ClusterStatus>, String> {
+    match ask_self(config, question).await? {
+        Reply::Status(status) => Ok(Some(status)),
+        Reply::Done => Ok(None),
+        Reply::Welcome(_)
+        | Reply::Joined { .. }
+        | Reply::Pace(_)
+        | Reply::Knows(_)
+        | Reply::SoleData(_)
+        | Reply::Left(_)
+        | Reply::Refused(_) => Err(ANOTHER.to_owned()),
+    }
+}
+
+/// Asks it what a node has still to give to the others.
+pub(crate) async fn ask_what_is_left(config: &Config, node: &str) -> Result<Left, String> {
+    let Reply::Left(left) = ask_self(config, Question::Left(node.to_owned())).await? else {
+        return Err(ANOTHER.to_owned());
+    };
+    Ok(left)
+}
+
+async fn ask_self(config: &Config, question: Question) -> Result<Reply, String> {
     let listen = &config.cluster.listen;
     if listen.is_empty() {
         return Err("cluster.listen is empty: this node is alone".to_owned());
@@ -372,16 +407,7 @@ pub(crate) async fn ask_own(
     let address = listen
         .replace("0.0.0.0:", "127.0.0.1:")
         .replace("[::]:", "[::1]:");
-    match ask(config, &config.node.name, &address, wants).await? {
-        Reply::Status(status) => Ok(Some(status)),
-        Reply::Done => Ok(None),
-        Reply::Welcome(_)
-        | Reply::Joined { .. }
-        | Reply::Pace(_)
-        | Reply::Knows(_)
-        | Reply::SoleData(_)
-        | Reply::Refused(_) => Err("an answer to another question".to_owned()),
-    }
+    ask(config, &config.node.name, &address, wants).await
 }
 
 /// Asks a node with the certificate of a configuration.

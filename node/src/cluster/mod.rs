@@ -12,6 +12,7 @@ mod answering;
 mod asking;
 mod calls;
 mod connection;
+mod draining;
 mod founders;
 mod joining;
 mod listening;
@@ -54,7 +55,9 @@ use crate::{
 };
 
 pub(crate) use answering::Relayed;
-pub(crate) use asking::{ClusterStatus, Question, ask_own};
+#[cfg(test)]
+pub(crate) use answering::answer_for_store;
+pub(crate) use asking::{ClusterStatus, Question, ask_own, ask_what_is_left};
 pub(crate) use calls::{Peer, Purpose};
 pub(crate) use joining::join;
 pub(crate) use listening::Listener;

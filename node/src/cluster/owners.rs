@@ -102,14 +102,6 @@ impl Cluster {
         before
     }
 
-    /// Whether something is this node's, where nobody is passed over.
-    pub(crate) fn draws_highest(&self, thing: &[u8]) -> bool {
-        let own = draw(thing, self.members.own);
-        self.others(None)
-            .iter()
-            .all(|peer| draw(thing, peer.raft_id) <= own)
-    }
-
     /// Whether a node answers, and was not late lately.
     pub(crate) fn keeps_up(self: &Arc<Self>, peer: &Peer) -> bool {
         !self.late.has(peer.raft_id) && self.answers(peer)

@@ -150,6 +150,7 @@ pub(super) async fn open(
         | Reply::Pace(_)
         | Reply::Knows(_)
         | Reply::SoleData(_)
+        | Reply::Left(_)
         | Reply::Done => {
             return Err(io::Error::other("an answer to another question"));
         }

@@ -12,7 +12,7 @@ use glimpse_registry::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{app::App, stores::elsewhere::HOLDER};
+use crate::app::App;
 
 /// Images that are read at a time.
 const PAGE: usize = 1000;
@@ -51,15 +51,16 @@ impl Holders {
 
     /// Whether the node may have it. Who was alone in the beginning put no name there.
     fn may_be_here(&self, location: &Location) -> bool {
-        match location.metadata.get(HOLDER) {
-            Some(holder) => *holder == self.node,
+        match location.holder() {
+            Some(holder) => holder == self.node,
             None => self.parts.contains(&location.store),
         }
     }
 
     /// Whether there is no doubt that others reach it.
     fn is_elsewhere(&self, location: &Location) -> bool {
-        match location.metadata.get(HOLDER) {
+        match location.holder() {
+            _ if location.defect().is_some() => false,
             Some(holder) => self.others.contains(holder),
             None => !self.parts.contains(&location.store),
         }
@@ -92,7 +93,7 @@ pub(super) async fn find(app: &App, node: &str) -> std::result::Result<Option<So
     for held in held.map_err(|error| error.to_string())? {
         // A node that has another's name has only what was put there since.
         for image in [&held.first, &held.last] {
-            if !is_there_without(app, node, &image.locations).await? {
+            if !is_there_without(app, node, image).await? {
                 found = Some(SoleData {
                     count: held.count + found.map_or(0, |found| found.count),
                     example: image.id.to_string(),
@@ -110,13 +111,13 @@ fn held(view: &View, holders: &Holders) -> Result<Vec<Held>> {
     let mut all: BTreeMap<_, Held> = BTreeMap::new();
     for images in view.pages(PAGE) {
         for image in images? {
-            let locations = &image.locations;
+            let locations = Vec::from_iter(image.copies());
             let may_be_here = locations.iter().any(|one| holders.may_be_here(one));
             let is_elsewhere = locations.iter().any(|one| holders.is_elsewhere(one));
             if !may_be_here || is_elsewhere || image.is_deleted() {
                 continue;
             }
-            let place = |one: &Location| (one.store.clone(), one.metadata.get(HOLDER).cloned());
+            let place = |one: &Location| (one.store.clone(), one.holder().map(str::to_owned));
             let places: Vec<_> = locations.iter().map(place).collect();
             let held = all.entry(places).or_insert_with(|| Held {
                 count: 0,
@@ -134,9 +135,10 @@ fn held(view: &View, holders: &Holders) -> Result<Vec<Held>> {
 async fn is_there_without(
     app: &App,
     node: &str,
-    locations: &[Location],
+    image: &Image,
 ) -> std::result::Result<bool, String> {
-    for location in locations {
+    let sound = Vec::from_iter(image.copies().filter(|copy| copy.defect().is_none()));
+    for location in &sound {
         let store = app.stores.get(&location.store);
         if let Some(parts) = store.and_then(|store| store.elsewhere.as_ref()) {
             let found = parts.is_there_without(node, &location.url).await;

@@ -8,6 +8,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::{
     asking::{ClusterStatus, Pace, Question},
+    draining::Left,
     members::Member,
     sole_data::SoleData,
 };
@@ -65,6 +66,7 @@ pub(super) enum Reply {
     SoleData(Option<SoleData>),
     Done,
     Refused(String),
+    Left(Left),
 }
 
 /// Who speaks, and to whom.

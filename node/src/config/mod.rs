@@ -43,8 +43,8 @@ pub(crate) use schema::{changed_keys, nearest};
 pub use sections::{
     AdminConfig, ApiConfig, AuthConfig, AuthMode, CacheConfig, CleanerConfig, ClusterConfig,
     ClusterTls, ImageFormatConfig, Limits, LocationsConfig, LogConfig, LogFormat, NodeConfig,
-    OutboundConfig, PrefetcherConfig, ReaperConfig, RegistryConfig, StoreAuditorConfig, StoreCache,
-    StoreConfig, WorkersConfig,
+    OutboundConfig, Placement, PrefetcherConfig, ReaperConfig, RegistryConfig, ReplicatorConfig,
+    StoreAuditorConfig, StoreCache, StoreConfig, WorkersConfig,
 };
 pub use sections::{PurgerConfig, RegistryAuditorConfig, UpdaterConfig};
 pub use unbuilt::{EdgeConfig, UriFilter};
@@ -69,6 +69,8 @@ pub struct Config {
     pub registry: RegistryConfig,
     /// `[[stores]]`
     pub stores: Vec<StoreConfig>,
+    /// `[[placement]]`
+    pub placement: Vec<Placement>,
     /// `[cache]`
     pub cache: CacheConfig,
     /// `[edge]`
@@ -109,6 +111,7 @@ impl Default for Config {
                 default: true,
                 ..StoreConfig::default()
             }],
+            placement: Vec::new(),
             cache: CacheConfig::default(),
             edge: EdgeConfig::default(),
             limits: Limits::default(),

@@ -9,6 +9,7 @@ mod limits;
 mod log;
 mod node;
 mod outbound;
+mod placement;
 mod registry;
 mod store;
 mod upkeep;
@@ -23,9 +24,11 @@ pub use limits::Limits;
 pub use log::{LogConfig, LogFormat};
 pub use node::{AdminConfig, NodeConfig};
 pub use outbound::{LocationsConfig, OutboundConfig};
+pub use placement::Placement;
 pub use registry::RegistryConfig;
 pub use store::{StoreCache, StoreConfig};
 pub use upkeep::{PurgerConfig, RegistryAuditorConfig, UpdaterConfig};
 pub use workers::{
-    CleanerConfig, PrefetcherConfig, ReaperConfig, StoreAuditorConfig, WorkersConfig,
+    CleanerConfig, PrefetcherConfig, ReaperConfig, ReplicatorConfig, StoreAuditorConfig,
+    WorkersConfig,
 };

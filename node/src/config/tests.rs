@@ -53,7 +53,9 @@ const EXAMPLE: &str = include_str!("../../../ops/glimpse.example.toml");
 #[test]
 fn the_example_file_is_the_defaults_key_by_key() {
     let example: toml::Table = EXAMPLE.parse().unwrap();
-    let known = schema::known();
+    let mut known = schema::known();
+    // An empty list cannot be written so that tables can be added to it; the example has one as a comment.
+    known.retain(|_, value| value.as_array().is_none_or(|list| !list.is_empty()));
     let lines = |table: &toml::Table| {
         let mut lines = Vec::new();
         flatten("", &toml::Value::Table(table.clone()), &mut lines);

@@ -4,6 +4,7 @@ mod bounds;
 mod cluster;
 mod images;
 mod listeners;
+mod placement;
 mod stores;
 
 use super::{Config, Problem};
@@ -25,6 +26,7 @@ impl Config {
         self.check_unbuilt(&mut found);
         self.check_cluster(&mut found);
         self.check_stores(&mut found);
+        self.check_placement(&mut found);
         self.check_formats(&mut found);
         self.check_import(&mut found);
         self.check_browsers_and_probes(&mut found);

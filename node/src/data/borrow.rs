@@ -8,7 +8,7 @@ use glimpse_registry::image::{Image, ManifestRef};
 use http::Request;
 use tokio::time::timeout;
 
-use crate::{app::App, cluster::Purpose, stores::elsewhere::HOLDER};
+use crate::{app::App, cluster::Purpose};
 
 /// Bytes beside the names of chunks.
 const OVERHEAD: u64 = 64 << 10;
@@ -23,12 +23,12 @@ pub(super) async fn from_others(
     let holder = image
         .locations
         .iter()
-        .find_map(|location| location.metadata.get(HOLDER));
+        .find_map(|location| location.holder());
     let chunks = reference
         .length
         .div_ceil(u64::from(reference.chunk_size.max(1)));
     let most = usize::try_from(OVERHEAD + chunks * 40).ok()?;
-    for node in cluster.others(holder.map(String::as_str)) {
+    for node in cluster.others(holder) {
         let uri = format!("/manifests/{}", hex::encode(reference.name));
         let request = Request::get(uri).body(Body::empty()).ok()?;
         let asked = async {

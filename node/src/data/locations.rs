@@ -1,7 +1,7 @@
 //! Where an image lies: its locations in the order in which they are asked, the preferred stores first, then by weight;
-//! those of stores that are away or were just late come last.
+//! those of stores that are away or were just late come last, but for copies that are known to be defective.
 
-use std::sync::Arc;
+use std::{borrow::Cow, sync::Arc};
 
 use glimpse_cache::Keep;
 use glimpse_registry::image::{Image, ImageId, Location, Version};
@@ -49,8 +49,11 @@ pub struct Locations {
 impl Locations {
     /// Orders them; locations in stores that are not configured here are left out.
     pub fn of(image: &Image, stores: &Stores, prefer: &[String]) -> Self {
-        let mut list: Vec<_> = image
-            .locations
+        let copies = match image.locations.iter().all(Location::is_one_copy) {
+            true => Cow::Borrowed(image.locations.as_slice()),
+            false => image.copies().collect(),
+        };
+        let mut list: Vec<_> = copies
             .iter()
             .filter_map(|location| Some((location, stores.get(&location.store)?)))
             .collect();
@@ -58,9 +61,11 @@ impl Locations {
         list.sort_by_cached_key(|(location, store)| {
             let preferred = prefer.iter().position(|name| *name == location.store);
             (
+                location.defect().is_some(),
                 store.health.is_doubtful(),
                 preferred.unwrap_or(usize::MAX),
                 std::cmp::Reverse(store.weight),
+                store.distance_to(location),
             )
         });
         let places = list.first();

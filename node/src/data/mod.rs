@@ -66,7 +66,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use crate::config::CacheConfig;
+use crate::{config::CacheConfig, workers::holdings::Tidings};
 
 /// Leftovers that wait for the reaper at most.
 const MAX_LEFTOVERS: usize = 1024;
@@ -95,6 +95,8 @@ pub struct DataState {
     pub said: said::Said,
     /// Wakes the reapers: something was deleted.
     pub reaper_wake: watch::Sender<()>,
+    /// What the workers tell each other.
+    pub(crate) tidings: Arc<Tidings>,
     /// Tasks that run here.
     pub jobs: crate::jobs::Jobs,
     /// By store, the keys under which uploads met an object that should not be there.
@@ -123,6 +125,7 @@ impl DataState {
             counters: Counters::default(),
             said: said::Said::default(),
             reaper_wake: watch::Sender::default(),
+            tidings: Arc::default(),
             jobs: crate::jobs::Jobs::default(),
             leftovers: Mutex::default(),
             live: Mutex::default(),
@@ -193,7 +196,7 @@ impl DataState {
 }
 
 /// Running totals. Relaxed: they are only ever shown.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Counters {
     /// Uploads that made an image active.
     pub uploads_finished: Counter,
@@ -223,9 +226,9 @@ pub struct Counters {
     pub manifests_reaped: Counter,
 }
 
-/// One running total.
-#[derive(Debug, Default)]
-pub struct Counter(AtomicU64);
+/// One running total; its clones count with it.
+#[derive(Debug, Clone, Default)]
+pub struct Counter(Arc<AtomicU64>);
 
 impl Counter {
     /// Adds.

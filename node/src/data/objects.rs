@@ -11,10 +11,7 @@ use glimpse_registry::{
 use glimpse_store::{Stat, Store, StoreError, Stored, Write};
 
 use super::pipeline::{Broken, Received};
-use crate::{
-    app::{App, NamedStore},
-    stores::elsewhere::HOLDER,
-};
+use crate::app::{App, NamedStore};
 
 /// Data could not be finished.
 pub struct Unfinished {
@@ -38,7 +35,7 @@ pub enum Left {
 /// store.
 pub async fn finish(
     app: &App,
-    store: &str,
+    store: &NamedStore,
     writer: Box<dyn Write>,
     received: Received,
 ) -> Result<(UploadedData, Manifest), Unfinished> {
@@ -80,14 +77,6 @@ pub async fn finish(
             return Err(Unfinished { broken, left });
         }
     };
-    let of_share = app.place(store).map(|named| named.shares.of(&url));
-    let mut metadata = of_share.unwrap_or_default();
-    let elsewhere = app
-        .stores
-        .get(store)
-        .and_then(|named| named.elsewhere.as_ref());
-    metadata.extend(elsewhere.map(|all| (HOLDER.to_owned(), all.node())));
-    metadata.insert("store".to_owned(), store.to_owned());
     let data = UploadedData {
         size,
         // Of empty data it stays null, as in the reference.
@@ -100,11 +89,7 @@ pub async fn finish(
             length: size,
             chunk_size: CHUNK_SIZE,
         },
-        location: Location {
-            url,
-            store: store.to_owned(),
-            metadata,
-        },
+        location: store.location(url),
     };
     Ok((data, manifest))
 }

@@ -82,7 +82,7 @@ impl Job {
                 return Err(broken);
             }
         };
-        let finished = objects::finish(&self.app, &to.name, writer, received).await;
+        let finished = objects::finish(&self.app, to, writer, received).await;
         let (data, _) = finished.map_err(|unfinished| unfinished.broken)?;
         Ok(data)
     }

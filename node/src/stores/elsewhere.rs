@@ -10,15 +10,13 @@ use futures_util::{
     StreamExt,
     stream::{self, BoxStream},
 };
+use glimpse_replication::planted::is_planted;
 use glimpse_store::{Capabilities, Listed, Result, Stat, Store, StoreError, Write};
 use http::{HeaderName, Method, Request, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::time::timeout;
 
-use crate::cluster::{Cluster, Purpose};
-
-/// In a location's metadata: the name of the node that put the data there. Clients do not see it.
-pub(crate) const HOLDER: &str = "os_glance_node";
+use crate::cluster::{Cluster, Peer, Purpose};
 
 /// In an answer: the bytes of an object,
 pub(crate) const SIZE: HeaderName = HeaderName::from_static("object-size");
@@ -28,35 +26,71 @@ pub(crate) const FOREIGN: HeaderName = HeaderName::from_static("object-foreign")
 /// How long another node's disk may take where the store has no `timeout`.
 const SLOW_DISK: Duration = Duration::from_secs(60);
 
+/// The other nodes, as far as a store needs them. The simulation has its own.
+#[async_trait]
+pub(crate) trait Peers: Send + Sync {
+    /// Of this node.
+    fn name(&self) -> String;
+    /// The one of that name first.
+    fn others(&self, first: Option<&str>) -> Vec<Peer>;
+    /// Whether that one answers, as far as is known.
+    fn answers(&self, peer: &Peer) -> bool;
+    /// One request, which `cluster::answering` answers there.
+    async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response>;
+}
+
+#[async_trait]
+impl Peers for Arc<Cluster> {
+    fn name(&self) -> String {
+        Cluster::name(self)
+    }
+
+    fn others(&self, first: Option<&str>) -> Vec<Peer> {
+        Cluster::others(self, first)
+    }
+
+    fn answers(&self, peer: &Peer) -> bool {
+        Cluster::answers(self, peer)
+    }
+
+    async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response> {
+        Cluster::call(self, node, Purpose::Data, request).await
+    }
+}
+
 /// The store as the cluster has it.
 #[derive(Clone)]
 pub struct Elsewhere {
     name: String,
     own: Arc<dyn Store>,
-    cluster: Arc<Cluster>,
+    cluster: Arc<dyn Peers>,
     /// How long a node may take to begin an answer, its disk included.
     patience: Duration,
     /// Who is asked first.
     holder: Option<String>,
+    /// Nobody else is.
+    is_exact: bool,
     /// Whose part is not looked at, this node's or another one's.
     without: Option<String>,
 }
 
 impl Elsewhere {
     /// `own` is this node's part; its calls take `timeout` at most, where there is one, and so do those of the
-    /// others.
-    pub(super) fn new(
+    /// others, who are reached within `patience`.
+    pub(crate) fn new(
         name: &str,
         own: Arc<dyn Store>,
-        cluster: Arc<Cluster>,
+        cluster: Arc<dyn Peers>,
         timeout: Option<Duration>,
+        patience: Duration,
     ) -> Self {
         Self {
             name: name.to_owned(),
             own,
-            patience: timeout.unwrap_or(SLOW_DISK) + cluster.patience(),
+            patience: timeout.unwrap_or(SLOW_DISK) + patience,
             cluster,
             holder: None,
+            is_exact: false,
             without: None,
         }
     }
@@ -77,6 +111,27 @@ impl Elsewhere {
             holder: Some(node.to_owned()),
             ..self.clone()
         }
+    }
+
+    /// That node's part alone. Of one that is no member any more it is empty.
+    pub fn part_of(&self, node: &str) -> Arc<dyn Store> {
+        if node == self.node() {
+            return Arc::clone(&self.own);
+        }
+        Arc::new(Self {
+            is_exact: !is_planted("one node's copy is taken for another's"),
+            without: Some(self.node())
+                .filter(|_| !is_planted("one node's copy is taken for another's")),
+            ..self.held_by(node)
+        })
+    }
+
+    /// Whether that node is known not to answer.
+    pub fn is_silent(&self, node: &str) -> bool {
+        let others = self.cluster.others(None);
+        others
+            .iter()
+            .any(|peer| peer.name == node && !self.cluster.answers(peer))
     }
 
     /// The same without this node's part, for who was given something else there than the holder has put; `None`: that
@@ -141,6 +196,7 @@ impl Elsewhere {
         };
         let mut others = self.cluster.others(self.holder.as_deref());
         others.retain(|node| Some(&node.name) != self.without.as_ref());
+        others.retain(|node| !self.is_exact || Some(&node.name) == self.holder.as_ref());
         for node in others {
             let asked = self.ask(node.raft_id, method.clone(), "objects", url, range);
             match asked.await {
@@ -171,10 +227,7 @@ impl Elsewhere {
         let request = request
             .body(Body::empty())
             .map_err(|_| StoreError::BadLocation)?;
-        let asked = timeout(
-            self.patience,
-            self.cluster.call(node, Purpose::Data, request),
-        );
+        let asked = timeout(self.patience, self.cluster.call(node, request));
         let response = asked.await.unwrap_or_else(|late| Err(late.into()));
         let response =
             response.map_err(|error: io::Error| StoreError::Unavailable(error.to_string()))?;
@@ -234,10 +287,12 @@ impl Store for Elsewhere {
     }
 
     async fn get(&self, url: &str, range: Range<u64>) -> Result<BoxStream<'static, Result<Bytes>>> {
-        let own = match self.own.get(url, range.clone()).await {
-            _ if self.is_away() => StoreError::NotFound,
-            Ok(data) => return Ok(data),
-            Err(error) => error,
+        let own = match self.is_away() {
+            true => StoreError::NotFound,
+            false => match self.own.get(url, range.clone()).await {
+                Ok(data) => return Ok(data),
+                Err(error) => error,
+            },
         };
         let response = self.find(own, Method::GET, url, Some(&range)).await?;
         let (data, patience) = (response.into_body().into_data_stream(), self.patience);
@@ -255,10 +310,12 @@ impl Store for Elsewhere {
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {
-        let own = match self.own.stat(url).await {
-            _ if self.is_away() => StoreError::NotFound,
-            Ok(stat) => return Ok(stat),
-            Err(error) => error,
+        let own = match self.is_away() {
+            true => StoreError::NotFound,
+            false => match self.own.stat(url).await {
+                Ok(stat) => return Ok(stat),
+                Err(error) => error,
+            },
         };
         let response = self.find(own, Method::HEAD, url, None).await?;
         let number = |name| crate::http::fields::integer(response.headers(), &name);
@@ -270,7 +327,11 @@ impl Store for Elsewhere {
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
-        match self.own.delete(url).await {
+        let own = match self.is_away() {
+            true => Err(StoreError::NotFound),
+            false => self.own.delete(url).await,
+        };
+        match own {
             Ok(()) => Ok(()),
             Err(own) => self.find(own, Method::DELETE, url, None).await.map(drop),
         }

@@ -13,7 +13,7 @@ use super::StepError;
 
 /// This node's part in it.
 pub(crate) struct Duty {
-    name: &'static str,
+    name: String,
     /// `None`: this node is alone, and has all duties.
     lease: Option<Duration>,
     until: Option<Instant>,
@@ -23,9 +23,9 @@ pub(crate) struct Duty {
 
 impl Duty {
     /// Nobody's yet.
-    pub(crate) fn new(name: &'static str, lease: Option<Duration>) -> Self {
+    pub(crate) fn new(name: impl Into<String>, lease: Option<Duration>) -> Self {
         Self {
-            name,
+            name: name.into(),
             lease,
             until: None,
             others: None,
@@ -88,7 +88,7 @@ impl Duty {
                 return Ok(false);
             }
         }
-        match registry.take_duty(self.name, lease, stood_still).await {
+        match registry.take_duty(&self.name, lease, stood_still).await {
             Ok(()) => {
                 // A quarter is left to clocks that differ.
                 self.until = Some(begun + lease * 3 / 4);

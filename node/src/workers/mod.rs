@@ -9,7 +9,10 @@ pub mod cache_auditor;
 pub mod cleaner;
 pub(crate) mod duty;
 mod findings;
+pub(crate) mod holdings;
 pub mod importer;
+mod look;
+pub(crate) mod machine;
 pub(crate) mod notes;
 mod pace;
 pub mod policy;
@@ -17,11 +20,13 @@ pub mod prefetcher;
 pub mod purger;
 pub mod reaper;
 pub mod registry_auditor;
+pub(crate) mod replicator;
 mod retries;
+pub(crate) mod roster;
 mod runner;
 pub mod sharer;
 mod status;
-pub mod store_auditor;
+pub(crate) mod store_auditor;
 mod timetable;
 pub mod updater;
 
@@ -162,6 +167,17 @@ impl WorkersHandle {
     }
 }
 
+/// Runs a worker for ever, on a node that no client loads and no operator gives orders to.
+#[cfg(test)]
+pub(crate) async fn simulate<W: Worker>(worker: W, holdings: Arc<holdings::Holdings>) {
+    let (control, shutdown) = (Control::of(&worker), CancellationToken::new());
+    let conditions = || Conditions {
+        now: holdings.registry.clock(),
+        ..Conditions::default()
+    };
+    runner::run(worker, &holdings.config, &control, conditions, &shutdown).await;
+}
+
 /// Starts every worker of the node; they end when `shutdown` is cancelled.
 pub fn spawn_all(app: &Arc<App>, shutdown: &CancellationToken) -> WorkersHandle {
     let mut handle = WorkersHandle {
@@ -179,8 +195,16 @@ pub fn spawn_all(app: &Arc<App>, shutdown: &CancellationToken) -> WorkersHandle 
     if let Some(auditor) = cache_auditor::CacheAuditor::new(Arc::clone(app)) {
         handle.spawn(auditor, app, shutdown);
     }
-    let auditor = store_auditor::StoreAuditor::new(Arc::clone(app));
+    let holdings = holdings::Holdings::of(app);
+    let auditor = store_auditor::StoreAuditor::new(Arc::clone(&holdings));
     handle.spawn(auditor, app, shutdown);
+    let scanner = store_auditor::StoreScanner::new(Arc::clone(&holdings));
+    handle.spawn(scanner, app, shutdown);
+    let replicator = replicator::Replicator::new(Arc::clone(&holdings));
+    handle.spawn(replicator, app, shutdown);
+    if let Some(presence) = roster::Presence::new(holdings) {
+        handle.spawn(presence, app, shutdown);
+    }
     let importer = importer::Importer::new(Arc::clone(app));
     handle.spawn(importer, app, shutdown);
     let auditor = registry_auditor::RegistryAuditor::new(Arc::clone(app));

@@ -11,7 +11,7 @@
 //!   only when seen twice with the grace between. What the registry never knew (another service's
 //!   images, an operator's file) is not its to remove; nor is what a store found in its directory
 //!   when it took it; nor is anything under the id of an image with data, whatever its locations
-//!   say: stores are renamed and moved.
+//!   say: stores are renamed and moved. Where too much looks orphaned at once, nothing goes until an operator confirms it.
 //! - **Leftovers** that an upload met under its key: orphans of an image that has no data, removed at
 //!   once, since they keep every upload to it out.
 //! - **Manifests** that no image names any more and that are older than the grace.
@@ -25,37 +25,28 @@
 //! failing, so each has a reaper of its own (`is_apart`); those of a node share its lease.
 
 mod cached;
+mod census;
+mod collector;
 pub(crate) mod decide;
 mod deletes;
 mod manifests;
 mod sweep;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use glimpse_registry::image::{ImageId, Timestamp, UploadId};
-use glimpse_store::{Attempt, StoreError};
-use tokio::{
-    sync::watch,
-    time::{Instant, timeout_at},
-};
+use glimpse_registry::image::Timestamp;
+use tokio::{sync::watch, time::Instant};
 
-use self::{
-    decide::{Fate, Removal, Upload},
-    deletes::Failed,
-    sweep::Part,
+use self::decide::{Fate, Removal, Upload};
+pub(crate) use self::{
+    collector::Collector,
+    sweep::{Part, examine},
 };
-use super::{Progress, StepError, Worker, duty::Duty, notes};
+use super::{Progress, Report, StepError, Worker, holdings::Holdings};
 use crate::{
     app::App,
     config::ReaperConfig,
-    data::{
-        objects,
-        upload::resolve::{Dead, Unresolved, resolve},
-    },
+    data::upload::resolve::{Dead, Unresolved, resolve},
 };
 
 /// A delayed deletion comes so much too late at most.
@@ -65,84 +56,43 @@ const MOST_LATE: Duration = Duration::from_secs(60);
 pub struct Reaper {
     app: Arc<App>,
     config: ReaperConfig,
-    /// The store that it sees to; `None`: all that no other reaper does.
-    store: Option<String>,
+    collector: Collector,
     wake: watch::Receiver<()>,
-    /// What one node does for all.
-    duty: Duty,
-    /// Removals that failed, by queue position.
-    failed: BTreeMap<u64, Failed>,
-    /// Where the next pass through the queue begins: behind the last failure that is not remembered.
-    resume: u64,
-    /// Objects that look like orphans, by store and key, since when.
-    suspects: BTreeMap<(String, String), Instant>,
-    /// The unfinished uploads that the last search of its store found.
-    attempts: BTreeSet<Attempt>,
-    /// No search before this is their second look, however an operator hurries.
-    next_attempts: Instant,
     /// Where the next look at the manifests begins.
     manifests_after: Option<glimpse_cache::ManifestName>,
-    /// When each store is to be searched again; those that are not in it: now.
-    next_sweep: BTreeMap<String, Instant>,
     next_manifests: Instant,
     /// When it is looked for deleted images whose time is over.
     next_deleted: Instant,
 }
 
-/// Whether a store has a reaper of its own. The default one needs none where it is a directory: without that a node is
-/// not ready anyway.
-fn is_apart(app: &App, store: &str) -> bool {
-    let can = app
-        .stores
-        .get(store)
-        .map(|named| named.store.capabilities());
-    can.is_some_and(|can| can.writable && (can.is_remote() || store != app.stores.default))
-}
-
 impl Reaper {
     /// Those of a node.
     pub fn all(app: &Arc<App>) -> impl Iterator<Item = Self> {
-        let apart = app.stores.by_name.keys().filter(|name| is_apart(app, name));
-        apart.cloned().map(Some).chain([None]).map(|store| Self {
-            store,
-            ..Self::new(Arc::clone(app), app.config.workers.reaper.clone())
-        })
+        let collectors = Collector::all(&Holdings::of(app)).into_iter();
+        collectors.map(|collector| Self::with(Arc::clone(app), collector))
     }
 
     /// The one for all that no other does.
     pub fn new(app: Arc<App>, config: ReaperConfig) -> Self {
-        let cluster = &app.config.cluster;
-        let lease = (!cluster.listen.is_empty()).then_some(app.config.workers.duty_lease);
+        let collector = Collector::new(Holdings::of(&app), config);
+        Self::with(app, collector)
+    }
+
+    fn with(app: Arc<App>, collector: Collector) -> Self {
         Self {
-            duty: Duty::new(Self::NAME, lease),
-            store: None,
+            config: collector.config.clone(),
+            collector,
             wake: app.data.reaper_wake.subscribe(),
             app,
-            config,
-            failed: BTreeMap::new(),
-            resume: 0,
-            suspects: BTreeMap::new(),
-            attempts: BTreeSet::new(),
-            next_attempts: Instant::now(),
             manifests_after: None,
-            next_sweep: BTreeMap::new(),
             next_manifests: Instant::now(),
             next_deleted: Instant::now(),
         }
     }
 
-    /// Asked within a step too: who pauses it wants to save what is next in a long queue.
-    fn is_paused(&self) -> bool {
-        notes::is_paused(&self.app.registry, Self::NAME)
-    }
-
-    fn sees_to(&self, store: &str) -> bool {
-        self.store.as_deref() == is_apart(&self.app, store).then_some(store)
-    }
-
     /// Carries out deletions that were delayed. Whoever restores an image in time moves its version.
     async fn delayed(&mut self) -> Result<(), StepError> {
-        if self.store.is_some() || self.next_deleted > Instant::now() {
+        if self.store().is_some() || self.next_deleted > Instant::now() {
             return Ok(());
         }
         let registry = &self.app.registry;
@@ -152,7 +102,7 @@ impl Reaper {
             let due = registry.read_local();
             let due = due.pending_delete_images(until, self.config.batch)?;
             for image in &due {
-                if self.is_paused() {
+                if !self.collector.may_remove() {
                     return Ok(());
                 }
                 match registry.delete_image(image.id, Some(image.version)).await {
@@ -186,8 +136,8 @@ impl Reaper {
             self.app.registry.data_reaped(Vec::new()).await?;
         }
         let mut outcome = Ok(());
-        for dead in dead.into_iter().take_while(|_| !self.is_paused()) {
-            match resolve(&self.app, &dead, self.duty.until()).await {
+        for dead in dead.into_iter().take_while(|_| self.collector.may_remove()) {
+            match resolve(&self.app, &dead, self.collector.duty.until()).await {
                 Ok(resolved) => {
                     if resolved {
                         self.app.data.counters.uploads_reaped.add(1);
@@ -222,7 +172,10 @@ impl Reaper {
                 return Ok((dead, overdue));
             };
             after = Some(last.image_id);
-            for row in rows.iter().filter(|row| self.sees_to(&row.upload.store)) {
+            for row in rows
+                .iter()
+                .filter(|row| self.collector.sees_to(&row.upload.store))
+            {
                 let image = match row.image_exists {
                     true => view.image(row.image_id)?,
                     false => None,
@@ -257,15 +210,17 @@ impl Reaper {
         status.leads.then_some(status.leader)
     }
 
-    /// Removes what uploads met under their keys. An upload of the reaper's own keeps everybody else
-    /// from the key meanwhile, and is refused where the image has data or another upload.
+    /// Removes what uploads met under their keys.
     async fn leftovers(&mut self) -> Result<(), StepError> {
         let mut outcome = Ok(());
-        let mut left = self.app.data.take_leftovers(|store| self.sees_to(store));
-        while !self.is_paused()
+        let mut left = self
+            .app
+            .data
+            .take_leftovers(|store| self.collector.sees_to(store));
+        while self.collector.may_remove()
             && let Some((name, id)) = left.pop_first()
         {
-            match self.leftover(&name, id).await {
+            match self.collector.leftover(&name, id).await {
                 Err(error @ StepError::Registry(_)) => {
                     left.insert((name, id));
                     self.app.data.return_leftovers(left);
@@ -277,62 +232,26 @@ impl Reaper {
         self.app.data.return_leftovers(left);
         outcome
     }
-
-    pub(super) async fn leftover(&self, name: &str, id: ImageId) -> Result<(), StepError> {
-        let Some(named) = self.app.stores.get(name) else {
-            return Ok(());
-        };
-        let upload = UploadId(rand::random());
-        let registry = &self.app.registry;
-        // Once its lease is over, what lies under the key may be the next upload's.
-        let time = self.app.config.limits.upload_lease / 2;
-        let until = Instant::now() + time;
-        let begun = registry.begin_upload(id, upload, name.to_owned(), 0, None);
-        match begun.await {
-            Ok(_) => {}
-            Err(glimpse_registry::Error::Rejected(_)) => return Ok(()),
-            Err(error) => return Err(error.into()),
-        }
-        let removed = timeout_at(until, objects::remove_key(named, &id.to_string())).await;
-        let removed = match removed.unwrap_or_else(|_| Err(StoreError::silent(time))) {
-            Ok(removed) => removed,
-            Err(error @ (StoreError::InUse | StoreError::Denied(_))) => {
-                tracing::warn!(image.id = %id, store = name, %error, "what keeps uploads out stays");
-                false
-            }
-            // The removal may still happen: the upload stays until its lease is over, and is resolved as any dead one.
-            Err(error) => return Err(StepError::store(name, error)),
-        };
-        if removed {
-            self.app.data.counters.orphans_reaped.add(1);
-            tracing::warn!(image.id = %id, store = name, "removed what kept an upload out");
-        }
-        match registry.abort_upload(id, upload).await {
-            Ok(()) | Err(glimpse_registry::Error::Rejected(_)) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
-    }
 }
 
 impl Worker for Reaper {
     const NAME: &'static str = "reaper";
+    const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         // Each part has its turn, whatever became of the one before.
         let mut results = vec![self.leftovers().await];
-        if self.store.is_none() {
+        if self.store().is_none() && self.collector.may_remove() {
             results.extend([self.free_cache().await, self.sweep_manifests().await]);
         }
-        results.push(self.sweep(Part::Own).await);
-        match self.duty.take(&self.app.registry).await {
+        results.push(self.collector.sweep(Part::Own).await);
+        match self.collector.duty.take(&self.app.registry).await {
             Ok(false) => {}
-            // A node that was away has heard of it only now.
-            Ok(true) if self.is_paused() => {}
             Ok(true) => results.extend([
                 self.delayed().await,
                 self.uploads().await,
-                self.deletes().await,
-                self.sweep(Part::All).await,
+                self.collector.deletes().await,
+                self.collector.sweep(Part::All).await,
             ]),
             Err(error) => results.push(Err(error)),
         }
@@ -354,12 +273,15 @@ impl Worker for Reaper {
 
     /// No grace is cut short by it.
     fn hurry(&mut self) {
-        self.failed.clear();
-        self.next_sweep.clear();
+        self.collector.hurry();
         (self.next_manifests, self.next_deleted) = (Instant::now(), Instant::now());
     }
 
     fn store(&self) -> Option<&str> {
-        self.store.as_deref()
+        self.collector.store.as_deref()
+    }
+
+    fn report(&self) -> Report {
+        self.collector.report()
     }
 }

@@ -109,7 +109,7 @@ impl<K: Ord + Hash> Retries<K> {
 
 /// Up to a quarter shorter, so that what failed together does not come back together. By a hash and not by chance: a
 /// simulation must run the same way twice.
-fn jittered(pause: Duration, of: &impl Hash) -> Duration {
+pub(super) fn jittered(pause: Duration, of: &impl Hash) -> Duration {
     let mut hasher = DefaultHasher::new();
     of.hash(&mut hasher);
     pause - pause / 1024 * u32::from(hasher.finish() as u8)

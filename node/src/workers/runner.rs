@@ -7,7 +7,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Activity, Control, Progress, Settings, Status, StepError, Work, Worker, pace, status::report_of,
+    Activity, Control, Progress, Settings, Status, StepError, Work, Worker, pace,
+    retries::jittered, status::report_of,
 };
 use crate::config::WorkersConfig;
 
@@ -69,6 +70,7 @@ pub(super) async fn run<W: Worker>(
         control.status.lock().activity = Activity::Working;
         let begun = Instant::now();
         let result = tokio::select! {
+            biased;
             result = worker.step() => result,
             () = shutdown.cancelled(), if W::ONLY_READS => break,
         };
@@ -100,11 +102,12 @@ pub(super) async fn run<W: Worker>(
                         worker.woken().await;
                     };
                     // Nodes that failed together do not come back together.
-                    drop(timeout(pause.mul_f64(rand::random_range(0.75..1.0)), woken).await);
+                    drop(timeout(jittered(pause, &found.now), woken).await);
                 }
             }
         };
         tokio::select! {
+            biased;
             () = shutdown.cancelled() => {}
             _ = hurried.wait_for(|is| *is) => {}
             () = wait => {}

@@ -34,8 +34,9 @@ async fn rests(node: &Node, worker: &str) {
 }
 
 #[tokio::test]
-async fn what_is_lost_cut_or_rotten_is_found_though_the_cache_has_it_and_is_left_alone() {
+async fn what_is_lost_cut_or_rotten_is_found_though_the_cache_has_it_and_after_a_kill() {
     let mut node = setup().start().await;
+    order(&node, "pause", "replicator").await;
     let (client, data) = (node.client(), random_bytes(2 * MIB + 1, 1));
     let image = async || client.active(json!({}), data.clone()).await;
     let (lost, cut, rotten, _sound) = tokio::join!(image(), image(), image(), image());
@@ -80,7 +81,7 @@ async fn passes_come_by_themselves_and_confirm_nothing_too_soon_nor_remember_too
     let setup = setup()
         .set("workers.store_auditor.interval", "100ms")
         .set("workers.store_auditor.second_look", "1h")
-        .set("workers.store_auditor.max_findings", 1);
+        .set("workers.store_auditor.max_findings", 3);
     let node = setup.start().await;
     for _ in 0..2 {
         let id = node.client().active(json!({}), "data").await;
@@ -92,8 +93,20 @@ async fn passes_come_by_themselves_and_confirm_nothing_too_soon_nor_remember_too
         .worker(AUDITOR, |status| passes(status) > before + 2)
         .await;
     assert_eq!(status["report"]["details"]["last_pass"]["defective"], 2);
-    assert_eq!(node.metric("audit_suspected_copies").await, 1.0);
+    assert_eq!(node.metric("audit_suspected_copies").await, 2.0);
     assert_eq!(node.metric("audit_defective_copies").await, 0.0);
+
+    // With that many the pass waits for their second looks, so that none is forgotten.
+    for _ in 0..2 {
+        let id = node.client().active(json!({}), "data").await;
+        fs::remove_file(file(&node, &id)).unwrap();
+    }
+    let findings = |status: &Value| status["report"]["findings"].as_array().unwrap().len();
+    let full = node.worker(AUDITOR, |status| findings(status) == 3).await;
+    let later =
+        |status: &Value| status["steps"].as_u64() > full["steps"].as_u64().map(|steps| steps + 10);
+    let status = node.worker(AUDITOR, later).await;
+    assert_eq!((findings(&status), passes(&status)), (3, passes(&full)));
 }
 
 #[tokio::test]

@@ -19,6 +19,8 @@ async fn each_copy_on_a_server_is_audited_by_one_node_and_every_defect_is_found(
             .set("workers.store_auditor.slice", "2MiB")
             .set("workers.store_auditor.second_look", "50ms")
             .set("workers.store_auditor.checkpoint_interval", "100ms")
+            // Never: what it finds is to stay.
+            .set("workers.replicator.poll", "1d")
             .member(&ports, number)
             .start()
     };

@@ -7,6 +7,7 @@ mod audit;
 mod check;
 mod copies;
 mod exchange;
+mod healing;
 mod keystone;
 mod leftovers;
 mod life;

@@ -17,7 +17,7 @@ use crate::{
     row::{Bar, Row},
 };
 
-const ORPHAN_AUDITOR: &str = "orphan-auditor";
+const REAPER: &str = "reaper";
 const MIB: f64 = (1 << 20) as f64;
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
@@ -32,24 +32,23 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     // A pass that does not find it has not looked.
     let orphan = stored(&data, &uuid::Uuid::new_v4().to_string());
     fs::write(&orphan, b"")?;
-    let rows = measure(&Glimpse::start(options, &data)?, count, &orphan);
+    let rows = measure(&Glimpse::start(options, &data)?, count);
     fs::remove_file(orphan)?;
     rows
 }
 
 /// All workers of the node are paused, and are so afterwards.
-fn measure(node: &Glimpse, count: usize, orphan: &Path) -> Result<Vec<Row>> {
-    let (auditor, pid) = (Worker(node, ORPHAN_AUDITOR), node.process.pid());
+fn measure(node: &Glimpse, count: usize) -> Result<Vec<Row>> {
+    let (auditor, pid) = (Worker(node, REAPER), node.process.pid());
     let idle = process::rss(pid);
     let mut most = idle;
     auditor.order("resume")?;
     let took = auditor.pass(|| most = most.max(process::rss(pid)));
-    let report = auditor.status()?["report"].to_string();
+    let report = auditor.status()?["report"]["details"]["searched"]["local"].take();
     auditor.order("pause")?;
-    let name = orphan.file_name().unwrap_or_default().to_string_lossy();
     ensure!(
-        report.contains(&*name),
-        "the orphan was not found: {report}"
+        report["unknown"] == 1 && report["objects"].as_u64() > Some(count as u64),
+        "not all was seen: {report}"
     );
     let (more, what) = (
         (most - idle) as f64 / MIB,

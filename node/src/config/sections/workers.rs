@@ -34,6 +34,9 @@ pub struct WorkersConfig {
     /// How long a node of a cluster has what one does for all, without renewing it.
     #[serde(with = "values::duration")]
     pub duty_lease: Duration,
+    /// Others take over the copies and the work of a node that has been away for so long.
+    #[serde(with = "values::duration")]
+    pub absence: Duration,
     /// `[workers.prefetcher]`
     pub prefetcher: PrefetcherConfig,
     /// `[workers.cleaner]`
@@ -48,6 +51,8 @@ pub struct WorkersConfig {
     pub purger: PurgerConfig,
     /// `[workers.store_auditor]`
     pub store_auditor: StoreAuditorConfig,
+    /// `[workers.replicator]`
+    pub replicator: ReplicatorConfig,
 }
 
 impl Default for WorkersConfig {
@@ -62,6 +67,7 @@ impl Default for WorkersConfig {
             quarantine: Duration::from_secs(3600),
             max_failing: 4096,
             duty_lease: Duration::from_secs(30),
+            absence: Duration::from_secs(600),
             prefetcher: PrefetcherConfig::default(),
             cleaner: CleanerConfig::default(),
             reaper: ReaperConfig::default(),
@@ -69,6 +75,7 @@ impl Default for WorkersConfig {
             updater: UpdaterConfig::default(),
             purger: PurgerConfig::default(),
             store_auditor: StoreAuditorConfig::default(),
+            replicator: ReplicatorConfig::default(),
         }
     }
 }
@@ -148,6 +155,13 @@ pub struct ReaperConfig {
     pub orphan_grace: Duration,
     /// Orphans remembered between sweeps at most; the rest wait for a later sweep.
     pub max_suspects: usize,
+    /// No orphan of a store is removed without an operator's word while there are more than so many,
+    pub max_orphans: u64,
+    /// and more than so many of a hundred of its objects.
+    pub max_orphan_percent: u8,
+    /// It warns of deleted data that has waited so long for its removal.
+    #[serde(with = "values::duration")]
+    pub overdue: Duration,
 }
 
 impl Default for ReaperConfig {
@@ -162,6 +176,9 @@ impl Default for ReaperConfig {
             sweep_interval: Duration::from_secs(3600),
             orphan_grace: Duration::from_secs(3600),
             max_suspects: 16 << 10,
+            max_orphans: 10,
+            max_orphan_percent: 10,
+            overdue: Duration::from_secs(86_400),
         }
     }
 }
@@ -173,6 +190,13 @@ pub struct StoreAuditorConfig {
     /// A pass begins so long after the one before began; 0s: only by `glimpse worker run`.
     #[serde(with = "values::duration_or_zero")]
     pub interval: Duration,
+    /// The same for passes that only ask for each copy's size.
+    #[serde(with = "values::duration_or_zero")]
+    pub scan_interval: Duration,
+    /// Sizes that a node asks for in a second at most.
+    pub scans_per_second: u32,
+    /// Passes go on only then.
+    pub window: Window,
     /// Bytes that a node reads in a second at most.
     #[serde(with = "values::size")]
     pub rate: u64,
@@ -190,7 +214,7 @@ pub struct StoreAuditorConfig {
     /// So often it is kept how far a pass is, and looked whether something is due.
     #[serde(with = "values::duration")]
     pub checkpoint_interval: Duration,
-    /// Defective copies that a node remembers, 1024 at most; further ones are only logged and counted.
+    /// Defective copies that a node remembers, 1024 at most; while so many wait for their second look, so does the pass.
     pub max_findings: usize,
 }
 
@@ -198,6 +222,9 @@ impl Default for StoreAuditorConfig {
     fn default() -> Self {
         Self {
             interval: Duration::from_secs(30 * 86_400),
+            scan_interval: Duration::from_secs(86_400),
+            scans_per_second: 100,
+            window: Window::default(),
             rate: 32 << 20,
             reads_per_second: 20,
             slice: 8 << 20,
@@ -205,6 +232,45 @@ impl Default for StoreAuditorConfig {
             outage_patience: Duration::from_secs(3600),
             checkpoint_interval: Duration::from_secs(10),
             max_findings: 256,
+        }
+    }
+}
+
+/// `[workers.replicator]`
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ReplicatorConfig {
+    /// It looks so often for records that have changed,
+    #[serde(with = "values::duration")]
+    pub poll: Duration,
+    /// and so often at all of them; also when a node comes or goes.
+    #[serde(with = "values::duration")]
+    pub interval: Duration,
+    /// Bytes that a node copies or verifies in a second at most.
+    #[serde(with = "values::size")]
+    pub rate: u64,
+    /// Copies that it sees to in a second at most: the bound for small images.
+    pub copies_per_second: u32,
+    /// Bytes that are moved in one go.
+    #[serde(with = "values::size")]
+    pub slice: u64,
+    /// It works only then.
+    pub window: Window,
+    /// So often it is kept how far a pass is.
+    #[serde(with = "values::duration")]
+    pub checkpoint_interval: Duration,
+}
+
+impl Default for ReplicatorConfig {
+    fn default() -> Self {
+        Self {
+            poll: Duration::from_secs(1),
+            interval: Duration::from_secs(3600),
+            rate: 100 << 20,
+            copies_per_second: 50,
+            slice: 8 << 20,
+            window: Window::default(),
+            checkpoint_interval: Duration::from_secs(10),
         }
     }
 }

@@ -21,7 +21,7 @@ impl Config {
     pub(super) fn check_bounds(&self, found: &mut Vec<Problem>) {
         let (limits, registry) = (&self.limits, &self.registry);
         let (cache, reaper) = (&self.cache, &self.workers.reaper);
-        let auditor = &self.workers.store_auditor;
+        let (auditor, replicator) = (&self.workers.store_auditor, &self.workers.replicator);
         for (key, count) in [
             ("admin.connections", self.admin.connections),
             ("cache.max_fills", cache.max_fills),
@@ -54,6 +54,14 @@ impl Config {
             (
                 "workers.store_auditor.reads_per_second",
                 auditor.reads_per_second as usize,
+            ),
+            (
+                "workers.store_auditor.scans_per_second",
+                auditor.scans_per_second as usize,
+            ),
+            (
+                "workers.replicator.copies_per_second",
+                replicator.copies_per_second as usize,
             ),
             ("import.concurrent_jobs", self.import.concurrent_jobs),
             ("import.max_jobs", self.import.max_jobs),
@@ -110,6 +118,8 @@ impl Config {
             ),
             ("workers.store_auditor.rate", auditor.rate, 1 << 20),
             ("workers.store_auditor.slice", auditor.slice, 1 << 20),
+            ("workers.replicator.rate", replicator.rate, 1 << 20),
+            ("workers.replicator.slice", replicator.slice, 1 << 20),
             ("log.buffer", bytes(self.log.buffer), 64 << 10),
             ("registry.max_batch_size", bytes(registry.max_batch_size), 1),
             (
@@ -146,6 +156,12 @@ impl Config {
         if !(1..=most).contains(&auditor.max_findings) {
             let message = format!("must be between 1 and {most}");
             found.push(Problem::new("workers.store_auditor.max_findings", message));
+        }
+        if reaper.max_orphan_percent > 100 {
+            found.push(Problem::new(
+                "workers.reaper.max_orphan_percent",
+                "must be at most 100",
+            ));
         }
         if (1..1 << 20).contains(&cache.audit_rate) {
             let message = "must be 0 (nothing is audited but what is read) or at least 1MiB";

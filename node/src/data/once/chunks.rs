@@ -217,6 +217,37 @@ pub(in crate::data) async fn from_holder(
     None
 }
 
+/// A chunk that no store gives any more, from the cache of this node or of one of these.
+pub(crate) async fn held_anywhere(
+    app: &Arc<App>,
+    name: ChunkName,
+    length: u32,
+    nodes: &[u64],
+) -> Option<Vec<Bytes>> {
+    let wanted = Wanted {
+        name,
+        length,
+        effort: Effort::Held,
+        reader: Reader {
+            class: Class::Prefetch,
+            ..Reader::default()
+        },
+    };
+    if let Ok(bytes) = find(app, &wanted).await {
+        return Some(vec![bytes]);
+    }
+    let cluster = app.cluster.as_ref()?;
+    for node in cluster.others(None) {
+        if nodes.contains(&node.raft_id)
+            && let Ok(Ok(Some(given))) =
+                timeout(cluster.patience(), ask(cluster, &node, &wanted)).await
+        {
+            return Some(given.pieces);
+        }
+    }
+    None
+}
+
 /// `None`: it has no such chunk, and cannot read it. An error: it does not answer.
 async fn ask(cluster: &Arc<Cluster>, node: &Peer, wanted: &Wanted) -> io::Result<Option<Given>> {
     let told = ask_once(cluster, node, wanted).await?;

@@ -1,9 +1,6 @@
 //! The auditor of stores, step by step.
 
-use std::{
-    sync::{Arc, atomic::Ordering::SeqCst},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use glimpse_registry::command::ImageData;
 use glimpse_store::{
@@ -15,10 +12,12 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::rig::{MIB, Rig, random};
-use crate::workers::{Progress, Worker as _, spawn_all, store_auditor::StoreAuditor};
+use crate::workers::{
+    Progress, Worker as _, holdings::Holdings, spawn_all, store_auditor::StoreAuditor,
+};
 
 fn hurried(rig: &Rig) -> StoreAuditor {
-    let mut auditor = StoreAuditor::new(Arc::clone(&rig.app));
+    let mut auditor = StoreAuditor::new(Holdings::of(&rig.app));
     auditor.hurry();
     auditor
 }
@@ -69,6 +68,14 @@ async fn without_a_manifest_either_of_the_recorded_hashes_shows_rot() {
     }
 }
 
+/// The next process takes its second look at one finding.
+async fn look_again(rig: &Rig) {
+    let mut holdings = Holdings::of(&rig.app);
+    let config = &mut Arc::get_mut(&mut holdings).unwrap().config.store_auditor;
+    (config.second_look, config.checkpoint_interval) = (Duration::ZERO, Duration::ZERO);
+    StoreAuditor::new(holdings).step().await.unwrap();
+}
+
 /// With two images, of which the first meets that fault when it is read.
 async fn faulty(fault: Fault) -> (Rig, Arc<Faults>) {
     let faults = Arc::<Faults>::default();
@@ -87,8 +94,7 @@ async fn a_stores_bad_moment_holds_up_no_pass_and_is_forgotten_at_the_second_loo
     let metrics = &rig.app.metrics;
     let found = || (metrics.audit_suspected.get(), metrics.audit_defective.get());
     assert_eq!(found(), (1, 0));
-    rig.jump.store(3600, SeqCst);
-    ended(StoreAuditor::new(Arc::clone(&rig.app))).await;
+    look_again(&rig).await;
     assert_eq!(found(), (0, 0));
 }
 
@@ -105,7 +111,7 @@ async fn no_shutdown_waits_for_a_read_that_hangs() {
 }
 
 #[tokio::test]
-async fn a_loss_takes_the_place_of_a_failed_read_and_is_looked_at_again_when_its_record_changes() {
+async fn a_loss_takes_the_place_of_a_failed_read_and_is_marked_until_the_copy_is_found_sound() {
     let faults = Arc::<Faults>::default();
     let rig = Rig::over(
         |store| around(store, Arc::clone(&faults)),
@@ -122,16 +128,10 @@ async fn a_loss_takes_the_place_of_a_failed_read_and_is_looked_at_again_when_its
     ];
     faults.plan(Operation::Get, errors.map(Fault::Fails));
     ended(hurried(&rig)).await;
-    let an_hour_later = async || {
-        rig.jump.fetch_add(3600, SeqCst);
-        ended(StoreAuditor::new(Arc::clone(&rig.app))).await;
-        rig.app.metrics.audit_defective.get()
-    };
-    assert_eq!((an_hour_later().await, an_hour_later().await), (1, 1));
-    rig.app
-        .registry
-        .add_tag(lost, "mended".to_owned(), None)
-        .await
-        .unwrap();
-    assert_eq!(an_hour_later().await, 0);
+    look_again(&rig).await;
+    assert_eq!(rig.app.metrics.audit_defective.get(), 1);
+    assert!(rig.record(lost).is_lost() && !rig.record(unread).is_lost());
+    look_again(&rig).await;
+    assert_eq!(rig.app.metrics.audit_defective.get(), 0);
+    assert!(!rig.record(lost).is_lost());
 }

@@ -397,7 +397,7 @@ pub(super) fn registry_config(dir: &TempDir, config: &Config) -> glimpse_registr
     }
 }
 
-pub(super) fn named_store(name: &str, store: Arc<dyn Store>) -> NamedStore {
+pub(crate) fn named_store(name: &str, store: Arc<dyn Store>) -> NamedStore {
     NamedStore {
         health: Arc::default(),
         meter: Arc::default(),

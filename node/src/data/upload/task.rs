@@ -231,7 +231,7 @@ impl Task {
         writer: Box<dyn glimpse_store::Write>,
         received: Received,
     ) -> Result<(UploadedData, Manifest), Broken> {
-        let store = &self.job.store.name;
+        let store = &self.job.store;
         let finished = objects::finish(&self.app, store, writer, received).await;
         match finished {
             Ok(finished) => Ok(finished),

@@ -2,6 +2,10 @@
 
 use std::time::Duration;
 
+use glimpse_replication::planted::is_planted;
+
+use crate::config::ReaperConfig;
+
 /// The facts of an upload row.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Upload {
@@ -65,6 +69,10 @@ pub(crate) enum Object {
     Uploading,
     /// Its image has data, under this location or another.
     OfData,
+    /// Its image has data, and none in this store. The store may be one of the image's under another name.
+    Unrecorded,
+    /// It lies on this node's own disk, and its image has its copies in this store on other nodes.
+    Stray,
     /// Its image was deleted, or has no data and no upload.
     Leftover,
 }
@@ -83,10 +91,21 @@ pub(crate) enum OrphanFate {
 /// Decides about an object that has been a suspect for `seen`.
 pub(crate) fn orphan(object: &Object, seen: Option<Duration>, grace: Duration) -> OrphanFate {
     match (object, seen) {
-        (Object::Unknown | Object::Uploading | Object::OfData, _) => OrphanFate::Keep,
-        (Object::Leftover, Some(seen)) if seen >= grace => OrphanFate::Remove,
-        (Object::Leftover, _) => OrphanFate::Suspect,
+        (Object::Unknown | Object::Uploading | Object::OfData | Object::Unrecorded, _) => {
+            OrphanFate::Keep
+        }
+        _ if is_planted("the grace is ignored") => OrphanFate::Remove,
+        (Object::Leftover | Object::Stray, Some(seen)) if seen >= grace => OrphanFate::Remove,
+        (Object::Leftover | Object::Stray, _) => OrphanFate::Suspect,
     }
+}
+
+/// Whether so much of a store looks orphaned that it may be another store than it is taken for, or the registry
+/// another's.
+pub(crate) fn is_too_much(orphans: u64, objects: u64, config: &ReaperConfig) -> bool {
+    orphans > config.max_orphans
+        && orphans * 100 > objects * u64::from(config.max_orphan_percent)
+        && !is_planted("any number of orphans is believed")
 }
 
 #[cfg(test)]
@@ -168,10 +187,29 @@ mod tests {
     }
 
     #[test]
+    fn too_much_is_what_is_many_and_a_large_part() {
+        for (orphans, objects, expected) in [
+            (10, 10, false),
+            (11, 11, true),
+            (11, 109, true),
+            (11, 110, false),
+            (0, 0, false),
+        ] {
+            let found = is_too_much(orphans, objects, &ReaperConfig::default());
+            assert_eq!(found, expected, "{orphans} of {objects}");
+        }
+    }
+
+    #[test]
     fn only_a_leftover_is_removed_and_only_after_the_grace() {
         let grace = Duration::from_secs(60);
         let long = Some(Duration::from_secs(3600));
-        for kept in [Object::Unknown, Object::Uploading, Object::OfData] {
+        for kept in [
+            Object::Unknown,
+            Object::Uploading,
+            Object::OfData,
+            Object::Unrecorded,
+        ] {
             for seen in [None, Some(Duration::ZERO), long] {
                 assert_eq!(orphan(&kept, seen, grace), OrphanFate::Keep, "{kept:?}");
             }

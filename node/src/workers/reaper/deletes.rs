@@ -2,17 +2,22 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use glimpse_registry::image::{Location, PendingDelete};
+use glimpse_registry::{
+    Error,
+    image::{Location, PendingDelete},
+    outcome::Rejection,
+};
+use glimpse_replication::planted::is_planted;
 use glimpse_store::StoreError;
 use tokio::time::Instant;
 
-use super::Reaper;
+use super::{Collector, Reaper};
 use crate::{
-    app::{App, NamedStore},
+    app::NamedStore,
     data::objects,
     outbound::shown,
-    stores::{elsewhere::HOLDER, healing},
-    workers::{StepError, backoff},
+    stores::healing,
+    workers::{Finding, Report, StepError, Worker as _, backoff, holdings::Holdings},
 };
 
 /// A removal that is put off.
@@ -31,47 +36,47 @@ enum Errand<'a> {
 }
 
 impl<'a> Errand<'a> {
-    fn of(app: &'a App, pending: &PendingDelete) -> Result<Self, StepError> {
-        let Location {
-            url,
-            store,
-            metadata,
-        } = &pending.location;
-        let image = app.registry.image_local(pending.image_id)?;
-        let mut kept = image.iter().flat_map(|image| &image.locations);
+    fn of(holdings: &'a Holdings, pending: &PendingDelete) -> Result<Self, StepError> {
+        let Location { url, store, .. } = &pending.location;
+        let image = holdings.registry.image_local(pending.image_id)?;
+        // A defective one stays in the record until it is made anew.
+        let mut kept = image
+            .iter()
+            .flat_map(|image| image.copies())
+            .filter(|at| at.defect().is_none());
         // Without its credentials, or under another name of its store.
-        let (same, holder) = (healing::cleaned(url), metadata.get(HOLDER));
+        let (same, holder) = (healing::cleaned(url), pending.location.holder());
         let same = same.as_ref().unwrap_or(url);
-        let is_kept = kept.any(|at| at.url == *same && at.metadata.get(HOLDER) == holder);
+        let is_kept = kept.any(|at| at.url == *same && at.holder() == holder);
         if is_kept || healing::has_no_driver(url) {
             return Ok(Self::Forget);
         }
         // An image that is still there may have got a new copy under the store's new name.
-        let renamed = || healing::store_at(&app.stores, url).filter(|_| image.is_none());
-        Ok(app
+        let renamed = || healing::store_at(&holdings.stores, url).filter(|_| image.is_none());
+        Ok(holdings
             .place(store)
             .or_else(renamed)
             .map_or(Self::Wait, Self::Remove))
     }
 }
 
-impl Reaper {
+impl Collector {
     /// Goes through the queue of deleted data once. Failures past what can be remembered have no
     /// pause of their own: after a batch of them the pass ends, and the next one begins behind
     /// them, so that what can be removed has its turn whatever cannot.
-    pub(super) async fn deletes(&mut self) -> Result<(), StepError> {
-        let app = Arc::clone(&self.app);
+    pub(crate) async fn deletes(&mut self) -> Result<(), StepError> {
+        let holdings = Arc::clone(&self.holdings);
+        self.warn_of_overdue();
         let mut after = std::mem::take(&mut self.resume);
         let mut unremembered = 0;
-        let mut done = Vec::new();
         // A store, or a node's part of it, that cannot be reached is left alone for the rest of the pass.
         let mut down = BTreeSet::new();
         while self.duty.is_held() {
-            let view = self.app.registry.read_local();
+            let view = holdings.registry.read_local();
             let queue = view.pending_deletes(after, self.config.batch)?;
             drop(view);
             let Some(last) = queue.last() else {
-                return self.reaped(&mut done).await;
+                return self.reaped().await;
             };
             after = last.sequence;
             for pending in &queue {
@@ -80,14 +85,11 @@ impl Reaper {
                     .get(&pending.sequence)
                     .is_some_and(|failed| failed.not_before > Instant::now());
                 let location = &pending.location;
-                let place = (
-                    location.store.clone(),
-                    location.metadata.get(HOLDER).cloned(),
-                );
-                if waiting || down.contains(&place) {
+                let place = (location.store.clone(), location.holder().map(str::to_owned));
+                if waiting || down.contains(&place) || self.done.contains(&pending.sequence) {
                     continue;
                 }
-                let errand = Errand::of(&app, pending)?;
+                let errand = Errand::of(&holdings, pending)?;
                 let store = match errand {
                     Errand::Remove(named) => &named.name,
                     Errand::Forget | Errand::Wait => &location.store,
@@ -95,19 +97,26 @@ impl Reaper {
                 if !self.sees_to(store) {
                     continue;
                 }
-                if self.is_paused() {
-                    return self.reaped(&mut done).await;
+                if !self.may_remove() {
+                    return self.reaped().await;
                 }
                 // How the account of one project is says nothing of the others.
                 let is_one =
-                    (app.place(store)).is_none_or(|named| named.store.projects().is_none());
+                    (holdings.place(store)).is_none_or(|named| named.store.projects().is_none());
                 // Once another node has the duty and has done this, what lies there may be a new copy.
-                let removing = Self::remove(&app, pending, errand);
-                let Some(removed) = self.duty.during(&self.app.registry, removing).await else {
-                    return self.reaped(&mut done).await;
+                let removing = Self::remove(&holdings, pending, errand);
+                let removed = match is_planted("a removal outlasts its lease") {
+                    true => Some(removing.await),
+                    false => self.duty.during(&holdings.registry, removing).await,
+                };
+                let Some(removed) = removed else {
+                    return self.reaped().await;
                 };
                 match removed {
-                    Ok(()) => done.push(pending.sequence),
+                    Ok(()) => {
+                        self.totals.healed += 1;
+                        self.done.insert(pending.sequence);
+                    }
                     Err(error) => {
                         if is_one
                             && matches!(error, StoreError::Unavailable(_) | StoreError::Denied(_))
@@ -120,18 +129,18 @@ impl Reaper {
                         self.resume = pending.sequence;
                         unremembered += 1;
                         if unremembered >= self.config.batch {
-                            return self.reaped(&mut done).await;
+                            return self.reaped().await;
                         }
                     }
                 }
             }
-            self.reaped(&mut done).await?;
+            self.reaped().await?;
         }
         Ok(())
     }
 
     async fn remove(
-        app: &App,
+        holdings: &Holdings,
         pending: &PendingDelete,
         errand: Errand<'_>,
     ) -> Result<(), StoreError> {
@@ -150,9 +159,11 @@ impl Reaper {
         named.health.check()?;
         match objects::remove(named.of(location).as_ref(), &location.url).await {
             Ok(removed) => {
-                app.data.counters.objects_reaped.add(u64::from(removed));
+                holdings.counters.objects_reaped.add(u64::from(removed));
                 Ok(())
             }
+            // As another node would have said. What lies under the key is found as an orphan.
+            Err(StoreError::BadLocation) if location.is_exact() => Ok(()),
             // A store that cannot remove (http): the data is not ours (image-api 7.3).
             Err(StoreError::Unsupported(_)) if !named.store.capabilities().writable => Ok(()),
             Err(error) => Err(error),
@@ -187,14 +198,80 @@ impl Reaper {
     }
 
     /// Tells the registry what is gone.
-    async fn reaped(&mut self, done: &mut Vec<u64>) -> Result<(), StepError> {
-        if done.is_empty() {
+    async fn reaped(&mut self) -> Result<(), StepError> {
+        if self.done.is_empty() {
             return Ok(());
         }
-        let sequences = std::mem::take(done);
-        self.app.registry.data_reaped(sequences.clone()).await?;
-        for sequence in sequences {
+        let (registry, sequences) = (&self.holdings.registry, Vec::from_iter(self.done.clone()));
+        let told = match self.holdings.lease() {
+            Some(_) => registry.data_reaped_on_duty(Reaper::NAME, sequences).await,
+            None => registry.data_reaped(sequences).await,
+        };
+        match told {
+            // The next owner does it again.
+            Ok(()) | Err(Error::Rejected(Rejection::DutyHeld)) => {}
+            Err(error) => return Err(error.into()),
+        }
+        for sequence in std::mem::take(&mut self.done) {
             self.failed.remove(&sequence);
+        }
+        Ok(())
+    }
+
+    /// What it has to do at the head of the queue.
+    fn head(&self) -> Result<Vec<PendingDelete>, Error> {
+        let mut head = self
+            .holdings
+            .registry
+            .read_local()
+            .pending_deletes(0, self.config.batch)?;
+        head.retain(|pending| self.sees_to(&pending.location.store));
+        Ok(head)
+    }
+
+    fn is_overdue(&self, pending: &PendingDelete) -> bool {
+        let waited = self
+            .holdings
+            .registry
+            .clock()
+            .0
+            .saturating_sub(pending.queued_at.0);
+        u128::from(waited) >= self.config.overdue.as_micros()
+    }
+
+    fn warn_of_overdue(&mut self) {
+        if self
+            .warned
+            .is_none_or(|at| at.elapsed() >= self.config.sweep_interval)
+            && let Some(oldest) = self.head().unwrap_or_default().first()
+            && self.is_overdue(oldest)
+        {
+            self.warned = Some(Instant::now());
+            let store = &oldest.location.store;
+            tracing::warn!(image.id = %oldest.image_id, store, "deleted data has waited too long for its removal");
+        }
+    }
+
+    /// Adds the head of the queue to a report: what is overdue, and all of it while nothing may be removed.
+    pub(super) fn tell_of_queue(&self, report: &mut Report) -> Result<(), Error> {
+        let head = self.head()?;
+        report.backlog = head.len() as u64;
+        report.backlog_since = head.first().map(|oldest| oldest.queued_at);
+        let is_held_back = !head.is_empty() && !self.may_remove();
+        for pending in &head {
+            let (wrong, remedy) = match self.is_overdue(pending) {
+                true => (
+                    "deleted, and overdue for removal",
+                    "the log says why it stays",
+                ),
+                false if is_held_back => ("deleted", "the reaper would remove it"),
+                false => break,
+            };
+            let subject = format!(
+                "image {} in store {}",
+                pending.image_id, pending.location.store
+            );
+            report.findings.push(Finding::new(subject, wrong, remedy));
         }
         Ok(())
     }

@@ -1,40 +1,42 @@
-//! The reaper's search for orphans, and what the registry knows of an object.
+//! The reaper's search for orphans: first all of a store is counted (`census`), then what was seen before goes.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
-use futures_util::StreamExt;
 use glimpse_registry::image::ImageId;
-use glimpse_store::Listed;
 use tokio::time::Instant;
 
 use super::{
-    Reaper,
+    Collector,
+    census::{Census, Suspect, object},
     decide::{self, Object, OrphanFate},
 };
-use crate::{app::NamedStore, data::objects, workers::StepError};
+use crate::{
+    app::{App, NamedStore},
+    data::objects,
+    workers::{Finding, StepError, holdings::Holdings},
+};
 
 /// Which stores one node searches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Part {
+pub(crate) enum Part {
     /// Those of which each node may have a part: every node its own.
     Own,
     /// Those that are the same for all: one node for all.
     All,
 }
 
-impl Reaper {
+impl Collector {
     /// Searches the stores whose turn it is, each for itself.
-    pub(super) async fn sweep(&mut self, part: Part) -> Result<(), StepError> {
+    pub(crate) async fn sweep(&mut self, part: Part) -> Result<(), StepError> {
         let mut outcome = Ok(());
-        let app = Arc::clone(&self.app);
-        for (name, named) in &app.stores.by_name {
+        let holdings = Arc::clone(&self.holdings);
+        for (name, named) in &holdings.stores.by_name {
             let theirs = named.elsewhere.is_some() != (part == Part::Own);
             let due = self.next_sweep.get(name);
             if theirs
                 || !self.sees_to(name)
                 || !named.store.capabilities().writable
                 || due.is_some_and(|due| *due > Instant::now())
-                || self.is_paused()
             {
                 continue;
             }
@@ -64,14 +66,20 @@ impl Reaper {
             self.next_attempts =
                 Instant::now() + self.config.sweep_interval.min(self.config.max_backoff);
             // After the listing: an upload is recorded before it begins, so one that is not any more has ended.
-            drop(self.app.registry.read().await?);
+            drop(self.holdings.registry.read().await?);
         }
         let mut outcome = Ok(());
         // Only what two searches have seen: the clone that Nova is just making for an image looks the same for a moment.
         let before = std::mem::replace(&mut self.attempts, attempts.into_iter().collect());
         for attempt in self.attempts.intersection(&before) {
             // Beside an image's data nothing is touched: a server that is behind may not know that they belong together.
-            if matches!(self.object(&attempt.key)?, Object::Leftover) && !self.is_paused() {
+            let about = object(
+                &self.holdings.registry.read_local(),
+                None,
+                name,
+                &attempt.key,
+            )?;
+            if about == Object::Leftover && self.may_remove() {
                 tracing::info!(
                     image.id = attempt.key,
                     store = name,
@@ -88,96 +96,138 @@ impl Reaper {
     async fn sweep_store(&mut self, named: &NamedStore) -> Result<(), StepError> {
         let name = &named.name;
         let failed = |error| StepError::store(name, error);
-        let removed = named.own().remove_unfinished().await.map_err(failed)?;
-        if removed > 0 {
-            tracing::info!(store = name, removed, "removed unfinished uploads");
-        }
-        let mut listing = named.own().list().await.map_err(failed)?;
-        // What it knew before is forgotten only when the whole store has been seen.
-        let others = self.suspects.keys().filter(|(store, _)| store != name);
-        let room = self.config.max_suspects.saturating_sub(others.count());
-        let mut suspects = BTreeMap::new();
-        while let Some(object) = listing.next().await {
-            let Listed { key, url, .. } = object.map_err(failed)?;
-            let place = (name.clone(), key);
-            let since = self.suspects.get(&place).copied();
-            let seen = since.map(|since| since.elapsed());
-            let about = self.object(&place.1)?;
-            match decide::orphan(&about, seen, self.config.orphan_grace) {
-                OrphanFate::Keep => {}
-                OrphanFate::Suspect if suspects.len() >= room => {}
-                OrphanFate::Suspect => {
-                    suspects.insert(place, since.unwrap_or_else(Instant::now));
-                }
-                OrphanFate::Remove => {
-                    // The second look asks the group, not only this node.
-                    drop(self.app.registry.read().await?);
-                    if self.is_paused() {
-                        return Ok(());
-                    }
-                    let about = self.object(&place.1)?;
-                    let fate = decide::orphan(&about, seen, self.config.orphan_grace);
-                    if fate != OrphanFate::Remove {
-                        continue;
-                    }
-                    // Another node may search the same directory, and an image without data may get some meanwhile:
-                    // an upload of its own keeps both out.
-                    if let Ok(id) = place.1.parse::<ImageId>()
-                        && self.app.registry.read_local().image(id)?.is_some()
-                    {
-                        // Anybody can put one into his own account: that is not in the image's way, and waits for its end.
-                        let store = named.own();
-                        if store.projects().is_none()
-                            || store.urls(&place.1).map_err(failed)?.contains(&url)
-                        {
-                            self.leftover(name, id).await?;
-                        }
-                        continue;
-                    }
-                    // Where it was found: the place of a key may go by an owner, and it has none any more.
-                    match objects::remove_put(named, &url).await {
-                        Ok(true) => {
-                            self.app.data.counters.orphans_reaped.add(1);
-                            tracing::warn!(image.id = place.1, store = name, "removed an orphan");
-                        }
-                        Ok(false) => {}
-                        Err(error) => {
-                            tracing::warn!(image.id = place.1, store = name, %error, "an orphan stays");
-                            suspects.extend(since.map(|since| (place, since)));
-                        }
-                    }
-                }
+        if self.may_remove() {
+            let removed = named.own().remove_unfinished().await.map_err(failed)?;
+            if removed > 0 {
+                tracing::info!(store = name, removed, "removed unfinished uploads");
             }
         }
-        self.suspects.retain(|(store, _), _| store != name);
-        self.suspects.extend(suspects);
+        // What it knew before is forgotten only when the whole store has been seen.
+        let before = self.censuses.get(name);
+        let mut census = Census::take(&self.holdings, named, before, &self.config).await?;
+        let is_new =
+            |key: &&String| before.is_none_or(|before| !before.suspects.contains_key(*key));
+        self.totals.found += census.suspects.keys().filter(is_new).count() as u64;
+        let outcome = self.remove_orphans(named, &mut census).await;
+        self.censuses.insert(name.clone(), census);
+        self.totals.passes += 1;
+        self.totals.last_pass = Some(self.holdings.registry.clock());
+        outcome
+    }
+
+    /// Up to when suspects have to have been seen first to be removed; `None`: none may be.
+    fn released(&self, store: &str, census: &Census) -> Option<Instant> {
+        let mut alarms = self.holdings.tidings.alarms.lock();
+        if !census.is_too_much(&self.config) {
+            alarms.remove(store);
+            return Some(Instant::now());
+        }
+        let confirmed = *alarms.entry(store.to_owned()).or_default();
+        let is_covered = |one: &Suspect| confirmed.is_some_and(|at| one.since <= at);
+        if !census.suspects.values().all(is_covered) {
+            let Census {
+                orphans, objects, ..
+            } = census;
+            tracing::error!(
+                store,
+                orphans,
+                objects,
+                "too much looks orphaned: it stays until `glimpse worker confirm reaper`"
+            );
+        }
+        confirmed
+    }
+
+    async fn remove_orphans(
+        &mut self,
+        named: &NamedStore,
+        census: &mut Census,
+    ) -> Result<(), StepError> {
+        let Some(released) = self.released(&named.name, census) else {
+            return Ok(());
+        };
+        let ripe = census
+            .suspects
+            .iter()
+            .filter(|(_, one)| one.is_ripe && one.since <= released);
+        for (key, suspect) in Vec::from_iter(ripe.map(|(key, one)| (key.clone(), one.clone()))) {
+            if self.remove_orphan(named, &key, suspect).await? {
+                census.strike(&key);
+                self.totals.healed += 1;
+            }
+        }
         Ok(())
     }
 
-    /// What the registry knows of an object.
-    fn object(&self, key: &str) -> Result<Object, StepError> {
-        let Ok(id) = key.parse::<ImageId>() else {
-            return Ok(Object::Unknown);
+    /// Whether it is dealt with.
+    async fn remove_orphan(
+        &self,
+        named: &NamedStore,
+        key: &str,
+        suspect: Suspect,
+    ) -> Result<bool, StepError> {
+        let (name, store) = (&named.name, named.own());
+        // The last look asks the group, not only this node.
+        let view = self.holdings.registry.read().await?;
+        let about = object(&view, Some(&self.holdings.roster(&view)?), name, key)?;
+        let fate = decide::orphan(
+            &about,
+            Some(suspect.since.elapsed()),
+            self.config.orphan_grace,
+        );
+        let (Ok(id), OrphanFate::Remove, true) = (key.parse::<ImageId>(), fate, self.may_remove())
+        else {
+            return Ok(false);
         };
-        let view = self.app.registry.read_local();
-        let uploading = || {
-            let before = ImageId((u128::from_be_bytes(id.0).wrapping_sub(1)).to_be_bytes());
-            let after = (id.0 != [0; 16]).then_some(before);
-            view.uploads(after, 1)
-                .map(|rows| rows.first().is_some_and(|row| row.image_id == id))
-        };
-        Ok(match view.image(id)? {
-            _ if uploading()? => Object::Uploading,
-            // What it has put is not the image's yet.
-            Some(image) if image.import.as_ref().is_some_and(|i| i.task.is_some()) => {
-                Object::Uploading
+        if about == Object::Stray {
+            // The replicator reads the other copies first.
+            let mut strays = self.holdings.tidings.strays.lock();
+            let has_room = strays.len() < self.config.max_failures;
+            strays.extend(has_room.then(|| ((id, name.clone()), suspect.url)));
+            return Ok(has_room);
+        }
+        // Another node may search the same directory, and an image without data may get some meanwhile: an upload of
+        // its own keeps both out.
+        if view.image(id)?.is_some() {
+            drop(view);
+            // Anybody can put one into his own account: that is not in the image's way, and waits for its end.
+            let urls = store
+                .urls(key)
+                .map_err(|error| StepError::store(name, error));
+            let is_in_the_way = store.projects().is_none() || urls?.contains(&suspect.url);
+            if is_in_the_way {
+                self.leftover(name, id).await?;
             }
-            // Any location: its store may have been renamed or moved since, and then the object is
-            // the only copy under an old name.
-            Some(image) if !image.locations.is_empty() => Object::OfData,
-            Some(_) => Object::Leftover,
-            None if view.id_taken(id)? => Object::Leftover,
-            None => Object::Unknown,
-        })
+            return Ok(is_in_the_way);
+        }
+        drop(view);
+        // Where it was found: the place of a key may go by an owner, and it has none any more.
+        match objects::remove_put(named, &suspect.url).await {
+            Ok(removed) => {
+                if removed {
+                    self.holdings.counters.orphans_reaped.add(1);
+                    tracing::warn!(image.id = key, store = name, "removed an orphan");
+                }
+                Ok(removed)
+            }
+            Err(error) => {
+                tracing::warn!(image.id = key, store = name, %error, "an orphan stays");
+                Ok(false)
+            }
+        }
     }
+}
+
+/// One look at all that the stores have, as far as this node reaches it.
+pub(crate) async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
+    let (holdings, config, mut findings) =
+        (Holdings::of(app), &app.config.workers.reaper, Vec::new());
+    drop(app.registry.read().await?);
+    for (name, named) in &holdings.stores.by_name {
+        if named.store.capabilities().writable && named.health.check().is_ok() {
+            let census = Census::take(&holdings, named, None, config).await?;
+            findings.extend(census.findings(name, config));
+        }
+    }
+    Ok(findings)
 }

@@ -1,20 +1,9 @@
 //! What a look at a stored copy means, given the look before.
 
+use glimpse_replication::planted::is_planted;
 use serde::{Deserialize, Serialize};
 
-/// What is wrong with a copy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum Defect {
-    /// The store has no such object.
-    Missing,
-    /// It is shorter or longer than the image.
-    WrongSize,
-    /// It has the size, and not the bytes.
-    Corrupt,
-    /// The store answers, but fails or refuses to give this.
-    Unreadable,
-}
+use crate::workers::look::Defect;
 
 /// How sure that is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +22,7 @@ pub(super) fn verdict(
     is_apart: bool,
 ) -> (Defect, Certainty) {
     match before {
+        _ if is_planted("one look instead of two") => (now, Certainty::Confirmed),
         Some((defect, _)) if defect == now && is_apart => (now, Certainty::Confirmed),
         // A read that fails says nothing against what one has shown.
         Some(known) if known.0 == now || now == Defect::Unreadable => known,

@@ -2,18 +2,19 @@
 
 use std::time::Duration;
 
-use glimpse_registry::image::{ImageId, Timestamp, Version};
+use glimpse_registry::image::{Image, ImageId, Location, Timestamp, Version};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use tokio::time::Instant;
 
-use super::{
-    decide::{self, Certainty, Defect},
-    look::{Look, Seen},
-};
+use super::decide::{self, Certainty};
 use crate::{
     api::timestamp,
     config::StoreAuditorConfig,
-    workers::{self, Report},
+    workers::{
+        self, Report,
+        look::{Defect, Look, Seen},
+    },
 };
 
 /// See the module.
@@ -25,6 +26,8 @@ pub(super) struct Ledger {
     pub(super) last_pass: Option<Pass>,
     /// How many have ended.
     pub(super) passes: u64,
+    /// How many defects were confirmed.
+    found: u64,
     pub(super) findings: Vec<Finding>,
 }
 
@@ -49,21 +52,42 @@ pub(super) struct Pass {
 pub(super) struct Finding {
     pub(super) image: ImageId,
     pub(super) store: String,
+    holder: Option<String>,
     pub(super) defect: Defect,
     pub(super) certainty: Certainty,
     /// When this defect was seen first.
     since: Timestamp,
     /// When the last look was, and at which version of the record.
-    pub(super) looked: Timestamp,
+    looked: Timestamp,
     version: Version,
+    /// The same two moments by a clock that does not jump; for what an earlier process has found, the start of this one.
+    #[serde(skip, default = "Instant::now")]
+    first_look: Instant,
+    #[serde(skip, default = "Instant::now")]
+    pub(super) last_look: Instant,
 }
 
 impl Finding {
+    pub(super) fn is_of(&self, image: ImageId, copy: &Location) -> bool {
+        (self.image, &self.store, self.holder.as_deref()) == (image, &copy.store, copy.holder())
+    }
+
+    /// The copy that it is about, if the image still has that.
+    pub(super) fn copy_in(&self, image: &Image) -> Option<Location> {
+        image.copies().find(|copy| self.is_of(image.id, copy))
+    }
+
     /// Whether another look may tell more: it is not sure, may pass, or the copy may have been made anew.
     pub(super) fn is_open(&self, version: Version) -> bool {
         self.certainty == Certainty::Suspected
             || self.defect == Defect::Unreadable
             || self.version != version
+    }
+
+    /// What the record is to say of the copy. One that cannot be read may be sound behind a broken network.
+    pub(super) fn mark(&self) -> Option<&'static str> {
+        let is_sure = self.certainty == Certainty::Confirmed && self.defect != Defect::Unreadable;
+        is_sure.then(|| self.defect.as_str())
     }
 }
 
@@ -73,9 +97,8 @@ pub(super) fn are_apart(then: Timestamp, now: Timestamp, time: Duration) -> bool
 }
 
 impl Ledger {
-    pub(super) fn position(&self, image: ImageId, store: &str) -> Option<usize> {
-        let is_it = |one: &Finding| one.image == image && one.store == store;
-        self.findings.iter().position(is_it)
+    pub(super) fn finding(&self, image: ImageId, copy: &Location) -> Option<&Finding> {
+        self.findings.iter().find(|one| one.is_of(image, copy))
     }
 
     /// Takes note of a look, and tells the log what is news.
@@ -86,10 +109,11 @@ impl Ledger {
         now: Timestamp,
         config: &StoreAuditorConfig,
     ) {
-        let (image, store) = (look.image.id, look.location.store.as_str());
+        let (image, store) = (look.image.id, look.copy.store.as_str());
         let before = self
-            .position(image, store)
-            .map(|at| self.findings.remove(at));
+            .findings
+            .extract_if(.., |one| one.is_of(image, &look.copy))
+            .last();
         let Seen::Defect(defect, cause) = seen else {
             if before.is_some() {
                 tracing::info!(image.id = %image, store, "a stored copy is sound again");
@@ -99,7 +123,7 @@ impl Ledger {
         let known = before.as_ref().map(|one| (one.defect, one.certainty));
         let is_apart = before
             .as_ref()
-            .is_some_and(|one| are_apart(one.since, now, config.second_look));
+            .is_some_and(|one| one.first_look.elapsed() >= config.second_look);
         let (defect, certainty) = decide::verdict(known, *defect, is_apart);
         match certainty {
             _ if known == Some((defect, certainty)) => {}
@@ -107,6 +131,7 @@ impl Ledger {
                 tracing::warn!(image.id = %image, store, cause, "a stored copy may be defective");
             }
             Certainty::Confirmed => {
+                self.found += 1;
                 tracing::error!(image.id = %image, store, cause, "a stored copy is defective");
             }
         }
@@ -116,14 +141,17 @@ impl Ledger {
             store: store.to_owned(),
             defect,
             certainty,
-            since: same.map_or(now, |one| one.since),
+            holder: look.copy.holder().map(str::to_owned),
+            since: same.as_ref().map_or(now, |one| one.since),
+            first_look: same.map_or_else(Instant::now, |one| one.first_look),
+            last_look: Instant::now(),
             looked: now,
             version: look.image.version,
         });
         if self.findings.len() > config.max_findings {
-            // What an outage has left takes no place from what is lost.
+            // What an outage has left goes first, then what the records say anyway.
             self.findings
-                .sort_by_key(|one| one.defect == Defect::Unreadable);
+                .sort_by_key(|one| (one.defect == Defect::Unreadable, one.mark().is_some()));
             self.findings.truncate(config.max_findings);
         }
     }
@@ -153,11 +181,25 @@ impl Ledger {
         };
         let told = |one: &Finding| {
             let subject = format!("image {} in store {}", one.image, one.store);
-            let wrong = format!("{:?}, {:?}", one.defect, one.certainty).to_lowercase();
-            workers::Finding::new(subject, wrong, "make the copy anew")
+            let (certainty, remedy) = match (one.certainty, one.mark()) {
+                (Certainty::Suspected, _) => ("seen once", "it is looked at again"),
+                (Certainty::Confirmed, None) => {
+                    ("seen twice", "see to the store: the log has its answer")
+                }
+                (Certainty::Confirmed, Some(_)) => (
+                    "seen twice",
+                    "the replicator makes it anew if it finds the data",
+                ),
+            };
+            workers::Finding::new(
+                subject,
+                format!("{}, {certainty}", one.defect.as_str()),
+                remedy,
+            )
         };
         Report {
             passes: self.passes,
+            found: self.found,
             last_pass: self.last_pass.as_ref().and_then(|pass| pass.ended),
             next_pass,
             cursor: self.pass.as_ref().map(|pass| pass.cursor.to_string()),

@@ -1,40 +1,50 @@
-//! The auditor of stores: reads every stored copy now and then, and compares it with its record. So what is lost or has
-//! rotted is known before somebody boots from it. It changes nothing.
+//! The auditors of stores compare every stored copy with its record now and then, so that what is lost or has rotted is
+//! known before somebody boots from it. One reads every byte; the other, far more often, asks only for sizes. What two
+//! looks have shown is marked in the record, for the replicator and for the image's owner. They touch no store.
 //!
 //! Each node audits what it has put into its own directories, and its share of the rest.
 
 mod decide;
 mod ledger;
-mod look;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use glimpse_registry::{
     Error, View,
     image::{Image, Location, Timestamp},
     outcome::Rejection,
 };
+use glimpse_replication::planted::is_planted;
 use tokio::time::Instant;
 
 use self::{
     decide::Certainty,
     ledger::{Ledger, Pass, are_apart},
-    look::{Look, Seen},
 };
-use super::{Pace, Progress, Report, StepError, Work, Worker, notes};
+use super::{
+    Finding, Pace, Progress, Report, StepError, Work, Worker,
+    holdings::Holdings,
+    look::{Defect, Look, Seen},
+    notes,
+    roster::Roster,
+};
 use crate::{
     app::{App, NamedStore},
     config::StoreAuditorConfig,
-    data::places::{Class, Reader},
-    stores::{elsewhere::HOLDER, healing::has_no_driver},
+    stores::healing::has_no_driver,
 };
 
 /// Images that one step passes over at most, where none of them has a copy for this node.
 const PAGE: usize = 32;
 
-/// The worker.
-pub struct StoreAuditor {
-    app: Arc<App>,
+/// The one that reads every byte.
+pub(crate) type StoreAuditor = Auditor<true>;
+/// The one that asks for sizes.
+pub(crate) type StoreScanner = Auditor<false>;
+
+/// Either.
+pub(crate) struct Auditor<const READS: bool> {
+    holdings: Arc<Holdings>,
     config: StoreAuditorConfig,
     ledger: Ledger,
     /// The ledger as the registry has it, and when that was made sure of.
@@ -49,13 +59,13 @@ pub struct StoreAuditor {
     away: BTreeMap<String, Instant>,
 }
 
-impl StoreAuditor {
+impl<const READS: bool> Auditor<READS> {
     /// That of this node, which goes on from its last note.
-    pub fn new(app: Arc<App>) -> Self {
-        let ledger: Ledger = notes::read(&app.registry, &Self::key(&app));
+    pub(crate) fn new(holdings: Arc<Holdings>) -> Self {
+        let ledger: Ledger = notes::read(&holdings.registry, &Self::key(&holdings));
         let auditor = Self {
-            config: app.config.workers.store_auditor.clone(),
-            app,
+            config: holdings.config.store_auditor.clone(),
+            holdings,
             saved: ledger.clone(),
             saved_at: Instant::now(),
             ledger,
@@ -68,14 +78,28 @@ impl StoreAuditor {
         auditor
     }
 
-    fn key(app: &App) -> String {
-        format!("{}/{}", Self::NAME, app.registry.node())
+    fn key(holdings: &Holdings) -> String {
+        format!("{}/{}", Self::NAME, holdings.registry.node())
+    }
+
+    fn interval(&self) -> Duration {
+        match READS {
+            true => self.config.interval,
+            false => self.config.scan_interval,
+        }
+    }
+
+    /// Whether this node has taken the name of another one, and has not yet seen what it lacks of that one's copies.
+    fn is_heir(&self, view: &View) -> Result<bool, Error> {
+        let (known, name) = (view.cluster()?, self.holdings.node.as_ref());
+        let mut former = known.nodes.iter().filter(|node| node.removed);
+        Ok(!READS && self.ledger.passes == 0 && former.any(|node| Some(&node.name) == name))
     }
 
     /// What `interval` counts from: the last pass, or else the oldest image. `None`: no pass comes by itself.
     fn audited(&self, view: &View) -> Result<Option<Timestamp>, Error> {
         Ok(match &self.ledger.last_pass {
-            _ if self.config.interval.is_zero() => None,
+            _ if self.interval().is_zero() => None,
             Some(last) => Some(last.began),
             None => view.images_from(0, 1)?.first().map(|one| one.created_at),
         })
@@ -83,7 +107,7 @@ impl StoreAuditor {
 
     /// The store of that name, if it can be audited now.
     fn auditable(&self, store: &str) -> Option<&NamedStore> {
-        self.app
+        self.holdings
             .stores
             .get(store)
             .filter(|named| named.health.check().is_ok())
@@ -91,7 +115,7 @@ impl StoreAuditor {
 
     /// Notes which stores are away, and since when.
     fn watch_stores(&mut self) {
-        for (name, named) in &self.app.stores.by_name {
+        for (name, named) in &self.holdings.stores.by_name {
             if named.health.check().is_ok() {
                 self.away.remove(name);
             } else {
@@ -107,83 +131,99 @@ impl StoreAuditor {
             .is_some_and(|since| since.elapsed() < self.config.outage_patience)
     }
 
-    /// Whether a copy is for this node to audit. What it has found is, whoever has joined since.
-    fn is_mine(&self, image: &Image, location: &Location) -> bool {
-        let store = self.app.stores.get(&location.store);
-        // That is somebody else's to keep.
-        if store.is_some_and(|named| !named.store.capabilities().writable)
-            || has_no_driver(&location.url)
-        {
-            return false;
-        }
-        let Some(cluster) = &self.app.cluster else {
-            return true;
+    /// The copies that are for this node to audit. What it has found is, whoever has joined since.
+    fn mine(&self, roster: &Roster, image: &Image) -> Vec<Location> {
+        let is_mine = |copy: &Location| {
+            let store = self.holdings.stores.get(&copy.store);
+            // That is somebody else's to keep.
+            if store.is_some_and(|named| !named.store.capabilities().writable)
+                || has_no_driver(&copy.url)
+            {
+                return false;
+            }
+            match copy.holder().and_then(|holder| roster.member(holder)) {
+                _ if self.ledger.finding(image.id, copy).is_some() => true,
+                Some(holder) if !holder.is_absent || roster.has_parts(&copy.store) => {
+                    roster.is_me(Some(&holder.name))
+                }
+                Some(_) | None => roster.owns(image.id),
+            }
         };
-        let is_other = |name: &str| cluster.others(None).iter().any(|peer| peer.name == name);
-        match location.metadata.get(HOLDER) {
-            _ if self.ledger.position(image.id, &location.store).is_some() => true,
-            Some(holder) if *holder == cluster.name() => true,
-            Some(holder) if is_other(holder) => false,
-            Some(_) | None => cluster.draws_highest(&image.id.0),
-        }
+        image.copies().filter(is_mine).collect()
     }
 
-    fn look_at(&self, image: &Arc<Image>, location: &Location) -> Option<Look> {
-        let named = self.auditable(&location.store)?;
-        let store = match location.metadata.get(HOLDER) == Some(&self.app.config.node.name) {
-            true => Arc::clone(named.own()),
-            false => named.of(location),
+    fn look_at(&self, image: &Arc<Image>, copy: Location) -> Option<Look> {
+        let named = self.auditable(&copy.store)?;
+        let store = match copy.holder() {
+            Some(holder) if Some(holder) == self.holdings.node.as_deref() => {
+                Arc::clone(named.own())
+            }
+            Some(_) | None => named.of(&copy),
         };
-        Some(Look::new(Arc::clone(image), location.clone(), store))
+        Some(Look::new(Arc::clone(image), copy, store))
     }
 
     /// Finds what to look at next. Findings and the pass take turns.
     fn pick(&mut self) -> Result<(), Error> {
-        let (view, now) = (self.app.registry.read_local(), self.app.registry.clock());
-        let interval = self.config.interval;
+        let (view, now) = (
+            self.holdings.registry.read_local(),
+            self.holdings.registry.clock(),
+        );
+        let interval = self.interval();
         let is_due = self
             .audited(&view)?
             .is_some_and(|then| are_apart(then, now, interval));
-        if self.ledger.pass.is_none() && (is_due || self.is_hurried) {
+        if self.ledger.pass.is_none() && (is_due || self.is_hurried || self.is_heir(&view)?) {
             self.is_hurried = false;
             self.ledger.pass = Some(Pass {
                 began: now,
                 ..Pass::default()
             });
         }
-        let suspect = match self.is_of_pass || self.ledger.pass.is_none() {
-            true => self.suspect(&view, now)?,
-            false => None,
-        };
-        self.is_of_pass = suspect.is_none();
-        match suspect {
-            Some(look) => self.looks.push(look),
-            None => self.walk(&view, now)?,
+        let suspect = self.suspect(&view)?;
+        if suspect.is_none() || !self.is_of_pass {
+            self.walk(&view, now)?;
         }
+        self.is_of_pass = suspect.is_none() || !self.looks.is_empty();
+        self.looks.extend(suspect.filter(|_| !self.is_of_pass));
         Ok(())
     }
 
     /// A finding that is to be looked at again.
-    fn suspect(&self, view: &View, now: Timestamp) -> Result<Option<Look>, Error> {
+    fn suspect(&self, view: &View) -> Result<Option<Look>, Error> {
         for finding in &self.ledger.findings {
-            if are_apart(finding.looked, now, self.config.second_look)
+            if finding.last_look.elapsed() >= self.config.second_look
                 && self.auditable(&finding.store).is_some()
                 && let Some(image) = view.image(finding.image)?
-                && finding.is_open(image.version)
-                && let Some(location) = image
-                    .locations
-                    .iter()
-                    .find(|one| one.store == finding.store)
+                && let Some(copy) = finding.copy_in(&image)
+                && (finding.is_open(image.version)
+                    || copy.defect().is_none() && self.can_mark(&image)?)
             {
-                return Ok(self.look_at(&image, location));
+                return Ok(self.look_at(&image, copy));
             }
         }
         Ok(None)
     }
 
+    fn can_mark(&self, image: &Image) -> Result<bool, Error> {
+        let registry = &self.holdings.registry;
+        let is_dry = notes::settings(registry, Self::NAME).dry_run;
+        Ok(!is_dry && !image.is_deleted() && registry.has_upkeep()?)
+    }
+
+    /// Whether the ledger is full of what waits for its second look: a further defect would be forgotten.
+    fn is_full(&self) -> bool {
+        let waiting = self.ledger.findings.iter().filter(|one| {
+            one.certainty == Certainty::Suspected
+                && one.defect != Defect::Unreadable
+                && self.auditable(&one.store).is_some()
+        });
+        waiting.count() >= self.config.max_findings
+    }
+
     /// Moves the pass on to the next image that has copies for this node, or ends it.
     fn walk(&mut self, view: &View, now: Timestamp) -> Result<(), Error> {
-        let Some(mut pass) = self.ledger.pass.clone() else {
+        let Some(mut pass) = self.ledger.pass.clone().filter(|_| !self.is_full()) else {
             return Ok(());
         };
         let images = view.images_from(pass.cursor, PAGE)?;
@@ -195,21 +235,26 @@ impl StoreAuditor {
                 bytes,
                 ..
             } = pass;
-            tracing::info!(sound, defective, unchecked, bytes, "the stores are audited");
+            tracing::info!(
+                worker = Self::NAME,
+                sound,
+                defective,
+                unchecked,
+                bytes,
+                "the stores are audited"
+            );
             pass.ended = Some(now);
             (self.ledger.pass, self.ledger.last_pass) = (None, Some(pass));
             self.ledger.passes += 1;
             return Ok(());
         }
+        let roster = self.holdings.roster(view)?;
         for image in &images {
-            let mine = image
-                .locations
-                .iter()
-                .filter(|one| self.is_mine(image, one));
-            if mine.clone().any(|one| self.waits_for(&one.store)) {
+            let mine = self.mine(&roster, image);
+            if mine.iter().any(|one| self.waits_for(&one.store)) {
                 break;
             }
-            let looks = Vec::from_iter(mine.map(|one| self.look_at(image, one)));
+            let looks = Vec::from_iter(mine.into_iter().map(|one| self.look_at(image, one)));
             pass.unchecked += looks.iter().filter(|look| look.is_none()).count() as u64;
             self.looks.extend(looks.into_iter().flatten());
             if !self.looks.is_empty() {
@@ -221,21 +266,15 @@ impl StoreAuditor {
         Ok(())
     }
 
-    /// Goes on with a look, after all who wait for that store. Says how many bytes it has read.
+    /// Goes on with a look. Says how many bytes it has read.
     async fn advance(&mut self, mut look: Look) -> Result<u64, Error> {
-        let reader = Reader {
-            class: Class::Prefetch,
-            ..Reader::default()
-        };
-        let place = match self.app.stores.get(&look.location.store) {
-            Some(named) => Some(named.reads.take(&reader).await),
-            None => None,
-        };
         let before = look.offset;
-        let seen = look.advance(self.config.slice).await;
-        drop(place);
+        let seen = match READS {
+            true => look.advance(&self.holdings, self.config.slice).await,
+            false => Some(look.glance().await),
+        };
         let bytes = look.offset - before;
-        self.app.metrics.audit_bytes.inc_by(bytes);
+        self.holdings.metrics.audit_bytes.inc_by(bytes);
         match seen {
             // Where that fails, the image is picked again.
             Some(seen) => self
@@ -248,14 +287,14 @@ impl StoreAuditor {
     }
 
     async fn conclude(&mut self, look: &Look, seen: &Seen) -> Result<(), Error> {
-        let (registry, id) = (&self.app.registry, look.image.id);
+        let (registry, id) = (&self.holdings.registry, look.image.id);
         // After the look, and as new as can be: what was deleted meanwhile is rightly gone.
-        let is_recorded =
-            |now: Arc<Image>| now.locations.iter().any(|one| one.url == look.location.url);
+        let is_recorded = |now: Arc<Image>| now.copies().any(|one| one.is_same_copy(&look.copy));
         let counts =
             *seen == Seen::Sound || registry.read().await?.image(id)?.is_some_and(is_recorded);
         if counts {
             self.ledger.note(look, seen, registry.clock(), &self.config);
+            self.mark(look, seen).await?;
         }
         if let Some(pass) = self.ledger.pass.as_mut().filter(|_| self.is_of_pass) {
             pass.bytes += look.offset;
@@ -264,25 +303,61 @@ impl StoreAuditor {
                 Seen::Defect(..) => pass.defective += u64::from(counts),
             }
             if self.looks.is_empty() {
-                pass.cursor = look.image.row.saturating_add(1);
+                let skipped = u32::from(is_planted("the cursor skips an image"));
+                pass.cursor = look.image.row.saturating_add(1 + skipped);
             }
         }
         Ok(())
     }
 
+    /// Has the record say what is sure of the copy, unless it has changed since the look began.
+    async fn mark(&self, look: &Look, seen: &Seen) -> Result<(), Error> {
+        let (registry, Look { image, copy, .. }) = (&self.holdings.registry, look);
+        let found = self
+            .ledger
+            .finding(image.id, copy)
+            .and_then(|one| one.mark());
+        let mark = match seen {
+            // What the reaper is to remove must not pass for sound.
+            Seen::Sound
+                if READS
+                    && copy.defect().is_some()
+                    && !registry.read_local().is_leaving(image.id, &copy.store)? =>
+            {
+                None
+            }
+            Seen::Defect(..) if found.is_some() && copy.defect().is_none() => found,
+            Seen::Sound | Seen::Defect(..) => return Ok(()),
+        };
+        if !self.can_mark(image)? {
+            return Ok(());
+        }
+        let locations = image.locations_with(Some(copy), Some(copy.clone().with_defect(mark)));
+        match registry.set_copies(image, locations, None).await {
+            Ok(()) | Err(Error::Rejected(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Drops what was found of copies that are no more, and keeps the ledger if it has changed.
     async fn save(&mut self) -> Result<(), Error> {
-        let view = self.app.registry.read_local();
+        let view = self.holdings.registry.read_local();
         self.ledger
             .findings
             .retain(|finding| match view.image(finding.image) {
-                Ok(image) => image.is_some_and(|image| image.is_in(&finding.store)),
+                Ok(image) => image.is_some_and(|image| finding.copy_in(&image).is_some()),
                 Err(_) => true,
             });
         drop(view);
         self.saved_at = Instant::now();
         if self.saved != self.ledger {
-            match notes::write(&self.app.registry, &Self::key(&self.app), &self.ledger).await {
+            match notes::write(
+                &self.holdings.registry,
+                &Self::key(&self.holdings),
+                &self.ledger,
+            )
+            .await
+            {
                 Ok(()) => self.saved.clone_from(&self.ledger),
                 // Until all nodes are updated, it lasts as long as this process.
                 Err(Error::Rejected(Rejection::NodeTooOld)) => {}
@@ -293,7 +368,10 @@ impl StoreAuditor {
     }
 
     fn observe(&self) {
-        let (metrics, ledger) = (&self.app.metrics, &self.ledger);
+        if !READS {
+            return;
+        }
+        let (metrics, ledger) = (&self.holdings.metrics, &self.ledger);
         let last = ledger.last_pass.clone().unwrap_or_default();
         for (gauge, value) in [
             (
@@ -315,8 +393,13 @@ impl StoreAuditor {
     }
 }
 
-impl Worker for StoreAuditor {
-    const NAME: &'static str = "store-auditor";
+impl<const READS: bool> Worker for Auditor<READS> {
+    const NAME: &'static str = if READS {
+        "store-auditor"
+    } else {
+        "store-scanner"
+    };
+    const CAN_DRY_RUN: bool = true;
     const ONLY_READS: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
@@ -351,18 +434,60 @@ impl Worker for StoreAuditor {
     }
 
     fn pace(&self) -> Pace {
-        Pace {
-            rate: Some(self.config.rate),
-            items_per_second: Some(self.config.reads_per_second),
-            ..Pace::default()
+        match READS {
+            true => Pace {
+                rate: Some(self.config.rate),
+                items_per_second: Some(self.config.reads_per_second),
+                window: self.config.window.clone(),
+            },
+            false => Pace {
+                items_per_second: Some(self.config.scans_per_second),
+                ..Pace::default()
+            },
         }
     }
 
     fn report(&self) -> Report {
-        let audited = self.audited(&self.app.registry.read_local()).ok().flatten();
-        let interval = u64::try_from(self.config.interval.as_micros()).unwrap_or(u64::MAX);
+        let audited = self
+            .audited(&self.holdings.registry.read_local())
+            .ok()
+            .flatten();
+        let interval = u64::try_from(self.interval().as_micros()).unwrap_or(u64::MAX);
         let next = audited.filter(|_| self.ledger.pass.is_none());
         self.ledger
             .report(next.map(|then| Timestamp(then.0.saturating_add(interval))))
     }
+}
+
+/// One look at the size of each copy that is this node's to audit.
+pub(crate) async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
+    let scanner = StoreScanner::new(Holdings::of(app));
+    let (mut row, mut findings) = (0, Vec::new());
+    while findings.len() < Report::MOST_FINDINGS {
+        // Anew for each page: what was deleted meanwhile is rightly gone.
+        let view = app.registry.read().await?;
+        let (images, roster) = (
+            view.images_from(row, PAGE)?,
+            scanner.holdings.roster(&view)?,
+        );
+        drop(view);
+        let Some(last) = images.last() else {
+            break;
+        };
+        row = last.row.saturating_add(1);
+        for image in &images {
+            for copy in scanner.mine(&roster, image) {
+                if let Some(look) = scanner.look_at(image, copy)
+                    && let Seen::Defect(defect, cause) = look.glance().await
+                {
+                    findings.push(Finding::new(
+                        format!("image {} in store {}", image.id, look.copy.store),
+                        format!("{}: {cause}", defect.as_str()),
+                        "after a pass of store-scanner and a second look, the replicator makes it anew if it finds the data",
+                    ));
+                }
+            }
+        }
+    }
+    Ok(findings)
 }

@@ -1,0 +1,70 @@
+//! How far a node is with giving its copies to the others. The replicators do that; this only counts.
+
+use std::sync::Arc;
+
+use glimpse_registry::{Error, image::Location};
+use serde::{Deserialize, Serialize};
+
+use crate::{app::App, workers::holdings::Holdings};
+
+/// Images that are read at a time.
+const PAGE: usize = 1000;
+
+/// What a node still holds on disks of its own.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Left {
+    /// Images.
+    pub(crate) images: u64,
+    /// Their bytes.
+    pub(crate) bytes: u64,
+    /// Why one of them will not leave as things are.
+    pub(crate) obstacle: Option<String>,
+}
+
+/// Of the node of that name.
+pub(super) async fn left(app: &Arc<App>, node: &str) -> Result<Left, String> {
+    count(&Holdings::of(app), node)
+        .await
+        .map_err(|error| error.to_string())
+}
+
+async fn count(holdings: &Holdings, node: &str) -> Result<Left, Error> {
+    let view = holdings.registry.read().await?;
+    let roster = holdings.roster(&view)?;
+    // What was put while a node was alone is anybody's until that one has claimed it.
+    let may_be_here = |copy: &Location| {
+        let named = holdings.stores.get(&copy.store);
+        named.is_some_and(|named| named.elsewhere.is_some())
+            && !roster.is_shared(&copy.store)
+            && copy.holder().is_none_or(|holder| holder == node)
+    };
+    let mut left = Left::default();
+    for page in view.pages(PAGE) {
+        for image in page?.iter().filter(|image| !image.is_deleted()) {
+            let Some(Location { store, .. }) = image.copies().find(may_be_here) else {
+                continue;
+            };
+            left.images += 1;
+            left.bytes += image.size.unwrap_or(0);
+            let (id, takers) = (image.id, roster.candidates(image.id, &store).len());
+            let wanted = holdings
+                .wanted(image)
+                .get(store.as_str())
+                .copied()
+                .unwrap_or(1);
+            if !roster.is_present(node) {
+                left.obstacle =
+                    Some("it is absent, and only a node itself gives its copies up".to_owned());
+            } else if image.is_lost() {
+                left.obstacle = Some(format!("image {id} has no sound copy"));
+            } else if takers < wanted {
+                let why = format!(
+                    "image {id} needs {wanted} nodes in store {store}, and {takers} are left"
+                );
+                left.obstacle = Some(why);
+            }
+        }
+        tokio::task::yield_now().await;
+    }
+    Ok(left)
+}

@@ -1,0 +1,102 @@
+//! `[[placement]]`: which images are to have how many copies, and where.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use glimpse_registry::image::{Image, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use crate::config::values;
+
+/// One rule. It is about the images that meet all of its conditions, and all rules hold at once.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Placement {
+    /// Their owner; empty: any.
+    pub project: String,
+    /// Properties that they have, with these values.
+    pub properties: BTreeMap<String, String>,
+    /// Their visibility; empty: any.
+    pub visibility: String,
+    /// Their bytes at least,
+    #[serde(with = "values::size")]
+    pub min_size: u64,
+    /// and at most; 0: any.
+    #[serde(with = "values::size")]
+    pub max_size: u64,
+    /// The time since they were made at least,
+    #[serde(with = "values::duration_or_zero")]
+    pub min_age: Duration,
+    /// and at most; 0s: any.
+    #[serde(with = "values::duration_or_zero")]
+    pub max_age: Duration,
+    /// The store that is to have them.
+    pub store: String,
+    /// On so many nodes, where each has its own directory of that store.
+    pub copies: usize,
+}
+
+impl Default for Placement {
+    fn default() -> Self {
+        Self {
+            project: String::new(),
+            properties: BTreeMap::new(),
+            visibility: String::new(),
+            min_size: 0,
+            max_size: 0,
+            min_age: Duration::ZERO,
+            max_age: Duration::ZERO,
+            store: String::new(),
+            copies: 1,
+        }
+    }
+}
+
+impl Placement {
+    /// Whether the rule is about that image now.
+    pub fn selects(&self, image: &Image, now: Timestamp) -> bool {
+        let (attributes, size) = (&image.attributes, image.size.unwrap_or(0));
+        let age = Duration::from_micros(now.0.saturating_sub(image.created_at.0));
+        let has = |(name, value): (&String, &String)| {
+            let found = attributes.properties.get(name);
+            found.is_some_and(|found| found.as_ref() == Some(value))
+        };
+        (self.project.is_empty() || attributes.owner.as_ref() == Some(&self.project))
+            && (self.visibility.is_empty() || attributes.visibility.as_str() == self.visibility)
+            && self.properties.iter().all(has)
+            && (size >= self.min_size && (self.max_size == 0 || size <= self.max_size))
+            && (age >= self.min_age && (self.max_age.is_zero() || age <= self.max_age))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::data::tests::rig::Rig;
+
+    #[tokio::test]
+    async fn a_rule_selects_the_images_that_meet_all_of_its_conditions() {
+        let rig = Rig::new();
+        let mut image = Image::clone(&rig.record(rig.image().await));
+        image.size = Some(2048);
+        let properties = &mut image.attributes.properties;
+        properties.insert("tier".to_owned(), Some("gold".to_owned()));
+        let an_hour_later = Timestamp(image.created_at.0 + 3_600_000_000);
+        for (rule, expected) in [
+            ("", true),
+            ("project = 'p'\nvisibility = 'private'", true),
+            ("project = 'p'\nvisibility = 'public'", false),
+            ("project = 'q'", false),
+            ("properties = { tier = 'gold' }", true),
+            ("properties = { tier = 'gold', os = 'any' }", false),
+            ("min_size = '2KiB'\nmax_size = '2KiB'", true),
+            ("min_size = '3KiB'", false),
+            ("max_size = '1KiB'", false),
+            ("min_age = '1h'\nmax_age = '1h'", true),
+            ("min_age = '2h'", false),
+            ("max_age = '59m'", false),
+        ] {
+            let placement: Placement = toml::from_str(rule).unwrap();
+            assert_eq!(placement.selects(&image, an_hour_later), expected, "{rule}");
+        }
+    }
+}

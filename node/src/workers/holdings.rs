@@ -1,0 +1,142 @@
+//! What the workers work with that look after stored copies: auditors, replicator, and the reaper's removals. It is a
+//! small part of a node, so that the simulation can run these very workers on stores and disks of its own.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use glimpse_cache::{ChunkName, ChunkRef, Manifest};
+use glimpse_registry::{
+    Error, Registry, View,
+    image::{Image, ImageId, Location},
+};
+use glimpse_store::{Store, StoreError};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::roster::{Member, Roster, Silence};
+use crate::{
+    app::{NamedStore, Stores},
+    config::{Placement, WorkersConfig},
+    data::{
+        Counters,
+        places::{Class, Place, Reader},
+    },
+    metrics::Metrics,
+};
+
+/// See the module.
+pub(crate) struct Holdings {
+    pub(crate) registry: Registry,
+    pub(crate) stores: Stores,
+    pub(crate) staging: NamedStore,
+    /// `node.name`; `None`: this node is alone.
+    pub(crate) node: Option<String>,
+    pub(crate) config: WorkersConfig,
+    pub(crate) placement: Vec<Placement>,
+    /// `limits.upload_lease`
+    pub(crate) upload_lease: Duration,
+    pub(crate) counters: Counters,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) tidings: Arc<Tidings>,
+    pub(crate) machine: Box<dyn Machine>,
+}
+
+/// What they need of the machine besides: its threads, cache and disks.
+#[async_trait]
+pub(crate) trait Machine: Send + Sync {
+    /// What a chunk is called. The work begins with the call.
+    fn name(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>>;
+    /// The image's manifest, from wherever it can be had; where its record names none yet, it does afterwards.
+    async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, String>;
+    /// A chunk from the cache of this node or of one of these; not verified.
+    async fn cached(&self, name: ChunkName, length: u32, nodes: &[u64]) -> Option<Vec<Bytes>>;
+    /// What tells this node's directories of a store from all others; nothing while one of them is not there.
+    async fn disks(&self, store: &str) -> BTreeSet<String>;
+    /// Where an image lies while its only copy is replaced. `None`: it was never needed, and is not now (`is_needed`).
+    async fn spool(&self, is_needed: bool) -> Result<Option<Arc<dyn Store>>, StoreError>;
+}
+
+/// What the workers of one node tell each other.
+#[derive(Default)]
+pub(crate) struct Tidings {
+    /// Of each other node, by raft id.
+    pub(super) silences: Mutex<BTreeMap<u64, Silence>>,
+    /// Objects on this node's disks that are no copy which their image's record names: URLs by image and store.
+    pub(super) strays: Mutex<BTreeMap<(ImageId, String), String>>,
+    /// Stores in which too much looks orphaned, and when an operator has confirmed that it is.
+    pub(super) alarms: Mutex<BTreeMap<String, Option<Instant>>>,
+}
+
+impl Tidings {
+    /// Lets the reaper remove what looks orphaned now, though it is too much. `false`: nothing is.
+    pub(crate) fn confirm_orphans(&self) -> bool {
+        let mut alarms = self.alarms.lock();
+        alarms
+            .values_mut()
+            .for_each(|at| *at = Some(Instant::now()));
+        !alarms.is_empty()
+    }
+}
+
+impl Holdings {
+    /// The nodes as that view has them.
+    pub(crate) fn roster(&self, view: &View) -> Result<Roster, Error> {
+        let silences = self.tidings.silences.lock().clone();
+        let mut roster = Roster::read(view, self.node.as_deref(), &silences)?;
+        // A node that is replaced and still runs is not the one that has its name now.
+        let is_anothers =
+            |one: &Member| roster.is_me(Some(&one.name)) && one.raft_id != self.registry.node();
+        if roster.members.iter().any(is_anothers) {
+            roster.me = None;
+        }
+        Ok(roster)
+    }
+
+    /// How long a node has what only one may do; `None`: it is alone.
+    pub(super) fn lease(&self) -> Option<Duration> {
+        self.node.as_ref().map(|_| self.config.duty_lease)
+    }
+
+    /// The store of a location: a configured one, or staging.
+    pub(super) fn place(&self, name: &str) -> Option<&NamedStore> {
+        match name == self.staging.name {
+            true => Some(&self.staging),
+            false => self.stores.get(name),
+        }
+    }
+
+    /// The store of that name, if its copies are this service's to keep.
+    pub(super) fn writable(&self, name: &str) -> Option<&NamedStore> {
+        let named = self.stores.get(name);
+        named.filter(|named| named.store.capabilities().writable)
+    }
+
+    /// On how many nodes the rules want the image in each store.
+    pub(crate) fn wanted(&self, image: &Image) -> BTreeMap<&str, usize> {
+        let (mut wanted, now) = (BTreeMap::new(), self.registry.clock());
+        for rule in self
+            .placement
+            .iter()
+            .filter(|rule| rule.selects(image, now))
+        {
+            let copies = wanted.entry(rule.store.as_str()).or_default();
+            *copies = rule.copies.max(*copies);
+        }
+        wanted
+    }
+
+    /// Waits behind all clients who read from the store of that copy.
+    pub(super) async fn turn_at(&self, copy: &Location) -> Option<Place> {
+        let reader = Reader {
+            class: Class::Prefetch,
+            ..Reader::default()
+        };
+        Some(self.stores.get(&copy.store)?.reads.take(&reader).await)
+    }
+}

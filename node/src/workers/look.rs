@@ -1,0 +1,253 @@
+//! One look at one stored copy, slice by slice. It goes past the cache, which would answer for the store.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use glimpse_cache::{CHUNK_SIZE, Manifest};
+use glimpse_registry::image::{Image, Location};
+use glimpse_store::{Pieces, Stat, Store, StoreError};
+use serde::{Deserialize, Serialize};
+
+use super::holdings::Holdings;
+use crate::data::hashes::{Algorithm, Hashers};
+
+/// Chunks that are being named while the next one is read.
+const NAMED_AT_ONCE: usize = 2;
+
+/// What is wrong with a copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Defect {
+    /// The store has no such object, or the location leads nowhere in it.
+    Missing,
+    /// It is shorter or longer than the image.
+    WrongSize,
+    /// It has the size, and not the bytes.
+    Corrupt,
+    /// The store answers, but fails or refuses to give this.
+    Unreadable,
+}
+
+impl Defect {
+    /// As records, reports and owners of images have it.
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            Self::Missing => "missing",
+            Self::WrongSize => "wrong_size",
+            Self::Corrupt => "corrupt",
+            Self::Unreadable => "unreadable",
+        }
+    }
+}
+
+/// What a look has found.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Seen {
+    /// All that was compared with the record holds.
+    Sound,
+    /// With words for the log.
+    Defect(Defect, String),
+}
+
+/// A look that is under way.
+pub(super) struct Look {
+    pub(super) image: Arc<Image>,
+    pub(super) copy: Location,
+    /// Bytes that were read.
+    pub(super) offset: u64,
+    store: Arc<dyn Store>,
+    /// From the first slice on.
+    reading: Option<(Stat, Proof)>,
+}
+
+/// What comes of the bytes.
+enum Proof {
+    /// Their manifest, whose name proves every byte at a tenth of the cost of the API's hashes.
+    Chunks(Manifest),
+    /// The best of those, for an image that has no manifest.
+    Hash(Hashers, String),
+}
+
+impl Look {
+    /// At what `store` has at the copy's URL.
+    pub(super) fn new(image: Arc<Image>, copy: Location, store: Arc<dyn Store>) -> Self {
+        Self {
+            image,
+            copy,
+            offset: 0,
+            store,
+            reading: None,
+        }
+    }
+
+    /// Compares the size alone.
+    pub(super) async fn glance(&self) -> Seen {
+        match self.store.stat(&self.copy.url).await {
+            Ok(stat) => self.wrong_size(&stat).unwrap_or(Seen::Sound),
+            Err(error) => failed(&error),
+        }
+    }
+
+    /// Reads about so many bytes more; `None`: there are more still.
+    pub(super) async fn advance(&mut self, holdings: &Holdings, slice: u64) -> Option<Seen> {
+        let _turn = holdings.turn_at(&self.copy).await;
+        let read = self.read(holdings, slice.next_multiple_of(CHUNK_SIZE.into()));
+        read.await.unwrap_or_else(|error| Some(failed(&error)))
+    }
+
+    fn wrong_size(&self, stat: &Stat) -> Option<Seen> {
+        let size = self.image.size.filter(|size| *size != stat.size)?;
+        let words = format!("{} bytes instead of {size}", stat.size);
+        Some(Seen::Defect(Defect::WrongSize, words))
+    }
+
+    async fn read(&mut self, holdings: &Holdings, slice: u64) -> Result<Option<Seen>, StoreError> {
+        let (stat, mut proof) = match self.reading.take() {
+            Some(reading) => reading,
+            None => {
+                let stat = self.store.stat(&self.copy.url).await?;
+                if let Some(seen) = self.wrong_size(&stat) {
+                    return Ok(Some(seen));
+                }
+                let Some(proof) = Proof::of(&self.image)? else {
+                    return Ok(Some(Seen::Sound));
+                };
+                (stat, proof)
+            }
+        };
+        let (url, end) = (
+            &self.copy.url,
+            stat.size.min(self.offset.saturating_add(slice)),
+        );
+        let pieces = match &stat.parts {
+            Some(data) => self.store.get_part(url, self.offset..end, data).await?,
+            None => self.store.get(url, self.offset..end).await?,
+        };
+        self.offset += proof.take(holdings, pieces).await?;
+        if self.offset != end {
+            // That says nothing of the object: its size was right.
+            return Err(StoreError::unavailable(
+                "an answer of another length than was asked for",
+            ));
+        }
+        if end < stat.size {
+            self.reading = Some((stat, proof));
+            return Ok(None);
+        }
+        let wrong = proof.judge(&self.image).await?;
+        Ok(Some(wrong.map_or(Seen::Sound, |what| {
+            Seen::Defect(Defect::Corrupt, format!("its {what} is not the image's"))
+        })))
+    }
+}
+
+fn failed(error: &StoreError) -> Seen {
+    let defect = match error {
+        StoreError::NotFound | StoreError::BadLocation => Defect::Missing,
+        StoreError::Damaged(_) => Defect::Corrupt,
+        StoreError::Unavailable(_)
+        | StoreError::Denied(_)
+        | StoreError::Unsupported(_)
+        | StoreError::Exists
+        | StoreError::InUse
+        | StoreError::Full
+        | StoreError::KeptFree => Defect::Unreadable,
+    };
+    Seen::Defect(defect, error.to_string())
+}
+
+impl Proof {
+    /// `None`: the record knows nothing of the bytes.
+    fn of(image: &Image) -> Result<Option<Self>, StoreError> {
+        if image.manifest.is_some() {
+            return Ok(Some(Self::Chunks(Manifest::default())));
+        }
+        let algorithm = image.os_hash_algo.as_deref().and_then(Algorithm::parse);
+        let md5 = image.checksum.clone().map(|md5| (Algorithm::Md5, md5));
+        let Some((algorithm, hash)) = algorithm.zip(image.os_hash_value.clone()).or(md5) else {
+            return Ok(None);
+        };
+        let hashers = Hashers::start(Some(algorithm), None).map_err(StoreError::unavailable)?;
+        Ok(Some(Self::Hash(hashers, hash)))
+    }
+
+    /// Takes the next bytes, which begin with a chunk, and counts them.
+    async fn take(&mut self, holdings: &Holdings, pieces: Pieces) -> Result<u64, StoreError> {
+        let (mut chunks, mut naming, mut taken) = (Chunks::of(pieces), VecDeque::new(), 0);
+        loop {
+            let (chunk, length) = chunks.next().await?;
+            taken += u64::from(length);
+            match self {
+                Self::Hash(hashers, _) => {
+                    for piece in &chunk {
+                        hashers
+                            .update(piece)
+                            .await
+                            .map_err(StoreError::unavailable)?;
+                    }
+                }
+                Self::Chunks(manifest) => {
+                    naming.extend((length > 0).then(|| (holdings.machine.name(chunk), length)));
+                    while (length == 0 || naming.len() > NAMED_AT_ONCE)
+                        && let Some((name, length)) = naming.pop_front()
+                    {
+                        let counted = manifest.append(name.await?, length);
+                        counted.ok_or(StoreError::Unsupported("too many chunks"))?;
+                    }
+                }
+            }
+            if length == 0 {
+                return Ok(taken);
+            }
+        }
+    }
+
+    /// What of all the bytes is otherwise than the record says.
+    async fn judge(self, image: &Image) -> Result<Option<&'static str>, StoreError> {
+        Ok(match self {
+            Self::Chunks(manifest) => {
+                let name = image.manifest.map(|reference| reference.name);
+                (name != Some(manifest.encode().0.0)).then_some("manifest")
+            }
+            Self::Hash(hashers, hash) => {
+                let digests = hashers.finish().await.map_err(StoreError::unavailable)?;
+                (!hash.eq_ignore_ascii_case(&digests.hash)).then_some("hash")
+            }
+        })
+    }
+}
+
+/// Pieces of any length, cut where chunks end.
+pub(super) struct Chunks {
+    pieces: Option<Pieces>,
+    rest: Bytes,
+}
+
+impl Chunks {
+    pub(super) fn of(pieces: Pieces) -> Self {
+        let (pieces, rest) = (Some(pieces), Bytes::new());
+        Self { pieces, rest }
+    }
+
+    /// The next chunk and its length, which is 0 behind the last one.
+    pub(super) async fn next(&mut self) -> Result<(Vec<Bytes>, u32), StoreError> {
+        let (mut chunk, mut length) = (Vec::new(), 0);
+        while length < CHUNK_SIZE {
+            if !self.rest.is_empty() {
+                let room = (CHUNK_SIZE - length) as usize;
+                let piece = self.rest.split_to(room.min(self.rest.len()));
+                length += piece.len() as u32;
+                chunk.push(piece);
+            } else if let Some(pieces) = &mut self.pieces {
+                match pieces.try_next().await? {
+                    Some(piece) => self.rest = piece,
+                    None => self.pieces = None,
+                }
+            } else {
+                break;
+            }
+        }
+        Ok((chunk, length))
+    }
+}

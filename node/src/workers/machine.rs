@@ -1,0 +1,91 @@
+//! The [`Holdings`] of a real node.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use glimpse_cache::{ChunkName, ChunkRef, Manifest};
+use glimpse_registry::image::Image;
+use glimpse_store::{
+    Store, StoreError,
+    file::{self, FileStore, Owner},
+};
+use tokio::{task::spawn_blocking, time::timeout};
+
+use super::holdings::{Holdings, Machine};
+use crate::{app::App, data::once};
+
+/// The spool's directory, below `node.data_dir`.
+const SPOOL: &str = "spool";
+
+impl Holdings {
+    /// Those of a node.
+    pub(crate) fn of(app: &Arc<App>) -> Arc<Self> {
+        let config = &app.config;
+        Arc::new(Self {
+            registry: app.registry.clone(),
+            stores: app.stores.clone(),
+            staging: app.staging.named.clone(),
+            node: app.cluster.as_ref().map(|_| config.node.name.clone()),
+            config: config.workers.clone(),
+            placement: config.placement.clone(),
+            upload_lease: config.limits.upload_lease,
+            counters: app.data.counters.clone(),
+            metrics: Arc::clone(&app.metrics),
+            tidings: Arc::clone(&app.data.tidings),
+            machine: Box::new(Arc::clone(app)),
+        })
+    }
+}
+
+/// What a manifest has for these bytes.
+pub(crate) fn name_of(chunk: &[Bytes]) -> ChunkRef {
+    let mut builder = glimpse_cache::ManifestBuilder::new();
+    chunk.iter().for_each(|piece| builder.update(piece));
+    builder.finish().chunk(0)
+}
+
+#[async_trait]
+impl Machine for Arc<App> {
+    fn name(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {
+        let naming = spawn_blocking(move || name_of(&chunk));
+        Box::pin(async { naming.await.map_err(StoreError::unavailable) })
+    }
+
+    async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, String> {
+        let known = self.data.manifests.of(image, self).await;
+        Ok(known.map_err(|error| error.to_string())?.manifest.clone())
+    }
+
+    async fn cached(&self, name: ChunkName, length: u32, nodes: &[u64]) -> Option<Vec<Bytes>> {
+        once::chunks::held_anywhere(self, name, length, nodes).await
+    }
+
+    async fn disks(&self, store: &str) -> BTreeSet<String> {
+        let configured = self.config.stores.iter().filter(|one| one.name == store);
+        let paths = configured.flat_map(|one| one.places().map(|(path, _)| path.to_owned()));
+        let paths = Vec::from_iter(paths);
+        let reading = spawn_blocking(move || {
+            let disks = paths.iter().map(|path| Owner::directory_id(path).ok());
+            disks.collect::<Option<_>>()
+        });
+        match timeout(self.config.cluster.timeout, reading).await {
+            Ok(Ok(Some(disks))) => disks,
+            _ => BTreeSet::new(),
+        }
+    }
+
+    async fn spool(&self, is_needed: bool) -> Result<Option<Arc<dyn Store>>, StoreError> {
+        let config = file::Config {
+            file_mode: Some(0o600),
+            keep_free: self.config.node.keep_free,
+            ..file::Config::new(self.config.node.data_dir.join(SPOOL))
+        };
+        let opening = spawn_blocking(move || match is_needed || config.path.exists() {
+            true => Ok(Some(Arc::new(FileStore::open(config)?) as Arc<dyn Store>)),
+            false => Ok(None),
+        });
+        opening.await.map_err(StoreError::unavailable)?
+    }
+}

@@ -1,0 +1,161 @@
+//! The part of a reaper that removes objects from stores: deleted data (`deletes`) and orphans (`sweep`).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use glimpse_registry::image::{ImageId, UploadId};
+use glimpse_store::{Attempt, StoreError};
+use serde_json::json;
+use tokio::time::{Instant, timeout_at};
+
+use super::{Reaper, census::Census, deletes::Failed};
+use crate::{
+    config::ReaperConfig,
+    data::objects,
+    workers::{Report, StepError, Worker as _, duty::Duty, holdings::Holdings, notes},
+};
+
+/// See the module.
+pub(crate) struct Collector {
+    pub(super) holdings: Arc<Holdings>,
+    pub(super) config: ReaperConfig,
+    /// The store that it sees to; `None`: all that no other does.
+    pub(super) store: Option<String>,
+    /// What one node does for all.
+    pub(crate) duty: Duty,
+    /// Removals that failed, by queue position.
+    pub(super) failed: BTreeMap<u64, Failed>,
+    /// Those that are done, as long as the registry is not known to have heard it. They are never done again: it may
+    /// have, and then a new copy may lie there.
+    pub(super) done: BTreeSet<u64>,
+    /// Where the next pass through the queue begins: behind the last failure that is not remembered.
+    pub(super) resume: u64,
+    /// When it has last warned of one that is overdue.
+    pub(super) warned: Option<Instant>,
+    /// What the last search has found, by store.
+    pub(super) censuses: BTreeMap<String, Census>,
+    /// The unfinished uploads that the last search of its store found.
+    pub(super) attempts: BTreeSet<Attempt>,
+    /// No search before this is their second look, however an operator hurries.
+    pub(super) next_attempts: Instant,
+    /// When each store is to be searched again; those that are not in it: now.
+    pub(super) next_sweep: BTreeMap<String, Instant>,
+    /// Searches, orphans and removals so far.
+    pub(super) totals: Report,
+}
+
+/// Whether a store has a reaper of its own. The default one needs none where it is a directory: without that a node is
+/// not ready anyway.
+fn is_apart(holdings: &Holdings, store: &str) -> bool {
+    let can = holdings
+        .writable(store)
+        .map(|named| named.store.capabilities());
+    can.is_some_and(|can| can.is_remote() || store != holdings.stores.default)
+}
+
+impl Collector {
+    /// Those of a node.
+    pub(crate) fn all(holdings: &Arc<Holdings>) -> Vec<Self> {
+        let apart = holdings
+            .stores
+            .by_name
+            .keys()
+            .filter(|name| is_apart(holdings, name));
+        let one = |store| Self {
+            store,
+            ..Self::new(Arc::clone(holdings), holdings.config.reaper.clone())
+        };
+        apart.cloned().map(Some).chain([None]).map(one).collect()
+    }
+
+    /// The one for all that no other does.
+    pub(super) fn new(holdings: Arc<Holdings>, config: ReaperConfig) -> Self {
+        Self {
+            duty: Duty::new(Reaper::NAME, holdings.lease()),
+            holdings,
+            config,
+            store: None,
+            failed: BTreeMap::new(),
+            done: BTreeSet::new(),
+            resume: 0,
+            warned: None,
+            censuses: BTreeMap::new(),
+            attempts: BTreeSet::new(),
+            next_attempts: Instant::now(),
+            next_sweep: BTreeMap::new(),
+            totals: Report::default(),
+        }
+    }
+
+    /// Asked before each removal: who pauses it wants to save what is next in a long queue.
+    pub(super) fn may_remove(&self) -> bool {
+        let registry = &self.holdings.registry;
+        !notes::is_paused(registry, Reaper::NAME)
+            && !notes::settings(registry, Reaper::NAME).dry_run
+    }
+
+    pub(crate) fn sees_to(&self, store: &str) -> bool {
+        self.store.as_deref() == is_apart(&self.holdings, store).then_some(store)
+    }
+
+    /// No grace is cut short by it.
+    pub(super) fn hurry(&mut self) {
+        self.failed.clear();
+        self.next_sweep.clear();
+    }
+
+    pub(super) fn report(&self) -> Report {
+        let mut report = self.totals.clone();
+        // Else it says nothing of the queue.
+        drop(self.tell_of_queue(&mut report));
+        for (store, census) in &self.censuses {
+            report.findings.extend(census.findings(store, &self.config));
+        }
+        let searched = self
+            .censuses
+            .iter()
+            .map(|(store, census)| (store.clone(), census.counts()));
+        report.details = json!({"searched": BTreeMap::from_iter(searched)});
+        report
+    }
+
+    /// Removes what lies under the key of an image without data. An upload of the reaper's own keeps everybody else
+    /// from the key meanwhile, and is refused where the image has data or another upload.
+    pub(super) async fn leftover(&self, name: &str, id: ImageId) -> Result<(), StepError> {
+        let Some(named) = self.holdings.stores.get(name) else {
+            return Ok(());
+        };
+        let registry = &self.holdings.registry;
+        // Unique without chance, which a simulation could not repeat.
+        let upload = UploadId(registry.incarnation() ^ u128::from(registry.time().0));
+        // Once its lease is over, what lies under the key may be the next upload's.
+        let time = self.holdings.upload_lease / 2;
+        let until = Instant::now() + time;
+        let begun = registry.begin_upload(id, upload, name.to_owned(), 0, None);
+        match begun.await {
+            Ok(_) => {}
+            Err(glimpse_registry::Error::Rejected(_)) => return Ok(()),
+            Err(error) => return Err(error.into()),
+        }
+        let removed = timeout_at(until, objects::remove_key(named, &id.to_string())).await;
+        let removed = match removed.unwrap_or_else(|_| Err(StoreError::silent(time))) {
+            Ok(removed) => removed,
+            Err(error @ (StoreError::InUse | StoreError::Denied(_))) => {
+                tracing::warn!(image.id = %id, store = name, %error, "what keeps uploads out stays");
+                false
+            }
+            // The removal may still happen: the upload stays until its lease is over, and is resolved as any dead one.
+            Err(error) => return Err(StepError::store(name, error)),
+        };
+        if removed {
+            self.holdings.counters.orphans_reaped.add(1);
+            tracing::warn!(image.id = %id, store = name, "removed what kept an upload out");
+        }
+        match registry.abort_upload(id, upload).await {
+            Ok(()) | Err(glimpse_registry::Error::Rejected(_)) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}

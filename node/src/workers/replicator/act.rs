@@ -1,0 +1,286 @@
+//! One errand, from its first read to the command that records it.
+//!
+//! It deletes no copy itself. What is to go it puts into the reaper's queue, in the command that changes the record, and
+//! that holds only at the version that the errand began with. Nothing is recorded that was not read back from its store.
+
+use std::sync::Arc;
+
+use glimpse_registry::{
+    Error,
+    image::{Image, Location},
+    outcome::Rejection,
+};
+use glimpse_replication::planted::is_planted;
+use glimpse_store::{Store, StoreError, discard_attempts};
+
+use super::{decide::Errand, job::Tally};
+use crate::{
+    app::NamedStore,
+    data::objects,
+    workers::{
+        holdings::Holdings,
+        look::{Defect, Look, Seen},
+        roster::Roster,
+    },
+};
+
+/// How an errand has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Done {
+    /// A copy is made, mended or given up.
+    Healed,
+    /// A step on the way is taken, or the record has changed: the image is to be looked at again.
+    Again,
+    /// It was not this node's.
+    Nothing,
+}
+
+/// Why an errand is to be tried again later.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Failure {
+    #[error(transparent)]
+    Registry(#[from] Error),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error("{0}")]
+    Manifest(String),
+    #[error("no copy and no cache gives the chunk at byte {0}")]
+    NoSource(u64),
+    #[error("the copy {0} is not found sound: {1}")]
+    Unsound(String, String),
+    #[error("an object under the image's key is in the way that this store has not put")]
+    InTheWay,
+}
+
+/// An errand at work.
+pub(super) struct Act {
+    pub(super) holdings: Arc<Holdings>,
+    pub(super) roster: Roster,
+    /// At the version that was decided on.
+    pub(super) image: Arc<Image>,
+    pub(super) named: NamedStore,
+    pub(super) tally: Tally,
+}
+
+impl Act {
+    pub(super) async fn run(self, errand: Errand) -> Result<Done, Failure> {
+        self.named.health.check()?;
+        match errand {
+            Errand::Forget(copy) => self.record(Some(&copy), None, None).await,
+            Errand::Claim(copy) => match self.named.own().stat(&copy.url).await {
+                Ok(_) => self
+                    .adopt(Some(&copy), &copy.url)
+                    .await
+                    .map(|_| Done::Again),
+                Err(StoreError::NotFound | StoreError::BadLocation) => Ok(Done::Nothing),
+                Err(error) => Err(error.into()),
+            },
+            // Nothing else proves a chunk.
+            Errand::Make(_) | Errand::Drop { .. } if self.image.manifest.is_none() => {
+                self.learn().await
+            }
+            Errand::Make(defective) => self.make(defective.as_ref()).await,
+            Errand::Drop { own, kept } => {
+                for copy in kept
+                    .iter()
+                    .filter(|_| !is_planted("other copies are trusted unread"))
+                {
+                    self.prove(copy, self.named.of(copy)).await?;
+                }
+                self.record(Some(&own), None, Some(own.clone())).await
+            }
+        }
+    }
+
+    async fn learn(&self) -> Result<Done, Failure> {
+        let learned = self.holdings.machine.manifest(&self.image).await;
+        learned.map_err(Failure::Manifest)?;
+        self.tally.spend(self.image.size.unwrap_or(0)).await;
+        match self.holdings.registry.image_local(self.image.id)? {
+            Some(now) if now.manifest.is_none() => {
+                Err(Failure::Manifest("its manifest is not recorded".to_owned()))
+            }
+            Some(_) | None => Ok(Done::Again),
+        }
+    }
+
+    async fn make(&self, defective: Option<&Location>) -> Result<Done, Failure> {
+        if let Some(copy) = defective {
+            let aimed = self.aimed(copy.clone());
+            match self.is_sound(&aimed, self.named.of(&aimed)).await? {
+                Some(true) => return self.record(defective, Some(copy.clone()), None).await,
+                Some(false) => return self.clear(aimed).await,
+                None => {}
+            }
+        }
+        // What an earlier attempt has put, or what was moved there.
+        let (own, key) = (self.named.own(), self.image.id.to_string());
+        for url in own.urls(&key)? {
+            let found = self.aimed(self.named.location(url));
+            let Some(is_sound) = self.is_sound(&found, Arc::clone(own)).await? else {
+                continue;
+            };
+            let is_anothers =
+                |other: &Location| other.store != found.store && other.url == found.url;
+            let is_foreign = own.stat(&found.url).await?.foreign;
+            if self.image.locations.iter().any(is_anothers)
+                || is_foreign && !(is_sound && defective.is_some())
+            {
+                return Err(Failure::InTheWay);
+            }
+            return match is_sound {
+                true => self.adopt(defective, &found.url).await,
+                false => self.clear(found).await,
+            };
+        }
+        match discard_attempts(own.as_ref(), &key).await {
+            // The right to list them may be missing for good.
+            Ok(()) | Err(StoreError::Denied(_)) => {}
+            Err(error) => return Err(error.into()),
+        }
+        let made = self.named.location(self.fetch_into(own.as_ref()).await?);
+        if !is_planted("a new copy is not read back") {
+            // Its bytes were counted on their way there.
+            self.tally.credit(self.image.size.unwrap_or(0));
+            self.prove(&made, Arc::clone(own)).await?;
+        }
+        self.adopt(defective, &made.url).await
+    }
+
+    /// The same copy; where each node has its own, no other will do for it.
+    pub(super) fn aimed(&self, copy: Location) -> Location {
+        match self.roster.has_parts(&copy.store) && copy.holder().is_some() {
+            true => copy.exact(),
+            false => copy,
+        }
+    }
+
+    /// Has the reaper remove a defective object, so that a sound one can take its name. Its good chunks may be the only
+    /// ones, so all of the image has to be somewhere else first.
+    async fn clear(&self, defective: Location) -> Result<Done, Failure> {
+        if self.named.store.has_clones(&defective.url).await? {
+            return Err(StoreError::InUse.into());
+        }
+        if !self.is_whole_elsewhere().await
+            && !is_planted("a defective copy goes before its chunks are saved")
+        {
+            self.spool().await?;
+        }
+        self.record(None, None, Some(defective)).await?;
+        Ok(Done::Again)
+    }
+
+    async fn is_whole_elsewhere(&self) -> bool {
+        for (copy, store) in self.sources() {
+            if copy.defect().is_none() && self.prove(&copy, store).await.is_ok() {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Puts the image together on this node's own disk.
+    async fn spool(&self) -> Result<(), Failure> {
+        let spool = self.holdings.machine.spool(true).await?;
+        let spool = spool.ok_or(StoreError::Unsupported("there is no spool"))?;
+        for copy in self.spooled(spool.as_ref())? {
+            match self.is_sound(&copy, Arc::clone(&spool)).await? {
+                Some(true) => return Ok(()),
+                Some(false) => drop(objects::remove(spool.as_ref(), &copy.url).await?),
+                None => {}
+            }
+        }
+        let url = self.fetch_into(spool.as_ref()).await?;
+        self.prove(&in_spool(url), spool).await
+    }
+
+    /// Where the spool would have the image.
+    pub(super) fn spooled(&self, spool: &dyn Store) -> Result<Vec<Location>, StoreError> {
+        let urls = spool.urls(&self.image.id.to_string())?;
+        Ok(urls.into_iter().map(in_spool).collect())
+    }
+
+    async fn look(&self, copy: &Location, store: Arc<dyn Store>) -> Seen {
+        let mut look = Look::new(Arc::clone(&self.image), copy.clone(), store);
+        loop {
+            let before = look.offset;
+            let seen = look
+                .advance(&self.holdings, self.holdings.config.replicator.slice)
+                .await;
+            self.tally.spend(look.offset - before).await;
+            if let Some(seen) = seen {
+                return seen;
+            }
+        }
+    }
+
+    /// `None`: there is no such object.
+    async fn is_sound(
+        &self,
+        copy: &Location,
+        store: Arc<dyn Store>,
+    ) -> Result<Option<bool>, Failure> {
+        match self.look(copy, store).await {
+            Seen::Sound => Ok(Some(true)),
+            Seen::Defect(Defect::Missing, _) => Ok(None),
+            Seen::Defect(Defect::WrongSize | Defect::Corrupt, _) => Ok(Some(false)),
+            Seen::Defect(Defect::Unreadable, cause) => Err(unsound(copy, cause)),
+        }
+    }
+
+    async fn prove(&self, copy: &Location, store: Arc<dyn Store>) -> Result<(), Failure> {
+        match self.look(copy, store).await {
+            Seen::Sound => Ok(()),
+            Seen::Defect(_, cause) => Err(unsound(copy, cause)),
+        }
+    }
+
+    /// Records what lies at that URL as this node's copy. What clients have noted on the one that it replaces stays.
+    async fn adopt(&self, replaced: Option<&Location>, url: &str) -> Result<Done, Failure> {
+        let mut copy = self.named.location(url.to_owned());
+        for (key, value) in replaced.iter().flat_map(|replaced| &replaced.metadata) {
+            copy.metadata
+                .entry(key.clone())
+                .or_insert_with(|| value.clone());
+        }
+        self.record(replaced, Some(copy), None).await
+    }
+
+    /// Changes the record: `sound` takes the place of `struck`, and `discarded` is for the reaper.
+    async fn record(
+        &self,
+        struck: Option<&Location>,
+        sound: Option<Location>,
+        discarded: Option<Location>,
+    ) -> Result<Done, Failure> {
+        let (image, sound) = (&self.image, sound.map(|copy| copy.with_defect(None)));
+        let locations = image.locations_with(struck, sound);
+        let set = self
+            .holdings
+            .registry
+            .set_copies(image, locations, discarded);
+        match set.await {
+            Ok(()) => Ok(Done::Healed),
+            Err(Error::Rejected(Rejection::VersionConflict { .. } | Rejection::ImageNotFound)) => {
+                Ok(Done::Again)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+fn in_spool(url: String) -> Location {
+    Location {
+        url,
+        store: "spool".to_owned(),
+        metadata: [].into(),
+    }
+}
+
+fn unsound(copy: &Location, cause: String) -> Failure {
+    let place = match copy.holder() {
+        Some(node) => format!("on {node}"),
+        None => format!("in {}", copy.store),
+    };
+    Failure::Unsound(place, cause)
+}

@@ -1,0 +1,245 @@
+//! What this node is to do about one image in one store, from facts alone.
+//!
+//! No node gives orders. Each works out who is to hold the image, fetches a copy if it is one of them, and gives its own
+//! up if it is not and they all have theirs. Nodes that disagree for a while make a copy too many, never one too few.
+
+use glimpse_registry::image::{ImageId, Location};
+use glimpse_replication::planted::is_planted;
+
+use crate::workers::roster::Roster;
+
+/// What is known.
+pub(super) struct Facts<'a> {
+    pub(super) roster: &'a Roster,
+    pub(super) image: ImageId,
+    pub(super) store: &'a str,
+    /// Those in that store, as the record has them.
+    pub(super) copies: Vec<Location>,
+    /// How many the rules want there; `None`: none is about it.
+    pub(super) wanted: Option<usize>,
+    /// An object on this node's disk that is not among the copies.
+    pub(super) stray: Option<Location>,
+    /// This node has the image in its spool.
+    pub(super) is_spooled: bool,
+}
+
+/// What is to be done.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Errand {
+    /// See to it that there is a sound copy where this node writes, in place of that defective one if there is one.
+    Make(Option<Location>),
+    /// Name this node as the holder of a copy that has none, if it lies here.
+    Claim(Location),
+    /// Give up this node's object, if all of those are found sound.
+    Drop { own: Location, kept: Vec<Location> },
+    /// Strike a copy from the record that has left the cluster with its node.
+    Forget(Location),
+}
+
+/// `None`: nothing, or nothing yet.
+pub(super) fn errand(facts: &Facts) -> Option<Errand> {
+    match facts.roster.has_parts(facts.store) {
+        true => among_parts(facts),
+        false => in_one_place(facts),
+    }
+}
+
+/// In a store that is the same for all nodes.
+fn in_one_place(facts: &Facts) -> Option<Errand> {
+    let Facts { roster, copies, .. } = facts;
+    if copies.is_empty() {
+        let is_mine = facts.wanted.is_some() && roster.owns(facts.image);
+        return is_mine.then_some(Errand::Make(None));
+    }
+    let is_mine = |copy: &&Location| match copy.holder() {
+        Some(holder) if roster.is_present(holder) => roster.is_me(Some(holder)),
+        Some(_) | None => roster.owns(facts.image),
+    };
+    let mut defective = copies.iter().filter(|copy| copy.defect().is_some());
+    let copy = defective.find(|copy| facts.is_spooled || is_mine(copy))?;
+    Some(Errand::Make(Some(copy.clone())))
+}
+
+/// In a store of which each node has a part.
+fn among_parts(facts: &Facts) -> Option<Errand> {
+    let Facts { roster, copies, .. } = facts;
+    // Made while the node was alone. Until it has said so, nobody knows how many copies there are.
+    if let Some(copy) = copies.iter().find(|copy| copy.holder().is_none()) {
+        let matters = facts.wanted.is_some() || roster.members.iter().any(|one| one.is_draining);
+        let claim = (matters && copy.defect().is_none()).then(|| Errand::Claim(copy.clone()));
+        return claim.or_else(|| in_one_place(facts));
+    }
+    let held_by = |node: &str| copies.iter().find(|copy| copy.holder() == Some(node));
+    let sound_at = |node: &&str| held_by(node).filter(|copy| copy.defect().is_none());
+    let (me, holders) = (roster.me.as_deref()?, holders(facts));
+    let mine = held_by(me);
+    if holders.contains(&me) {
+        if sound_at(&me).is_none() {
+            return Some(Errand::Make(mine.cloned()));
+        }
+        let has_left = |copy: &&Location| copy.holder().and_then(|at| roster.member(at)).is_none();
+        let is_first = holders.iter().find(|node| sound_at(node).is_some()) == Some(&me);
+        let gone = copies.iter().find(has_left).filter(|_| is_first);
+        return gone.cloned().map(Errand::Forget);
+    }
+    // What lies here may be the last object that is right, and others fetch only what the record leads them to.
+    let is_recorded_right = mine.map_or(facts.stray.is_none(), |own| own.defect().is_none());
+    let is_needed = copies.iter().any(|copy| copy.defect().is_some())
+        && !holders.iter().any(|node| sound_at(node).is_some());
+    if is_needed && !is_recorded_right {
+        return Some(Errand::Make(mine.cloned()));
+    }
+    let own = mine.or(facts.stray.as_ref())?.clone().exact();
+    let kept = Vec::from_iter(
+        holders
+            .iter()
+            .filter_map(sound_at)
+            .cloned()
+            .map(Location::exact),
+    );
+    let is_enough = kept.len() >= facts.wanted.unwrap_or(1).max(holders.len())
+        || is_planted("a copy is given up before the others are made") && !kept.is_empty();
+    // Who has not told its disks may mount this node's.
+    let has_told = |node: &str| {
+        roster
+            .member(node)
+            .is_none_or(|one| one.disks.contains_key(facts.store))
+    };
+    let is_sure = has_told(me) && copies.iter().filter_map(Location::holder).all(has_told);
+    (is_enough && is_sure).then_some(Errand::Drop { own, kept })
+}
+
+/// The nodes that are to hold the image. Without a rule it stays with those who have it and stay.
+pub(super) fn holders<'a>(facts: &'a Facts) -> Vec<&'a str> {
+    let roster = facts.roster;
+    let stays = |node: &&str| roster.member(node).is_some_and(|one| !one.is_draining);
+    let staying = Vec::from_iter(
+        facts
+            .copies
+            .iter()
+            .filter_map(Location::holder)
+            .filter(stays),
+    );
+    if facts.wanted.is_none() && (facts.copies.is_empty() || !staying.is_empty()) {
+        return staying;
+    }
+    let mut best = roster.candidates(facts.image, facts.store);
+    best.truncate(facts.wanted.unwrap_or(1));
+    best
+}
+
+#[cfg(test)]
+mod tests {
+    use glimpse_registry::copies::HOLDER;
+
+    use super::*;
+    use crate::workers::roster::tests::roster;
+
+    /// Its holder's name, `-` for none; with `*` behind it a defective one.
+    fn copy(word: &str) -> Location {
+        let holder = Some(word.trim_end_matches('*')).filter(|name| *name != "-");
+        let location = Location {
+            url: "file:///images/1".to_owned(),
+            store: "local".to_owned(),
+            metadata: holder
+                .map(|name| (HOLDER.to_owned(), name.to_owned()))
+                .into_iter()
+                .collect(),
+        };
+        location.with_defect(word.contains('*').then_some("corrupt"))
+    }
+
+    fn told(errand: &Errand) -> String {
+        let name = |copy: &Location| copy.holder().unwrap_or("-").to_owned();
+        match errand {
+            Errand::Make(None) => "makes".to_owned(),
+            Errand::Make(Some(copy)) => format!("mends {}", name(copy)),
+            Errand::Claim(_) => "claims".to_owned(),
+            Errand::Drop { kept, .. } => {
+                format!("drops for {}", String::from_iter(kept.iter().map(name)))
+            }
+            Errand::Forget(copy) => format!("forgets {}", name(copy)),
+        }
+    }
+
+    /// What all nodes do with an image for which they rank as the alphabet has them, and that is `a`'s.
+    fn all_do(nodes: &str, copies: &str, wanted: Option<usize>, stray: bool) -> String {
+        let all = roster("a", "a b c d");
+        let mut images = (0_u128..).map(|number| ImageId(number.to_be_bytes()));
+        let is_it =
+            |id: &ImageId| all.owns(*id) && all.candidates(*id, "local") == ["a", "b", "c", "d"];
+        let image = images.find(is_it).unwrap();
+        let does = |me: &str| {
+            let errand = errand(&Facts {
+                roster: &roster(me, nodes),
+                image,
+                store: "local",
+                copies: copies.split_whitespace().map(copy).collect(),
+                wanted,
+                stray: stray.then(|| copy(me)),
+                is_spooled: false,
+            });
+            Some(format!("{me} {}", told(&errand?)))
+        };
+        let present = nodes.split(' ').filter(|word| !word.contains('?'));
+        Vec::from_iter(present.filter_map(|word| does(&word[..1]))).join(", ")
+    }
+
+    #[test]
+    fn each_node_does_its_part_and_none_gives_up_what_is_needed() {
+        #[rustfmt::skip]
+        let cases = [
+            // nodes     copies     wanted
+            ("a b c",    "a b",     Some(2), ""),
+            ("a b c",    "",        Some(2), "a makes, b makes"),
+            ("a b c",    "c",       Some(2), "a makes, b makes"),
+            ("a b c",    "c a",     Some(2), "b makes"),
+            ("a b c",    "c a b",   Some(2), "c drops for ab"),
+            ("a b c",    "c a b*",  Some(2), "b mends b"),
+            ("a b c",    "c* a b",  Some(2), "c drops for ab"),
+            // Absent, back again, removed.
+            ("a? b c",   "a b",     Some(2), "c makes"),
+            ("a? b c",   "a b c",   Some(2), ""),
+            ("b c",      "a b",     Some(2), "b forgets a, c makes"),
+            ("b c",      "a",       Some(2), "b makes, c makes"),
+            // Draining, with and without a rule, and where too few would be left.
+            ("a< b c",   "a b",     Some(2), "c makes"),
+            ("a< b c",   "a b c",   Some(2), "a drops for bc"),
+            ("a< b c",   "a",       None,    "b makes"),
+            ("a< b c",   "a b",     None,    "a drops for b"),
+            ("a< b c",   "a*",      None,    "a mends a, b makes"),
+            ("a< b",     "a b",     Some(2), ""),
+            ("a<",       "a",       None,    ""),
+            // Without a rule nothing moves.
+            ("a b c",    "c",       None,    ""),
+            ("a b c?",   "c",       None,    ""),
+            ("a b c",    "a b c",   None,    ""),
+            ("a b c",    "c*",      None,    "c mends c"),
+            // Whose it is, or whose disk that is, is not known.
+            ("a b",      "-",       Some(2), "a claims, b claims"),
+            ("a b",      "-",       None,    ""),
+            ("a b",      "-*",      Some(2), "a mends -"),
+            ("a b c d!", "a b c d", Some(2), ""),
+            // One place for all.
+            ("a= b= c",  "c",       Some(2), ""),
+            ("a= b= c",  "a b c",   Some(1), ""),
+            ("a= b= c",  "",        Some(2), "a makes"),
+            ("a= b=",    "b*",      None,    "b mends b"),
+            ("a= b=?",   "b*",      None,    "a mends b"),
+            ("a! b!",    "-*",      None,    "a mends -"),
+        ];
+        for (nodes, copies, wanted, expected) in cases {
+            let done = all_do(nodes, copies, wanted, false);
+            assert_eq!(done, expected, "{nodes} with {copies}, {wanted:?}");
+        }
+    }
+
+    #[test]
+    fn a_stray_goes_only_where_the_recorded_copies_are_all_there() {
+        assert_eq!(all_do("a b c", "a b", Some(2), true), "c drops for ab");
+        assert_eq!(all_do("a b c", "a", Some(2), true), "b makes");
+        assert_eq!(all_do("a b", "a*", None, true), "a mends a, b makes");
+        assert_eq!(all_do("a b", "", None, true), "");
+        assert_eq!(all_do("a= b=", "a", None, true), "");
+    }
+}

@@ -1,0 +1,144 @@
+//! The facts of an image's copies, and what is wrong with them for an operator who looks at the whole cluster.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use glimpse_registry::{
+    image::{Image, Location},
+    status::Status,
+};
+
+use super::decide::{self, Errand, Facts};
+use crate::{
+    app::App,
+    stores::healing::has_no_driver,
+    workers::{Finding, Report, StepError, holdings::Holdings, roster::Roster},
+};
+
+/// Records that are read in one go.
+const PAGE: usize = 256;
+
+/// Those of each store that has the image or is to have it; none while its copies must not be touched.
+pub(super) fn facts<'a>(
+    holdings: &'a Holdings,
+    roster: &'a Roster,
+    image: &'a Image,
+) -> Vec<Facts<'a>> {
+    let is_imported = image
+        .import
+        .as_ref()
+        .is_some_and(|import| import.task.is_some());
+    // Its store may be one that is here under another name, and a second location would be the same object.
+    let is_astray =
+        |at: &Location| holdings.stores.get(&at.store).is_none() && !has_no_driver(&at.url);
+    if !matches!(image.status, Status::Active | Status::Deactivated)
+        || is_imported
+        || image.locations.is_empty()
+        || image.locations.iter().any(is_astray)
+    {
+        return Vec::new();
+    }
+    let wanted = holdings.wanted(image);
+    let stores = image.locations.iter().map(|at| at.store.as_str());
+    let stores = BTreeSet::from_iter(stores.chain(wanted.keys().copied()));
+    let of_store = |store: &'a str| {
+        let named = holdings.writable(store)?;
+        // Before its nodes have told their disks, nobody knows whether they are the same.
+        if named.elsewhere.is_some() && !roster.has_parts(store) && !roster.is_shared(store) {
+            return None;
+        }
+        let stray = holdings
+            .tidings
+            .strays
+            .lock()
+            .get(&(image.id, store.to_owned()))
+            .cloned();
+        Some(Facts {
+            roster,
+            image: image.id,
+            store,
+            copies: image.copies().filter(|copy| copy.store == store).collect(),
+            wanted: wanted.get(store).copied(),
+            stray: stray.map(|url| named.location(url)),
+            is_spooled: false,
+        })
+    };
+    stores.into_iter().filter_map(of_store).collect()
+}
+
+pub(super) fn subject(image: impl std::fmt::Display, store: &str) -> String {
+    format!("image {image} in store {store}")
+}
+
+/// What a dry run says in place of an errand.
+pub(super) fn announce(subject: String, errand: &Errand) -> Finding {
+    let (wrong, remedy) = match errand {
+        Errand::Make(None) => ("a copy is wanted", "this node would make it"),
+        Errand::Make(Some(_)) => ("a copy is defective", "this node would make it anew"),
+        Errand::Claim(_) => (
+            "its holder is not known",
+            "this node would look whether it has it",
+        ),
+        Errand::Drop { .. } => (
+            "this node's copy is not wanted",
+            "it would go once the others are read and found sound",
+        ),
+        Errand::Forget(_) => (
+            "a holder has left",
+            "its copy would be struck from the record",
+        ),
+    };
+    Finding::new(subject, wrong, remedy)
+}
+
+fn shortfall(facts: &Facts) -> Option<(String, &'static str)> {
+    let Facts { roster, copies, .. } = facts;
+    let has_parts = roster.has_parts(facts.store);
+    let is_there =
+        |copy: &&Location| !has_parts || copy.holder().is_none_or(|node| roster.is_present(node));
+    let sound = copies
+        .iter()
+        .filter(is_there)
+        .filter(|copy| copy.defect().is_none())
+        .count();
+    let wanted = facts.wanted.unwrap_or(1);
+    let remedy = match has_parts {
+        false if wanted > 1 && sound > 0 => {
+            "more than one takes a cluster in which each node has its own directory"
+        }
+        true if decide::holders(facts).len() < wanted => "add nodes, or bring them back",
+        _ => "the replicator makes them, from any copy or cache that it reaches",
+    };
+    (sound < wanted).then(|| (format!("sound copies: {sound} of {wanted}"), remedy))
+}
+
+/// Images that are lost, or have fewer copies than they are to have.
+pub(crate) async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
+    let (holdings, view) = (Holdings::of(app), app.registry.read().await?);
+    let roster = holdings.roster(&view)?;
+    let (mut lost, mut short) = (Vec::new(), Vec::new());
+    for page in view.pages(PAGE) {
+        for image in page? {
+            if image.is_lost() && !image.is_deleted() {
+                let remedy = "unless a cache has it: put an object back from a backup, then `glimpse worker run replicator`";
+                lost.push(Finding::new(
+                    format!("image {}", image.id),
+                    "no sound copy is left",
+                    remedy,
+                ));
+                continue;
+            }
+            for facts in facts(&holdings, &roster, &image) {
+                let found = shortfall(&facts);
+                short.extend(found.map(|(wrong, remedy)| {
+                    Finding::new(subject(image.id, facts.store), wrong, remedy)
+                }));
+            }
+        }
+        for findings in [&mut lost, &mut short] {
+            findings.truncate(Report::MOST_FINDINGS);
+        }
+        tokio::task::yield_now().await;
+    }
+    lost.append(&mut short);
+    Ok(lost)
+}

@@ -1,0 +1,310 @@
+//! The nodes of a cluster as its workers see them: who is there, who is to be emptied, who has disks of its own, and
+//! so whose an image is.
+//!
+//! Each node says now and then in a note that it is there ([`Presence`]). Who has said nothing while this node has
+//! spoken [`BEATS`] times is absent. No clock is asked, and a node that is cut off takes nobody for absent.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use glimpse_registry::{
+    Error, Registry, View,
+    image::{ImageId, Timestamp},
+};
+use glimpse_replication::planted::is_planted;
+use serde::{Deserialize, Serialize};
+
+use super::{Progress, StepError, Worker, holdings::Holdings, notes};
+
+/// How often a node speaks within `workers.absence`.
+const BEATS: u32 = 4;
+
+/// Into so many shares the images are divided among the nodes.
+const SHARES: u8 = 64;
+
+/// What a node says of itself.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct Beat {
+    /// Another one each time.
+    time: Timestamp,
+    /// By store of files, the ids of its directories.
+    disks: BTreeMap<String, BTreeSet<String>>,
+}
+
+/// What another node said last, and how often this one has spoken since.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Silence {
+    last: Timestamp,
+    beats: u32,
+}
+
+/// One node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Member {
+    pub(crate) raft_id: u64,
+    pub(crate) name: String,
+    pub(crate) is_absent: bool,
+    pub(crate) is_draining: bool,
+    /// By store of files, the ids of its directories, as far as it has told them.
+    pub(crate) disks: BTreeMap<String, BTreeSet<String>>,
+}
+
+/// All of them. A node that is alone has none.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Roster {
+    /// The name of this one.
+    pub(crate) me: Option<String>,
+    pub(crate) members: Vec<Member>,
+}
+
+fn presence_key(raft_id: u64) -> String {
+    format!("{}/{raft_id}", Presence::NAME)
+}
+
+fn draining_key(raft_id: u64) -> String {
+    format!("draining/{raft_id}")
+}
+
+/// Has a node give its copies to the others, or ends that.
+pub(crate) async fn set_draining(registry: &Registry, raft_id: u64, is: bool) -> Result<(), Error> {
+    let note = is.then(|| "{}".to_owned());
+    registry.put_note(&draining_key(raft_id), note).await
+}
+
+fn beat_of(view: &View, raft_id: u64) -> Result<Beat, Error> {
+    let note = view.note(&presence_key(raft_id))?;
+    let beat = note.and_then(|note| serde_json::from_str(&note).ok());
+    Ok(beat.unwrap_or_default())
+}
+
+/// The share of the images that this one is in.
+pub(crate) fn share_of(image: ImageId) -> u8 {
+    blake3::hash(&image.0).as_bytes()[0] % SHARES
+}
+
+/// Rendezvous hashing (Thaler and Ravishankar, 1998): a node that comes or goes takes or leaves its own things, and
+/// moves no others. By name, so that a node gets the things of the one that it replaces.
+fn draw(thing: &[u8], node: &str) -> [u8; 32] {
+    let mut hasher = blake3::Hasher::new();
+    hasher
+        .update(thing)
+        .update(node.as_bytes())
+        .finalize()
+        .into()
+}
+
+impl Roster {
+    pub(crate) fn read(
+        view: &View,
+        me: Option<&str>,
+        silences: &BTreeMap<u64, Silence>,
+    ) -> Result<Self, Error> {
+        let mut members = Vec::new();
+        for node in view.cluster()?.live().filter(|_| me.is_some()) {
+            let Beat { time, disks } = beat_of(view, node.raft_id)?;
+            let silence = silences.get(&node.raft_id);
+            members.push(Member {
+                raft_id: node.raft_id,
+                name: node.name.clone(),
+                is_absent: silence.is_some_and(|was| was.last == time && was.beats >= BEATS),
+                is_draining: view.note(&draining_key(node.raft_id))?.is_some(),
+                disks,
+            });
+        }
+        let me = me.map(str::to_owned);
+        Ok(Self { me, members })
+    }
+
+    /// The member of that name; `None`: it has left.
+    pub(crate) fn member(&self, name: &str) -> Option<&Member> {
+        self.members.iter().find(|member| member.name == name)
+    }
+
+    /// Whether that is this node.
+    pub(super) fn is_me(&self, name: Option<&str>) -> bool {
+        name.is_some() && name == self.me.as_deref()
+    }
+
+    pub(crate) fn is_present(&self, name: &str) -> bool {
+        self.member(name).is_some_and(|member| !member.is_absent)
+    }
+
+    /// Whether this node sees to the image where any node could.
+    pub(super) fn owns(&self, image: ImageId) -> bool {
+        let present = self.members.iter().filter(|member| !member.is_absent);
+        let share = [share_of(image)];
+        let owner = present.max_by_key(|member| draw(&share, &member.name));
+        owner.is_none_or(|owner| self.is_me(Some(&owner.name)))
+    }
+
+    /// Whether two nodes are known to mount one directory of that store.
+    pub(crate) fn is_shared(&self, store: &str) -> bool {
+        let mut seen = BTreeSet::new();
+        let disks = self.members.iter().filter_map(|one| one.disks.get(store));
+        !disks.flatten().all(|disk| seen.insert(disk)) && !is_planted("a shared disk counts twice")
+    }
+
+    /// Whether each node has its own part of that store, so that there can be several copies in it.
+    pub(crate) fn has_parts(&self, store: &str) -> bool {
+        let mut members = self.members.iter();
+        members.any(|member| member.disks.contains_key(store)) && !self.is_shared(store)
+    }
+
+    /// The nodes that can be given the image in their part of that store, the best first.
+    pub(crate) fn candidates(&self, image: ImageId, store: &str) -> Vec<&str> {
+        let can =
+            |one: &&Member| !one.is_absent && !one.is_draining && one.disks.contains_key(store);
+        let mut names = Vec::from_iter(self.members.iter().filter(can).map(|one| &*one.name));
+        names.sort_by_cached_key(|name| Reverse(draw(&image.0, name)));
+        names
+    }
+}
+
+/// The worker that says that this node is there, and notes who does not.
+pub(crate) struct Presence {
+    holdings: Arc<Holdings>,
+    has_spoken: bool,
+}
+
+impl Presence {
+    /// `None`: this node is alone.
+    pub(crate) fn new(holdings: Arc<Holdings>) -> Option<Self> {
+        holdings.node.is_some().then_some(Self {
+            holdings,
+            has_spoken: false,
+        })
+    }
+
+    async fn speak(&self) -> Result<(), Error> {
+        let (registry, mut disks) = (&self.holdings.registry, BTreeMap::new());
+        for (name, named) in &self.holdings.stores.by_name {
+            if named.elsewhere.is_some() {
+                disks.insert(name.clone(), self.holdings.machine.disks(name).await);
+            }
+        }
+        disks.retain(|_, ids| !ids.is_empty());
+        let time = registry.time();
+        notes::write(
+            registry,
+            &presence_key(registry.node()),
+            &Beat { time, disks },
+        )
+        .await
+    }
+
+    fn listen(&self) -> Result<(), Error> {
+        let view = self.holdings.registry.read_local();
+        let mut silences = self.holdings.tidings.silences.lock();
+        let mut now = BTreeMap::new();
+        for node in view.cluster()?.live() {
+            let last = beat_of(&view, node.raft_id)?.time;
+            let before = silences.get(&node.raft_id).filter(|was| was.last == last);
+            let beats = before.map_or(0, |was| was.beats.saturating_add(1));
+            if beats == BEATS {
+                tracing::warn!(
+                    peer.name = node.name,
+                    "a node is absent: others take its work over"
+                );
+            }
+            now.insert(node.raft_id, Silence { last, beats });
+        }
+        *silences = now;
+        Ok(())
+    }
+}
+
+impl Worker for Presence {
+    const NAME: &'static str = "presence";
+    const CAN_PAUSE: bool = false;
+    const ONLY_READS: bool = true;
+
+    async fn step(&mut self) -> Result<Progress, StepError> {
+        self.has_spoken = false;
+        // Programs of before say nothing, and would all be absent.
+        if self.holdings.registry.has_upkeep()? {
+            match self.speak().await {
+                // That there is no leader others have said.
+                Err(Error::Unavailable(_)) => return Ok(Progress::Idle),
+                spoken => spoken?,
+            }
+            self.listen()?;
+            self.has_spoken = true;
+        }
+        Ok(Progress::Idle)
+    }
+
+    async fn wait(&mut self) {
+        let config = &self.holdings.config;
+        let pause = match self.has_spoken {
+            true => config.absence / BEATS,
+            false => config.first_backoff.min(config.absence / BEATS),
+        };
+        tokio::time::sleep(pause).await;
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// As `me` sees nodes with a disk each. After a name: `?` absent, `<` draining, `=` on the shared disk, `!` without.
+    pub(in crate::workers) fn roster(me: &str, nodes: &str) -> Roster {
+        let member = |word: &str| {
+            let name = word.trim_end_matches(['?', '<', '=', '!']);
+            let disk = if word.contains('=') { "shared" } else { name };
+            let disks = ("local".to_owned(), [disk.to_owned()].into());
+            Member {
+                raft_id: 0,
+                name: name.to_owned(),
+                is_absent: word.contains('?'),
+                is_draining: word.contains('<'),
+                disks: BTreeMap::from_iter((!word.contains('!')).then_some(disks)),
+            }
+        };
+        Roster {
+            me: Some(me.to_owned()),
+            members: nodes.split(' ').map(member).collect(),
+        }
+    }
+
+    fn images() -> impl Iterator<Item = ImageId> {
+        (0..4000_u128).map(|number| ImageId(number.to_be_bytes()))
+    }
+
+    #[test]
+    fn a_node_that_comes_takes_its_share_of_the_copies_and_no_other_copy_moves() {
+        let (three, four) = (roster("a", "a b c"), roster("a", "a b c d"));
+        let mut taken = 0;
+        for image in images() {
+            let before = &three.candidates(image, "local")[..2];
+            let after = &four.candidates(image, "local")[..2];
+            assert!(
+                after
+                    .iter()
+                    .all(|node| *node == "d" || before.contains(node))
+            );
+            taken += usize::from(after.contains(&"d"));
+        }
+        assert!((1850..2150).contains(&taken), "{taken}");
+    }
+
+    #[test]
+    fn each_image_has_one_owner_among_those_who_are_there() {
+        let rosters = ["a", "c", "d"].map(|me| roster(me, "a b? c d<"));
+        for image in images() {
+            assert_eq!(rosters.iter().filter(|one| one.owns(image)).count(), 1);
+            assert!(Roster::default().owns(image));
+        }
+    }
+
+    #[test]
+    fn a_store_has_parts_unless_two_nodes_mount_one_directory_or_none_has_told() {
+        for (nodes, has_parts) in [("a b c!", true), ("a= b= c", false), ("a! b!", false)] {
+            assert_eq!(roster("a", nodes).has_parts("local"), has_parts, "{nodes}");
+        }
+    }
+}

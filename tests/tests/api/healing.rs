@@ -1,0 +1,277 @@
+//! What the auditors find is healed, and what cannot be is said; orphans go, unless there are too many.
+
+use std::{fs, path::PathBuf};
+
+use bytes::Bytes;
+use glimpse_tests::{Node, Persona, Setup, eventually, random_bytes};
+use serde_json::{Value, json};
+
+const MIB: usize = 1 << 20;
+
+/// Workers that take no time between their looks.
+pub(crate) fn brisk(setup: Setup) -> Setup {
+    setup
+        .set("workers.first_backoff", "50ms")
+        .set("workers.max_backoff", "500ms")
+        .set("workers.quarantine", "1s")
+        .set("workers.reaper.interval", "50ms")
+        .set("workers.reaper.max_backoff", "1s")
+        .set("workers.store_auditor.second_look", "50ms")
+        .set("workers.store_auditor.checkpoint_interval", "50ms")
+        .set("workers.replicator.poll", "50ms")
+}
+
+/// With `[[placement]]` rules.
+pub(crate) fn placing(setup: Setup, rules: Value) -> Setup {
+    setup.set("placement", toml::Value::try_from(rules).unwrap())
+}
+
+/// Each image is in both of two stores.
+fn two_stores() -> Setup {
+    let rules = json!([{"store": "local"}, {"store": "second"}]);
+    placing(brisk(Setup::new().more_stores("second")), rules)
+}
+
+/// A new image, and its two files once they are recorded.
+async fn twice(node: &Node, data: &Bytes) -> (String, [PathBuf; 2]) {
+    let id = node.client().active(json!({}), data.clone()).await;
+    shows(node, &id, "stores", json!("local,second")).await;
+    let files = [node.images(), node.folder().join("second")].map(|folder| folder.join(&id));
+    (id, files)
+}
+
+async fn shows(node: &Node, id: &str, field: &str, value: Value) {
+    eventually(&format!("{field} of {id} is {value}"), async || {
+        (node.client().show(id).await.expect(200).json()[field] == value).then_some(())
+    })
+    .await;
+}
+
+pub(crate) async fn holds(file: &PathBuf, data: &Bytes) {
+    eventually(&format!("{file:?} is sound"), async || {
+        fs::read(file).ok().filter(|found| found == data)
+    })
+    .await;
+}
+
+pub(crate) fn rot(file: &PathBuf, at: usize) {
+    let mut data = fs::read(file).unwrap();
+    data[at] ^= 1;
+    fs::write(file, data).unwrap();
+}
+
+async fn order(node: &Node, words: &str) -> String {
+    let told = node.command(&Vec::from_iter(words.split(' '))).await;
+    assert_eq!(told.code, Some(0), "{words}: {}", told.stderr);
+    told.stdout
+}
+
+#[tokio::test]
+async fn lost_cut_and_rotten_copies_are_made_anew_even_where_both_have_rotted() {
+    let (node, data) = (two_stores().start().await, random_bytes(2 * MIB + 1, 1));
+    let image = async || twice(&node, &data).await.1;
+    let (lost, cut, rotten, both) = tokio::join!(image(), image(), image(), image());
+    fs::remove_file(&lost[0]).unwrap();
+    fs::write(&cut[1], &data[..MIB]).unwrap();
+    rot(&rotten[0], MIB);
+    rot(&both[0], 0);
+    rot(&both[1], 2 * MIB);
+    order(&node, "worker run store-auditor").await;
+    for file in [lost, cut, rotten, both].as_flattened() {
+        holds(file, &data).await;
+    }
+    eventually("the doctor finds nothing", async || {
+        (node.command(&["doctor"]).await.code == Some(0)).then_some(())
+    })
+    .await;
+    eventually("an empty spool", async || {
+        let spooled = fs::read_dir(node.data().join("spool")).ok()?;
+        (spooled.count() == 0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_sole_copy_is_made_anew_from_the_cache() {
+    let (node, data) = (
+        brisk(Setup::new()).start().await,
+        random_bytes(2 * MIB + 1, 2),
+    );
+    let id = node.client().active(json!({}), data.clone()).await;
+    node.client().download(&id).await.expect(200);
+    let file = node.images().join(&id);
+    fs::remove_file(&file).unwrap();
+    order(&node, "worker run store-scanner").await;
+    holds(&file, &data).await;
+    rot(&file, MIB);
+    order(&node, "worker run store-auditor").await;
+    holds(&file, &data).await;
+    shows(&node, &id, "os_glance_data_error", Value::Null).await;
+}
+
+#[tokio::test]
+async fn an_image_without_a_sound_copy_tells_its_owner_and_keeps_what_is_left_until_one_is_put_back()
+ {
+    let node = brisk(Setup::trusted()).start().await;
+    let (owner, other) = (Persona::member("p"), Persona::member("q"));
+    let (owner, other, data) = (
+        node.client_of(&owner),
+        node.client_of(&other),
+        random_bytes(MIB, 3),
+    );
+    let id = owner
+        .active(json!({"visibility": "community"}), data.clone())
+        .await;
+    let file = node.images().join(&id);
+    rot(&file, 7);
+    let rotten = fs::read(&file).unwrap();
+    order(&node, "worker run store-auditor").await;
+    node.worker("replicator", |status| status["report"]["quarantined"] == 1)
+        .await;
+    let seen = owner.show(&id).await.expect(200).json();
+    let why = "No sound copy of the data is left: corrupt in store local";
+    assert_eq!(
+        (&seen["status"], &seen["os_glance_data_error"]),
+        (&json!("active"), &json!(why))
+    );
+    assert!(
+        !other
+            .show(&id)
+            .await
+            .expect(200)
+            .text()
+            .contains("os_glance")
+    );
+    assert!(fs::read(&file).unwrap() == rotten);
+    let doctor = node.command(&["doctor", "copies"]).await;
+    assert!(
+        doctor.code == Some(1) && doctor.stdout.contains(&id),
+        "{}",
+        doctor.stdout
+    );
+
+    fs::write(&file, &data).unwrap();
+    order(&node, "worker run replicator").await;
+    eventually("the mark is gone", async || {
+        (!owner.show(&id).await.text().contains("os_glance")).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn rules_place_the_images_that_they_select_and_a_dry_run_only_says_so() {
+    let rules = json!([{"store": "second", "properties": {"tier": "gold"}}]);
+    let node = placing(brisk(Setup::new().more_stores("second")), rules)
+        .start()
+        .await;
+    order(&node, "worker set replicator dry_run=true").await;
+    let plain = node.client().active(json!({}), "plain").await;
+    let gold = node.client().active(json!({"tier": "gold"}), "gold").await;
+    node.worker("replicator", |status| {
+        status["report"]["findings"].to_string().contains(&gold)
+    })
+    .await;
+    assert!(node.files_of("second").is_empty());
+
+    order(&node, "worker set replicator dry_run=").await;
+    shows(&node, &gold, "stores", json!("local,second")).await;
+    assert_eq!(node.client().show(&plain).await.field("stores"), "local");
+    assert_eq!(node.files_of("second").len(), 1);
+}
+
+#[tokio::test]
+async fn clients_neither_see_nor_set_what_is_known_of_a_copy() {
+    let node = Setup::new()
+        .set("api.show_multiple_locations", true)
+        .start()
+        .await;
+    let id = node.client().active(json!({}), "data").await;
+    let mut locations = node.client().show(&id).await.json()["locations"].take();
+    let before = locations.clone();
+    locations[0]["metadata"]["os_glance_defect"] = json!("missing");
+    locations[0]["metadata"]["os_glance_url@other"] = json!("file:///etc/passwd");
+    let seen = node
+        .client()
+        .replace(&id, "locations", locations)
+        .await
+        .expect(200)
+        .json();
+    assert_eq!(
+        (&seen["locations"], &seen["os_glance_data_error"]),
+        (&before, &Value::Null)
+    );
+}
+
+#[tokio::test]
+async fn when_too_much_looks_orphaned_nothing_goes_until_that_is_confirmed() {
+    let setup = brisk(Setup::new())
+        .set("workers.reaper.max_orphans", 2)
+        .set("workers.reaper.orphan_grace", "1ms");
+    let node = setup.start().await;
+    let refused = node.command(&["worker", "confirm", "reaper"]).await;
+    assert!(
+        refused.stderr.contains("waits for no confirmation"),
+        "{}",
+        refused.stderr
+    );
+    let passes = |status: &Value| status["report"]["passes"].as_u64().unwrap();
+    let searches_twice = async || {
+        for _ in 0..2 {
+            let before = passes(&node.worker("reaper", |_| true).await);
+            order(&node, "worker run reaper").await;
+            node.worker("reaper", |status| passes(status) > before)
+                .await;
+        }
+    };
+    node.client().active(json!({}), "data").await;
+    for _ in 0..3 {
+        let id = node.client().created(json!({})).await;
+        node.client().remove(&id).await.expect(204);
+        fs::write(node.images().join(id), "another cloud's").unwrap();
+    }
+    searches_twice().await;
+    assert_eq!(node.stored_files().len(), 4);
+    node.logs("too much looks orphaned").await;
+    let doctor = node.command(&["doctor", "orphans"]).await;
+    assert!(
+        doctor.code == Some(1) && doctor.stdout.contains("3 of 4 objects"),
+        "{}",
+        doctor.stdout
+    );
+
+    order(&node, "worker confirm reaper").await;
+    node.keeps(1).await;
+}
+
+#[tokio::test]
+async fn a_dry_reaper_names_what_it_would_remove_and_what_is_overdue() {
+    for (overdue, expected) in [("1h", "would remove it"), ("1ms", "overdue for removal")] {
+        let node = brisk(Setup::new())
+            .set("workers.reaper.overdue", overdue)
+            .start()
+            .await;
+        order(&node, "worker set reaper dry_run=true").await;
+        let id = node.client().active(json!({}), "data").await;
+        node.client().remove(&id).await.expect(204);
+        let tells = |status: &Value| status["report"]["findings"].to_string().contains(expected);
+        assert_eq!(node.worker("reaper", tells).await["report"]["backlog"], 1);
+        assert_eq!(node.stored_files().len(), 1);
+        order(&node, "worker set reaper dry_run=").await;
+        node.keeps(0).await;
+    }
+}
+
+#[tokio::test]
+async fn a_rule_that_cannot_hold_is_refused_by_its_key() {
+    for (rule, key) in [
+        (json!({"store": "nowhere"}), "placement[0].store"),
+        (
+            json!({"store": "local", "copies": 0}),
+            "placement[0].copies",
+        ),
+        (json!({"store": "local", "copeis": 2}), "copeis"),
+    ] {
+        let refusal = placing(Setup::new(), json!([rule])).refused().await;
+        assert!(refusal.output.contains(key), "{}", refusal.output);
+    }
+}

@@ -1,0 +1,218 @@
+//! A cluster with nothing but local disks keeps two copies of each image, while nodes are lost, come and leave.
+
+use std::{collections::BTreeSet, fs};
+
+use bytes::Bytes;
+use glimpse_tests::{Node, Setup, eventually, free_port, random_bytes};
+use serde_json::json;
+
+use crate::{
+    cluster::{self, patient, start_each},
+    healing::{brisk, holds, placing, rot},
+    membership::{join, member, named},
+};
+
+const MIB: usize = 1 << 20;
+
+type Images = Vec<(String, Bytes)>;
+
+fn twice(setup: Setup) -> Setup {
+    let setup = brisk(patient(setup)).set("workers.duty_lease", "2s");
+    placing(setup, json!([{"store": "local", "copies": 2}]))
+}
+
+/// So many, through each node in turn.
+async fn upload(nodes: &[Node], count: usize) -> Images {
+    let mut images = Vec::new();
+    for (number, node) in nodes.iter().cycle().take(count).enumerate() {
+        let data = random_bytes(
+            if number == 0 {
+                2 * MIB + 1
+            } else {
+                1000 + number
+            },
+            number as u64,
+        );
+        images.push((node.client().active(json!({}), data.clone()).await, data));
+    }
+    images
+}
+
+fn held_by(node: &Node) -> BTreeSet<String> {
+    let name = |file: std::path::PathBuf| file.file_name().unwrap().to_str().unwrap().to_owned();
+    node.stored_files().into_iter().map(name).collect()
+}
+
+/// Waits until those nodes have so many sound copies of each image and nothing else, and none has anything left to do.
+async fn settled(nodes: &[Node], images: &Images, copies: usize) {
+    eventually(&format!("{copies} copies of each image"), async || {
+        for node in nodes {
+            let is_well = node
+                .admin()
+                .call("POST", "/doctor/copies")
+                .send()
+                .await
+                .json()["well"]
+                == true;
+            let backlog = &node.worker("replicator", |_| true).await["report"]["backlog"];
+            (is_well && backlog == 0).then_some(())?;
+        }
+        let is_kept = |(id, data): &(String, Bytes)| {
+            let sound =
+                |node: &&Node| fs::read(node.images().join(id)).is_ok_and(|found| found == *data);
+            nodes.iter().filter(sound).count() == copies
+        };
+        let files: usize = nodes.iter().map(|node| held_by(node).len()).sum();
+        (images.iter().all(is_kept) && files == copies * images.len()).then_some(())
+    })
+    .await;
+}
+
+/// Each node gives each image, as soon as the cluster has a leader.
+async fn are_served(nodes: &[Node], images: &Images) {
+    for node in nodes {
+        for (id, data) in images {
+            let client = node.client();
+            eventually("a leader", async || {
+                (client.show(id).await.status == 200).then_some(())
+            })
+            .await;
+            assert!(client.download(id).await.expect(200).body == *data);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_is_destroyed_with_its_disk_and_replaced_and_no_image_is_ever_missed() {
+    let setup = || twice(Setup::new()).set("workers.absence", "3s");
+    let mut nodes = start_each(3, setup).await;
+    let images = upload(&nodes, 18).await;
+    settled(&nodes, &images, 2).await;
+
+    let mut destroyed = nodes.pop().unwrap();
+    destroyed.kill();
+    assert!(!held_by(&destroyed).is_empty());
+    fs::remove_dir_all(destroyed.data()).unwrap();
+    are_served(&nodes, &images).await;
+    settled(&nodes, &images, 2).await;
+
+    let door = member(&nodes[0], "node-0").await;
+    nodes.push(join(named(setup(), "node-2").0, &door, &["--replace"]).await);
+    eventually("the new node is being filled", async || {
+        (!held_by(&nodes[2]).is_empty()).then_some(())
+    })
+    .await;
+    are_served(&nodes, &images).await;
+    settled(&nodes, &images, 2).await;
+
+    for (id, _) in &images {
+        nodes[1].client().remove(id).await.expect(204);
+    }
+    for node in &nodes {
+        node.keeps(0).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_that_rots_on_one_node_is_made_anew_from_another() {
+    let nodes = start_each(2, || twice(Setup::new())).await;
+    let images = upload(&nodes, 2).await;
+    settled(&nodes, &images, 2).await;
+    for (node, (id, data)) in nodes.iter().zip(&images) {
+        let file = node.images().join(id);
+        rot(&file, 0);
+        node.command(&["worker", "run", "store-auditor"]).await;
+        holds(&file, data).await;
+    }
+    settled(&nodes, &images, 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drained_node_gives_its_copies_to_the_others_and_can_leave() {
+    for copies in [1, 2] {
+        let setup = || match copies {
+            1 => brisk(patient(Setup::new())).set("workers.duty_lease", "2s"),
+            _ => twice(Setup::new()),
+        };
+        let mut nodes = start_each(3, setup).await;
+        let images = upload(&nodes, 12).await;
+        settled(&nodes, &images, copies).await;
+        let drained = nodes[0].command(&["cluster", "drain", "node-2"]).await;
+        assert!(
+            drained
+                .stdout
+                .ends_with("node-2 holds no copies: it can be removed\n"),
+            "{}",
+            drained.stderr
+        );
+        nodes[2].keeps(0).await;
+        let removed = nodes[0].command(&["cluster", "remove", "node-2"]).await;
+        assert_eq!(removed.code, Some(0), "{}", removed.stderr);
+        nodes.pop().unwrap().kill();
+        settled(&nodes, &images, copies).await;
+        are_served(&nodes, &images).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_node_had_alone_is_copied_to_who_joins_and_is_not_drained_below_the_rule() {
+    let mut first = twice(Setup::new()).set("node.name", "one").start().await;
+    let images = upload(std::slice::from_ref(&first), 3).await;
+    first.stop().await;
+    let address = format!("127.0.0.1:{}", free_port());
+    first.configure("cluster.listen", address.as_str());
+    first.restart().await;
+    let second = join(
+        named(twice(Setup::new()), "two").0,
+        &format!("one@{address}"),
+        &[],
+    )
+    .await;
+    let nodes = [first, second];
+    settled(&nodes, &images, 2).await;
+
+    let told = nodes[1]
+        .command(&["cluster", "drain", "one", "--no-wait"])
+        .await;
+    assert!(
+        told.stdout
+            .contains("needs 2 nodes in store local, and 1 are left"),
+        "{}",
+        told.stdout
+    );
+    nodes[1]
+        .command(&["cluster", "drain", "one", "--cancel"])
+        .await;
+    settled(&nodes, &images, 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_directory_that_all_nodes_mount_is_one_copy_and_no_drain_takes_it_away() {
+    let shared = tempfile::tempdir().unwrap();
+    let nodes = start_each(3, || twice(cluster::setup(shared.path()))).await;
+    let images = upload(&nodes, 6).await;
+    eventually("the doctor knows that it is one directory", async || {
+        let told = nodes[0].command(&["doctor", "copies"]).await.stdout;
+        told.contains("each node has its own directory")
+            .then_some(())
+    })
+    .await;
+    let drained = nodes[0].command(&["cluster", "drain", "node-2"]).await;
+    assert!(
+        drained.stdout.ends_with("it can be removed\n"),
+        "{}",
+        drained.stderr
+    );
+    for node in &nodes {
+        let passes = |status: &serde_json::Value| status["report"]["passes"].as_u64();
+        let before = passes(&node.worker("replicator", |_| true).await);
+        node.command(&["worker", "run", "replicator"]).await;
+        let status = node
+            .worker("replicator", |status| passes(status) > before)
+            .await;
+        assert_eq!(status["report"]["found"], 0);
+    }
+    for (id, data) in &images {
+        assert!(fs::read(shared.path().join("images").join(id)).unwrap() == *data);
+    }
+}

@@ -1,0 +1,155 @@
+//! Copies on real servers are made, audited and healed by a cluster whose nodes are killed meanwhile.
+
+use std::{fs, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use glimpse_tests::{Node, eventually, free_port, random_bytes};
+use serde_json::{Value, json};
+
+use crate::{
+    place::Place,
+    rig::{MIB, large, setup, small},
+};
+
+/// Whether a whole audit, begun now, finds each of so many copies sound.
+async fn are_sound(nodes: &[Node], copies: u64) -> bool {
+    let mut sound = 0;
+    for node in nodes {
+        let passes = |status: &Value| status["report"]["passes"].as_u64();
+        let before = passes(&node.worker("store-auditor", |_| true).await);
+        node.admin()
+            .call("POST", "/workers/store-auditor/run")
+            .send()
+            .await
+            .expect(200);
+        let status = node
+            .worker("store-auditor", |status| passes(status) > before)
+            .await;
+        let pass = &status["report"]["details"]["last_pass"];
+        let doctor = node.admin().call("POST", "/doctor/copies").send().await;
+        if pass["defective"] != 0 || doctor.json()["well"] != true {
+            return false;
+        }
+        sound += pass["sound"].as_u64().unwrap();
+    }
+    sound == copies
+}
+
+/// Kills nodes at moments that chance chooses, and starts them again.
+async fn kill_at_random(nodes: &mut [Node], times: usize) {
+    for _ in 0..times {
+        let (node, after) = (
+            rand::random_range(0..nodes.len()),
+            rand::random_range(0..700),
+        );
+        println!("node {node} is killed after {after} ms");
+        tokio::time::sleep(Duration::from_millis(after)).await;
+        nodes[node].kill();
+        nodes[node].restart().await;
+    }
+}
+
+async fn becomes_sound(nodes: &[Node], copies: u64) {
+    // The servers share the machine: each of these has the patience of one wait.
+    for node in nodes {
+        node.worker("replicator", |status| status["report"]["backlog"] == 0)
+            .await;
+    }
+    eventually("all copies are sound", async || {
+        are_sound(nodes, copies).await.then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
+    let (places, ports) = (Place::all().await, [free_port(), free_port(), free_port()]);
+    let stores = places.iter().map(|place| place.kind).chain(["local"]);
+    let rules = Value::from_iter(stores.map(|store| json!({"store": store})));
+    let start = |number| {
+        setup(&places)
+            .set("placement", toml::Value::try_from(&rules).unwrap())
+            .set("registry.election_ticks", 30)
+            .set("workers.duty_lease", "4s")
+            .set("workers.quarantine", "1s")
+            .set("workers.reaper.sweep_interval", "2s")
+            .set("workers.reaper.orphan_grace", "1s")
+            .set("workers.replicator.poll", "100ms")
+            .set("workers.store_auditor.reads_per_second", 1000)
+            .set("workers.store_auditor.second_look", "100ms")
+            .set("workers.store_auditor.checkpoint_interval", "100ms")
+            .member(&ports, number)
+            .start()
+    };
+    let mut nodes = join_all([0, 1, 2].map(start)).await;
+    let mut images = Vec::new();
+    for data in [
+        large(),
+        small(),
+        random_bytes(MIB + 1, 1),
+        small(),
+        Bytes::new(),
+    ] {
+        images.push((
+            nodes[0].client().active(json!({}), data.clone()).await,
+            data,
+        ));
+    }
+    let deleted = nodes[0].client().created(json!({})).await;
+    nodes[0].client().remove(&deleted).await.expect(204);
+    kill_at_random(&mut nodes, 2).await;
+    becomes_sound(&nodes, 4 * 5).await;
+
+    // Each of four images keeps one copy, each in another store, and has a lost, a cut and a rotten one.
+    let spoiled = |number: usize, store: usize| {
+        let data = &images[number].1;
+        match (number + store) % 4 {
+            0 => Some(data.clone()),
+            1 => None,
+            2 => Some(data.slice(1..)),
+            _ => Some(random_bytes(data.len(), 2)),
+        }
+    };
+    nodes[0].command(&["worker", "pause", "replicator"]).await;
+    for (number, (id, data)) in images.iter().enumerate().take(4) {
+        for (store, place) in places.iter().enumerate() {
+            let left = spoiled(number, store);
+            if left.as_ref() != Some(data) {
+                place.remove(id).await;
+                if let Some(left) = left {
+                    place.put(id, &left).await;
+                }
+            }
+        }
+        let mut files = nodes.iter().map(|node| node.images().join(id));
+        let file = files.find(|file| file.exists()).unwrap();
+        match spoiled(number, 3) {
+            Some(left) => fs::write(file, left).unwrap(),
+            None => fs::remove_file(file).unwrap(),
+        }
+    }
+    let orphan = nodes[1].images().join(&deleted);
+    fs::write(&orphan, "left").unwrap();
+    let mut found = 0;
+    for node in &nodes {
+        node.audit().await;
+        found += node.metric("audit_defective_copies").await as usize;
+    }
+    assert_eq!(found, 4 * 3);
+
+    nodes[0].command(&["worker", "resume", "replicator"]).await;
+    kill_at_random(&mut nodes, 4).await;
+    becomes_sound(&nodes, 4 * 5).await;
+    eventually("the orphan is gone", async || {
+        (!orphan.exists()).then_some(())
+    })
+    .await;
+    for (id, data) in &images {
+        assert!(nodes[2].client().download(id).await.expect(200).body == *data);
+        nodes[2].client().remove(id).await.expect(204);
+    }
+    // Nothing is left of what the kills broke off.
+    join_all(places.iter().map(Place::empties)).await;
+}
