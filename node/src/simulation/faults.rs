@@ -232,6 +232,7 @@ impl World {
     fn put_in_place_of(&mut self, id: u64, works: bool) {
         let name = self.hosts[&id].node.name.clone();
         if works {
+            self.lose_disks(id, false);
             self.faults.leaving.push(id);
         } else {
             self.take_away(id);
@@ -257,7 +258,14 @@ impl World {
         }
     }
 
+    fn lose_disks(&self, id: u64, are_gone: bool) {
+        if let Some(estate) = &self.shared.estate {
+            estate.lose(&self.shared, id, are_gone);
+        }
+    }
+
     fn take_away(&mut self, id: u64) {
+        self.lose_disks(id, true);
         if let Some(mut host) = self.hosts.remove(&id) {
             host.power_cut(&self.shared, &mut self.rng);
         }

@@ -21,7 +21,7 @@ use glimpse_replication::{
 use rand::{Rng as _, RngExt as _, rngs::StdRng};
 use tokio::{task::JoinSet, time::Instant};
 
-use super::{uploads, workers, world::Shared};
+use super::{healing, uploads, workers, world::Shared};
 
 /// How long uploads and duties last without a sign of life.
 pub(super) const LEASE: Duration = Duration::from_secs(1);
@@ -146,9 +146,13 @@ impl Host {
         let (registry, group) = Registry::start_driven(&settings, seams, store)?;
         let mut tasks = JoinSet::new();
         tasks.spawn(workers::steward(registry.clone(), self.node.clone()));
-        tasks.spawn(workers::reaper(registry.clone(), Arc::clone(shared)));
-        let uploader = uploads::Uploader::new(registry.clone(), Arc::clone(shared), rng);
-        tasks.spawn(uploader.run());
+        if let Some(estate) = &shared.estate {
+            healing::start(&mut tasks, shared, estate, &registry, &self.node.name);
+        } else {
+            tasks.spawn(workers::reaper(registry.clone(), Arc::clone(shared)));
+            let uploader = uploads::Uploader::new(registry.clone(), Arc::clone(shared), rng);
+            tasks.spawn(uploader.run());
+        }
         shared
             .doors
             .lock()

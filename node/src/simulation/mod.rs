@@ -7,6 +7,7 @@
 
 mod clients;
 mod faults;
+mod healing;
 mod host;
 mod network;
 mod uploads;
@@ -41,20 +42,24 @@ struct Summary {
 
 /// Runs one cluster. A promise that is broken is a panic.
 fn simulate(seed: u64) -> Summary {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .build()
-        .unwrap();
-    runtime.block_on(async {
-        let mut world = World::new(seed);
+    on_paused_time(async {
+        let mut world = World::with(seed, None);
         world.run().await;
         world.settle().await;
         verdict::judge(&mut world)
     })
 }
 
-/// The same; `None`: a promise was broken.
+/// On time that passes only when nobody has anything to do.
+fn on_paused_time<T>(run: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build();
+    runtime.unwrap().block_on(run)
+}
+
+/// One cluster; `None`: a promise was broken.
 fn keeps_its_promises(seed: u64) -> Option<Summary> {
     catch_unwind(AssertUnwindSafe(|| simulate(seed))).ok()
 }
@@ -76,17 +81,16 @@ fn with_each<T: Sync, R: Send>(all: &[T], run: impl Fn(&T) -> R + Sync) -> Vec<R
 }
 
 /// The seeds to run: one that was asked for, so many from it on, or a few.
-fn seeds() -> Vec<u64> {
-    const FEW: u64 = 8;
+fn seeds(few: u64) -> Vec<u64> {
     let first = number_from("GLIMPSE_SEED");
-    let count = number_from("GLIMPSE_SEEDS").unwrap_or(if first.is_some() { 1 } else { FEW });
+    let count = number_from("GLIMPSE_SEEDS").unwrap_or(if first.is_some() { 1 } else { few });
     let first = first.unwrap_or(1);
     (first..first + count).collect()
 }
 
 #[test]
 fn clusters_keep_their_promises_whatever_fails() {
-    let (seeds, began) = (seeds(), Instant::now());
+    let (seeds, began) = (seeds(8), Instant::now());
     let failed = Mutex::new(Vec::new());
     let runs = with_each(&seeds, |seed| {
         let run = keeps_its_promises(*seed);
@@ -134,20 +138,25 @@ const BUGS: &[&str] = &[
 #[test]
 #[ignore = "takes minutes: cargo xtask test --stage simulation"]
 fn every_planted_bug_is_found() {
+    find_planted(BUGS, |seed| keeps_its_promises(seed).is_some());
+}
+
+/// Plants each bug in turn, and runs clusters until one does not keep its promises.
+fn find_planted(bugs: &'static [&'static str], keeps_its_promises: fn(u64) -> bool) {
     /// Clusters in which each may hide.
     const MOST: u64 = 300;
     // What is found panics, and would bury the true failures of a run.
     let tell = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        if !BUGS.iter().any(|bug| is_planted(bug)) {
+        if !bugs.iter().any(|bug| is_planted(bug)) {
             tell(panic);
         }
     }));
-    let found = with_each(BUGS, |bug| {
+    let found = with_each(bugs, |bug| {
         let began = Instant::now();
         plant(Some(bug));
         let mut seeds = Random::new(1);
-        let clusters = (1..=MOST).find(|_| keeps_its_promises(seeds.below(1 << 20)).is_none());
+        let clusters = (1..=MOST).find(|_| !keeps_its_promises(seeds.below(1 << 20)));
         plant(None);
         println!("| {bug} | {clusters:?} | {:.1?} |", began.elapsed());
         clusters

@@ -63,10 +63,10 @@ impl Objects {
 pub(super) struct Live(Mutex<BTreeSet<UploadId>>);
 
 /// Until it is dropped, somebody is.
-struct Alive(Arc<Live>, UploadId);
+pub(super) struct Alive(Arc<Live>, UploadId);
 
 impl Live {
-    fn begin(self: &Arc<Self>, upload: UploadId) -> Alive {
+    pub(super) fn begin(self: &Arc<Self>, upload: UploadId) -> Alive {
         self.0.lock().insert(upload);
         Alive(Arc::clone(self), upload)
     }

@@ -124,7 +124,7 @@ async fn remove(
 }
 
 /// As the reaper finds them, on what this node has.
-fn dead_uploads(registry: &Registry, shared: &Shared) -> Vec<Dead> {
+pub(super) fn dead_uploads(registry: &Registry, shared: &Shared) -> Vec<Dead> {
     let view = registry.read_local();
     let rows = view.uploads(None::<ImageId>, 20).unwrap();
     let dead = rows.into_iter().filter_map(|row| {
@@ -140,7 +140,7 @@ fn dead_uploads(registry: &Registry, shared: &Shared) -> Vec<Dead> {
             live: of_this_process && shared.live.has(row.upload.id),
             in_parts: false,
             over: of_this_node && !row.image_exists,
-            lease_over: registry.clock() > row.upload.lease_until,
+            lease_over: registry.clock().max(view.time()) > row.upload.lease_until,
             image_has_data: image.is_some_and(|image| !image.locations.is_empty()),
         });
         match fate {

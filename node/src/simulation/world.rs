@@ -26,6 +26,7 @@ use tokio::{
 use super::{
     clients,
     faults::Faults,
+    healing::Estate,
     host::Host,
     network::Network,
     uploads::{Live, Objects},
@@ -35,7 +36,7 @@ use super::{
 /// How long clients and faults go on.
 const RUN: u64 = 4_000;
 /// How long it may take until all is well once there are no more faults.
-const PATIENCE: u64 = 20_000;
+pub(super) const PATIENCE: u64 = 20_000;
 
 /// What is the same for all tasks.
 pub(super) struct Shared {
@@ -44,6 +45,8 @@ pub(super) struct Shared {
     pub(super) doors: Mutex<BTreeMap<u64, Registry>>,
     /// A store that all nodes share.
     pub(super) objects: Objects,
+    /// `Some`: the nodes have stores of their own, and the workers that look after them.
+    pub(super) estate: Option<Estate>,
     /// Who reaps.
     pub(super) reaping: Acting,
     pub(super) live: Arc<Live>,
@@ -93,12 +96,13 @@ pub(super) struct World {
 
 impl World {
     /// Starts a cluster: three nodes, and others that join them.
-    pub(super) fn new(seed: u64) -> Self {
+    pub(super) fn with(seed: u64, estate: Option<Estate>) -> Self {
         let mut rng = StdRng::seed_from_u64(Random::new(seed).next_u64());
         let shared = Arc::new(Shared {
             began: Instant::now(),
             doors: Mutex::default(),
             objects: Objects::default(),
+            estate,
             reaping: Acting::default(),
             live: Arc::default(),
             open: AtomicBool::new(true),
@@ -121,6 +125,7 @@ impl World {
         }
         // Now and then a large one, most of which only learn.
         let more = match world.rng.random_range(0..40) {
+            _ if world.shared.estate.is_some() => world.rng.random_range(0..=2),
             0 => 12,
             _ => world.rng.random_range(0..=4),
         };
@@ -128,6 +133,9 @@ impl World {
             let node = world.add(None, Beginning::Joining);
             let join = workers::join(Arc::clone(&world.shared), node, false);
             world.clients.spawn(join);
+        }
+        if world.shared.estate.is_some() {
+            return world;
         }
         for _ in 0..3 {
             let rng = StdRng::seed_from_u64(world.rng.next_u64());
@@ -204,13 +212,18 @@ impl World {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 
-    /// Ends all faults and waits until all is well.
-    pub(super) async fn settle(&mut self) {
+    /// Nothing fails any more, and clients begin nothing.
+    pub(super) fn end_faults(&mut self) {
         self.faults.end();
         self.shared.open.store(false, Ordering::Relaxed);
         self.network.heal();
         self.mend();
         self.revive();
+    }
+
+    /// Ends all faults and waits until all is well.
+    pub(super) async fn settle(&mut self) {
+        self.end_faults();
         let until = self.now + PATIENCE;
         while !(self.is_whole() && self.is_tidy()) {
             assert!(self.now < until, "not all is well again: {}", self.report());

@@ -62,6 +62,9 @@ enum Task {
         /// The first one. With `--seeds 1` it repeats one run
         #[arg(long, value_name = "S", default_value_t = 1)]
         seed: u64,
+        /// With stores whose copies are lost and rot, and the workers that heal them
+        #[arg(long)]
+        healing: bool,
     },
     /// Run one table of measurements beside its peers
     Bench {
@@ -87,8 +90,12 @@ fn main() -> ExitCode {
             list: false,
         } => Workspace::find()
             .and_then(|workspace| stage::run(&workspace, &stage, servers, full, &allow_gap)),
-        Task::Simulate { seeds, seed } => Workspace::find()
-            .and_then(|workspace| simulation::clusters(&workspace, seed, seeds))
+        Task::Simulate {
+            seeds,
+            seed,
+            healing,
+        } => Workspace::find()
+            .and_then(|workspace| simulation::clusters(&workspace, seed, seeds, healing))
             .map(|()| true),
         Task::Bench { name, quick } => bench(&name, quick),
     };

@@ -1,0 +1,190 @@
+//! All disks and servers with what lies on them, and what the images really are.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use glimpse_cache::{ChunkName, Manifest};
+use glimpse_registry::image::{ImageId, Timestamp};
+use parking_lot::{Mutex, MutexGuard};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+use tokio::time::Instant;
+
+use super::saboteur::Divergence;
+use crate::workers::holdings::Tidings;
+
+/// A store of files of which each node has its own directory.
+pub(super) const LOCAL: &str = "local";
+/// One whose directory all of them mount.
+pub(super) const MOUNTED: &str = "mounted";
+/// One on a server.
+pub(super) const SERVER: &str = "server";
+
+/// Where objects lie. The numbers are raft ids.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Disk {
+    Local(u64),
+    Spool(u64),
+    Mounted,
+    Server,
+}
+
+impl Disk {
+    /// That of a store as one node has it.
+    pub(super) fn of(store: &str, node: u64) -> Self {
+        match store {
+            LOCAL => Self::Local(node),
+            MOUNTED => Self::Mounted,
+            _ => Self::Server,
+        }
+    }
+}
+
+/// What lies under a key.
+#[derive(Debug, Clone)]
+pub(super) struct Object {
+    pub(super) data: Bytes,
+    /// It must not be deleted before.
+    pub(super) spared_until: Option<Instant>,
+}
+
+/// What an image really is.
+pub(super) struct Truth {
+    pub(super) data: Bytes,
+    pub(super) manifest: Manifest,
+    /// Something was done to a copy of it, so that one may rightly be called defective.
+    pub(super) was_hit: bool,
+    /// What was done to it may have left some chunk nowhere.
+    pub(super) may_be_lost: bool,
+}
+
+/// See the module.
+pub(super) struct State {
+    pub(super) rng: StdRng,
+    pub(super) objects: BTreeMap<(ImageId, Disk), Object>,
+    pub(super) truths: BTreeMap<ImageId, Truth>,
+    /// What the caches of the nodes have.
+    pub(super) cached: BTreeMap<[u8; 32], Bytes>,
+    /// Whether all nodes have one path for their own directory, so that their copies have one URL.
+    pub(super) has_one_path: bool,
+    /// Whether stores fail,
+    pub(super) is_faulty: bool,
+    /// and since when nothing does.
+    pub(super) calm_since: Option<Instant>,
+    /// Objects of which a store has once given a wrong answer. Two looks are no help against two lies.
+    pub(super) lied_about: BTreeSet<(ImageId, Disk)>,
+    /// Pairs of nodes between which nothing passes.
+    pub(super) cut: BTreeSet<(u64, u64)>,
+    pub(super) was_replaced: bool,
+    /// Objects that look orphaned and are another cloud's, until an operator says otherwise.
+    pub(super) precious: BTreeSet<ImageId>,
+    /// The divergences that are not healed yet, and all so far.
+    pub(super) open: BTreeMap<ImageId, Instant>,
+    pub(super) divergences: BTreeMap<Divergence, u64>,
+    pub(super) slowest: Duration,
+    /// Changes of records up to this were inspected.
+    pub(super) inspected: Timestamp,
+    pub(super) tidings: Vec<Weak<Tidings>>,
+}
+
+/// The same for all tasks.
+#[derive(Clone)]
+pub(in crate::simulation) struct Estate(Arc<Mutex<State>>);
+
+impl Estate {
+    pub(super) fn new(seed: u64) -> Self {
+        let mut rng = StdRng::seed_from_u64(seed);
+        Self(Arc::new(Mutex::new(State {
+            has_one_path: rng.random_bool(0.5),
+            rng,
+            objects: BTreeMap::new(),
+            truths: BTreeMap::new(),
+            cached: BTreeMap::new(),
+            is_faulty: true,
+            calm_since: None,
+            lied_about: BTreeSet::new(),
+            cut: BTreeSet::new(),
+            was_replaced: false,
+            precious: BTreeSet::new(),
+            open: BTreeMap::new(),
+            divergences: BTreeMap::new(),
+            slowest: Duration::ZERO,
+            inspected: Timestamp(0),
+            tidings: Vec::new(),
+        })))
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock()
+    }
+
+    /// Nothing fails from now on.
+    pub(super) fn calm_down(&self) {
+        let mut state = self.lock();
+        state.is_faulty = false;
+        state.calm_since.get_or_insert_with(Instant::now);
+    }
+
+    /// The operator has looked at the stores, and tells every node that what looks orphaned is.
+    pub(super) fn confirm_orphans(&self) {
+        let mut state = self.lock();
+        state.precious.clear();
+        for tidings in state.tidings.iter().filter_map(Weak::upgrade) {
+            tidings.confirm_orphans();
+        }
+    }
+}
+
+impl State {
+    pub(super) fn url(&self, disk: Disk, key: &str) -> String {
+        match disk {
+            Disk::Local(_) if self.has_one_path => format!("file:///images/{key}"),
+            Disk::Local(_) | Disk::Spool(_) | Disk::Mounted | Disk::Server => {
+                format!("file:///{disk:?}/{key}")
+            }
+        }
+    }
+
+    /// The disks that have something under the image's key.
+    pub(super) fn disks_of(&self, id: ImageId) -> BTreeSet<Disk> {
+        let all = self
+            .objects
+            .range((id, Disk::Local(0))..=(id, Disk::Server));
+        all.map(|((_, disk), _)| *disk).collect()
+    }
+
+    pub(super) fn is_healthy(&self, id: ImageId, disk: Disk) -> bool {
+        let both = self.objects.get(&(id, disk)).zip(self.truths.get(&id));
+        both.is_some_and(|(object, truth)| object.data == truth.data)
+    }
+
+    pub(super) fn put(&mut self, id: ImageId, disk: Disk, data: Bytes) {
+        let spared_until = None;
+        self.objects
+            .insert((id, disk), Object { data, spared_until });
+    }
+
+    pub(super) fn cache(&mut self, chunk: Bytes) {
+        self.cached.insert(ChunkName::of([&chunk]).0, chunk);
+    }
+
+    /// Whether a fault of that chance comes now.
+    pub(super) fn fails(&mut self, chance: f64) -> bool {
+        self.is_faulty && self.rng.random_bool(chance)
+    }
+
+    /// Whether a store gives its one wrong answer about that object now.
+    pub(super) fn lies(&mut self, id: ImageId, disk: Disk) -> bool {
+        self.fails(0.02) && self.lied_about.insert((id, disk))
+    }
+}
+
+/// The same with one bit changed.
+pub(super) fn flipped(data: &Bytes, at: usize) -> Bytes {
+    let mut data = data.to_vec();
+    data[at] ^= 1;
+    data.into()
+}

@@ -1,0 +1,173 @@
+//! The workers that look after stored copies, as the node has them, in the simulated cluster: on stores that fail and
+//! lie, while clients come and go, nodes fail, and a saboteur makes stores and records diverge.
+//!
+//! Checked are: no healthy copy is deleted or called defective (`oracle`); no image is lost that had each of its chunks
+//! somewhere; every divergence is healed within the bound that SEMANTICS.md states (`bound`).
+
+mod bound;
+mod estate;
+mod node;
+mod oracle;
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "most kinds of divergence need nothing special"
+)]
+mod saboteur;
+mod store;
+
+use std::{
+    collections::BTreeMap,
+    panic::{AssertUnwindSafe, catch_unwind},
+    time::{Duration, Instant},
+};
+
+use glimpse_replication::testing::number_from;
+
+use self::saboteur::Divergence;
+pub(super) use self::{estate::Estate, node::start};
+use super::{
+    Summary, find_planted, on_paused_time, seeds, verdict, with_each,
+    world::{PATIENCE, World},
+};
+
+/// How long clients, faults and the saboteur go on, in milliseconds.
+const RUN: u64 = 6_000;
+
+/// What a run was like.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Healed {
+    summary: Summary,
+    divergences: BTreeMap<Divergence, u64>,
+    /// The longest time from a divergence, or from the last fault, until all was right.
+    slowest: Duration,
+}
+
+/// Runs one cluster. A promise that is broken is a panic.
+fn simulate(seed: u64) -> Healed {
+    on_paused_time(async {
+        let estate = Estate::new(seed);
+        let mut world = World::with(seed, Some(estate.clone()));
+        // There each divergence has the bound from its own moment on.
+        if seed.is_multiple_of(4) {
+            world.faults.end();
+            estate.calm_down();
+        }
+        for _ in 0..3 {
+            world
+                .clients
+                .spawn(saboteur::run(world.shared.clone(), estate.clone()));
+        }
+        while world.now < RUN {
+            world.trouble();
+            step(&mut world, &estate).await;
+        }
+        world.end_faults();
+        estate.lock().is_faulty = false;
+        while !world.is_whole() || !is_on_time(&world) {
+            assert!(world.now < RUN + 3 * PATIENCE, "no cluster again");
+            step(&mut world, &estate).await;
+            world.revive();
+            world.let_go();
+        }
+        estate.calm_down();
+        let end = tokio::time::Instant::now();
+        while !estate.is_all_right(&world, end) {
+            for _ in 0..50 {
+                step(&mut world, &estate).await;
+            }
+            estate.confirm_orphans();
+        }
+        world.settle().await;
+        let summary = verdict::judge(&mut world);
+        let state = estate.lock();
+        Healed {
+            summary,
+            divergences: state.divergences.clone(),
+            slowest: state.slowest,
+        }
+    })
+}
+
+/// Whether some clock has caught up with the log, whose time stands still after a clock was set back.
+fn is_on_time(world: &World) -> bool {
+    let doors = world.shared.doors.lock();
+    doors
+        .values()
+        .any(|registry| registry.clock() >= registry.time())
+}
+
+async fn step(world: &mut World, estate: &Estate) {
+    estate.lock().cut.clone_from(&world.network.cut);
+    world.step().await;
+    if world.now.is_multiple_of(20) {
+        estate.inspect(&world.shared, world.now.is_multiple_of(200));
+    }
+}
+
+fn keeps_its_promises(seed: u64) -> Option<Healed> {
+    catch_unwind(AssertUnwindSafe(|| simulate(seed))).ok()
+}
+
+#[test]
+fn every_divergence_is_healed_in_time_and_nothing_healthy_is_deleted() {
+    let (seeds, began) = (seeds(2), Instant::now());
+    let runs = with_each(&seeds, |seed| (*seed, keeps_its_promises(*seed)));
+    let (mut all, mut slowest, mut failed) = (BTreeMap::new(), Duration::ZERO, Vec::new());
+    for (seed, run) in runs {
+        let Some(run) = run else {
+            failed.push(seed);
+            continue;
+        };
+        slowest = slowest.max(run.slowest);
+        for (kind, count) in run.divergences {
+            *all.entry(kind).or_insert(0) += count;
+        }
+    }
+    let count: u64 = all.values().sum();
+    println!(
+        "{} clusters in {:.0?}: {count} divergences, the slowest healed in {slowest:?} of {:?}\n{all:?}",
+        seeds.len(),
+        began.elapsed(),
+        bound::whole(),
+    );
+    assert!(
+        failed.is_empty(),
+        "these seeds fail, and GLIMPSE_SEED repeats one: {failed:?}"
+    );
+    let least = number_from("GLIMPSE_DIVERGENCES");
+    assert!(count >= least.unwrap_or(0), "too few divergences");
+    assert!(
+        least.is_none() || all.len() == Divergence::ALL.len(),
+        "not every kind"
+    );
+}
+
+#[test]
+fn the_same_seed_gives_the_same_healing() {
+    let seed = number_from("GLIMPSE_SEED").unwrap_or(7);
+    assert_eq!(simulate(seed), simulate(seed));
+}
+
+/// Bugs that are put into the workers to see that they are found. CONTRIBUTING.md says how soon each is.
+const BUGS: &[&str] = &[
+    "a removal outlasts its lease",
+    "a copy is made where one is still to be removed",
+    "one look instead of two",
+    "the cursor skips an image",
+    "the grace is ignored",
+    "any number of orphans is believed",
+    "only what has changed is placed",
+    "other copies are trusted unread",
+    "a copy is given up before the others are made",
+    "a new copy is not read back",
+    "a defective copy goes before its chunks are saved",
+    "copies change whatever the version",
+    "one node's copy is taken for another's",
+    "a shared disk counts twice",
+];
+
+#[test]
+#[ignore = "takes minutes: cargo xtask test --stage simulation"]
+fn every_planted_bug_of_the_workers_is_found() {
+    find_planted(BUGS, |seed| keeps_its_promises(seed).is_some());
+}

@@ -1,0 +1,438 @@
+//! Clients who upload and delete, and somebody who makes stores and records diverge.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use glimpse_cache::{CHUNK_SIZE, ManifestBuilder};
+use glimpse_registry::{
+    Registry,
+    cluster::{ClusterCommand, Duty},
+    command::{Command, UploadedData},
+    copies::HOLDER,
+    image::{Attributes, Image, ImageId, Location, ManifestRef, UploadId},
+    testing::{attributes, image_id},
+    upkeep::UpkeepCommand,
+};
+use rand::{
+    Rng as _, RngExt as _, SeedableRng as _,
+    rngs::StdRng,
+    seq::{IndexedRandom as _, IteratorRandom as _},
+};
+use tokio::time::Instant;
+
+use super::{
+    bound::{self, IMAGES, LARGEST},
+    estate::{Disk, Estate, LOCAL, MOUNTED, Object, SERVER, State, Truth, flipped},
+    oracle::Known,
+};
+use crate::{
+    config::Placement,
+    simulation::world::{Shared, pause},
+    workers::{holdings::Holdings, roster},
+};
+
+/// What is made to differ.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Divergence {
+    /// One of several copies is gone,
+    Lost,
+    /// or shorter,
+    Truncated,
+    /// or has a wrong bit.
+    Rotten,
+    /// All have one, but not in the same chunk.
+    AllRotten,
+    /// All have the same one, and a cache has that chunk.
+    OnlyCached,
+    /// The same, and a node that is not to have the image has it, unrecorded.
+    OnlyStray,
+    /// Nothing is left: the image is to say so.
+    Gone,
+    /// A node has a copy that is not recorded,
+    Stray,
+    /// or one that is, and is not wanted.
+    Excess,
+    /// A location leads nowhere.
+    StaleLocation,
+    /// An object of an image that is deleted, or has no data.
+    Orphan,
+    /// So many of them that the store is likely another cloud's.
+    WrongMount,
+    /// An upload ends after its object is made.
+    HalfUploaded,
+    /// An image is deleted of which one object is gone already.
+    HalfDeleted,
+    /// A process that is dead has the lease which the healing of a lost copy needs.
+    DeadLease,
+    /// An owner is charged for more than it has.
+    WrongUsage,
+    /// A node is to be emptied.
+    Drain,
+}
+
+use self::Divergence::*;
+
+impl Divergence {
+    #[rustfmt::skip]
+    pub(super) const ALL: [Self; 17] = [
+        Lost, Truncated, Rotten, AllRotten, OnlyCached, OnlyStray, Gone, Stray, Excess, StaleLocation, Orphan, WrongMount,
+        HalfUploaded, HalfDeleted, DeadLease, WrongUsage, Drain,
+    ];
+}
+
+/// Owners, with the store that their images are uploaded to. No rule is about the last two.
+pub(super) const OWNERS: [(&str, &str); 6] = [
+    ("twice", LOCAL),
+    ("thrice", LOCAL),
+    ("thrice", SERVER),
+    ("mounted", MOUNTED),
+    ("near", LOCAL),
+    ("far", SERVER),
+];
+
+pub(super) fn placement() -> Vec<Placement> {
+    let rule = |(project, store, copies): (&str, &str, usize)| Placement {
+        project: project.to_owned(),
+        store: store.to_owned(),
+        copies,
+        ..Placement::default()
+    };
+    let rules = [
+        ("twice", LOCAL, 2),
+        ("thrice", LOCAL, 2),
+        ("thrice", SERVER, 1),
+        ("mounted", MOUNTED, 2),
+    ];
+    rules.map(rule).into()
+}
+
+fn own_rng(estate: &Estate) -> StdRng {
+    StdRng::seed_from_u64(estate.lock().rng.next_u64())
+}
+
+fn any_id(rng: &mut StdRng) -> ImageId {
+    image_id(rng.random_range(1 << 32..1 << 63))
+}
+
+impl State {
+    fn diverges(&mut self, kind: Divergence, id: Option<ImageId>) {
+        *self.divergences.entry(kind).or_default() += 1;
+        self.open.extend(id.map(|id| (id, Instant::now())));
+    }
+}
+
+/// The clients of one node.
+pub(super) async fn upload(shared: Arc<Shared>, estate: Estate, holdings: Arc<Holdings>) {
+    let (registry, mut rng) = (&holdings.registry, own_rng(&estate));
+    while shared.is_open() && estate.lock().truths.len() < IMAGES as usize {
+        let (id, upload) = (any_id(&mut rng), UploadId(rng.random()));
+        let (owner, store) = *OWNERS.choose(&mut rng).unwrap();
+        let size = if rng.random_bool(0.3) {
+            LARGEST
+        } else {
+            rng.random_range(2..2000)
+        };
+        let mut data = vec![0; size];
+        rng.fill_bytes(&mut data[..size.min(16)]);
+        rng.fill_bytes(&mut data[size.saturating_sub(16)..]);
+        let mut builder = ManifestBuilder::new();
+        builder.update(&data);
+        let (data, manifest) = (Bytes::from(data), builder.finish());
+        let named = holdings.stores.get(store).unwrap();
+        let disk = Disk::of(store, registry.node());
+        let uploaded = UploadedData {
+            size: size as u64,
+            virtual_size: None,
+            checksum: String::new(),
+            os_hash_algo: String::new(),
+            os_hash_value: String::new(),
+            manifest: ManifestRef {
+                name: manifest.encode().0.0,
+                length: size as u64,
+                chunk_size: CHUNK_SIZE,
+            },
+            location: named.location(estate.lock().url(disk, &id.to_string())),
+        };
+        let owner = Some(owner.to_owned());
+        let live = shared.live.begin(upload);
+        if registry
+            .create_image(
+                id,
+                Attributes {
+                    owner,
+                    ..attributes()
+                },
+            )
+            .await
+            .is_ok()
+            && registry
+                .begin_upload(id, upload, store.to_owned(), 0, None)
+                .await
+                .is_ok()
+        {
+            let truth = Truth {
+                data: data.clone(),
+                manifest,
+                was_hit: false,
+                may_be_lost: false,
+            };
+            estate.lock().truths.insert(id, truth);
+            estate.lock().put(id, disk, data);
+            match rng.random_bool(0.05) {
+                true => estate.lock().diverges(HalfUploaded, Some(id)),
+                false => drop(registry.finish_upload(id, upload, uploaded, None).await),
+            }
+        }
+        drop(live);
+        pause(&mut rng, 600).await;
+    }
+}
+
+/// One saboteur.
+pub(super) async fn run(shared: Arc<Shared>, estate: Estate) {
+    let mut rng = own_rng(&estate);
+    while shared.is_open() {
+        pause(&mut rng, 200).await;
+        let Some(registry) = shared.any(&mut rng).filter(|_| shared.is_open()) else {
+            continue;
+        };
+        let mut saboteur = Saboteur {
+            shared: &shared,
+            estate: &estate,
+            registry,
+            rng: &mut rng,
+        };
+        let kind = *Divergence::ALL.choose(saboteur.rng).unwrap();
+        match kind {
+            Orphan | WrongMount => saboteur.orphan(kind).await,
+            Drain => saboteur.drain().await,
+            WrongUsage => saboteur.miscount().await,
+            // The clients do that.
+            HalfUploaded => saboteur.be_a_client().await,
+            _ => saboteur.spoil(kind).await,
+        };
+    }
+}
+
+struct Saboteur<'a> {
+    shared: &'a Shared,
+    estate: &'a Estate,
+    registry: Registry,
+    rng: &'a mut StdRng,
+}
+
+/// `None`: it cannot be done now.
+impl Saboteur<'_> {
+    fn is_first(&self, kind: Divergence) -> Option<()> {
+        (!self.estate.lock().divergences.contains_key(&kind)).then_some(())
+    }
+
+    async fn be_a_client(&mut self) -> Option<()> {
+        let id = *self.estate.lock().truths.keys().choose(self.rng)?;
+        match self.rng.random_bool(0.3) {
+            true => self.registry.delete_image(id, None).await.ok(),
+            false => self
+                .registry
+                .add_tag(id, self.rng.next_u32().to_string(), None)
+                .await
+                .ok(),
+        }
+    }
+
+    async fn miscount(&mut self) -> Option<()> {
+        let owner = Some(OWNERS.choose(self.rng)?.0.to_owned());
+        self.registry
+            .upkeep(UpkeepCommand::Miscount { owner, bytes: 7 })
+            .await
+            .ok()?;
+        self.estate.lock().diverges(WrongUsage, None);
+        Some(())
+    }
+
+    async fn drain(&mut self) -> Option<()> {
+        let roster = Known::now(self.shared)?.roster;
+        let node = roster.members.choose(self.rng)?.raft_id;
+        self.is_first(Drain)
+            .filter(|()| roster.members.len() > 2 && self.rng.random_bool(0.2))?;
+        self.estate.lock().diverges(Drain, None);
+        roster::set_draining(&self.registry, node, true).await.ok()
+    }
+
+    async fn orphan(&mut self, kind: Divergence) -> Option<()> {
+        let reaper = bound::config().reaper;
+        let (count, disk) = match kind {
+            WrongMount if self.rng.random_bool(0.3) => (
+                reaper.max_orphans + 4,
+                self.is_first(kind).map(|()| Disk::Server)?,
+            ),
+            _ => (
+                1,
+                Disk::of(
+                    [LOCAL, MOUNTED, SERVER].choose(self.rng)?,
+                    self.registry.node(),
+                ),
+            ),
+        };
+        let ids = Vec::from_iter((0..count).map(|_| any_id(self.rng)));
+        for id in &ids {
+            self.registry.create_image(*id, attributes()).await.ok()?;
+            if self.rng.random_bool(0.7) {
+                self.registry.delete_image(*id, None).await.ok()?;
+            }
+        }
+        let is_there = self.shared.doors.lock().contains_key(&self.registry.node());
+        let mut state = self.estate.lock();
+        (is_there && self.shared.is_open()).then_some(())?;
+        for id in &ids {
+            let spared_until = Some(Instant::now() + reaper.orphan_grace);
+            state.objects.insert(
+                (*id, disk),
+                Object {
+                    data: "left".into(),
+                    spared_until,
+                },
+            );
+        }
+        if count > 1 {
+            state.precious.extend(ids);
+            state.diverges(WrongMount, None);
+        } else {
+            // Beside those it waits for the operator too.
+            let waits = disk == Disk::Server;
+            state.diverges(Orphan, ids.first().copied().filter(|_| !waits));
+        }
+        Some(())
+    }
+
+    /// Does something to an image that is as it should be.
+    async fn spoil(&mut self, kind: Divergence) -> Option<()> {
+        let (image, command) = self.spoil_disks(kind)?;
+        let registry = &self.registry;
+        match command {
+            Afterwards::Nothing => Some(()),
+            Afterwards::Delete => registry.delete_image(image.id, None).await.ok(),
+            Afterwards::Record(locations) => {
+                registry.set_copies(&image, locations, None).await.ok()
+            }
+            Afterwards::Lease => {
+                let duty = Duty {
+                    name: format!("replicator/{}", roster::share_of(image.id)),
+                    node: 99,
+                    incarnation: 99,
+                    lease_until: registry.clock(),
+                };
+                let take = ClusterCommand::TakeDuty {
+                    duty,
+                    stood_still: None,
+                };
+                registry
+                    .propose(Command::Cluster(take))
+                    .await
+                    .ok()
+                    .map(drop)
+            }
+        }
+    }
+
+    fn spoil_disks(&mut self, kind: Divergence) -> Option<(Arc<Image>, Afterwards)> {
+        let (known, mut state) = (Known::now(self.shared)?, self.estate.lock());
+        let fits = |image: &Arc<Image>| {
+            let (copies, is_twice) = (
+                image.copies().count(),
+                image.attributes.owner.as_deref() == Some("twice"),
+            );
+            let fits = match kind {
+                Lost | Truncated | Rotten => copies > 1,
+                AllRotten => copies > 1 && image.size == Some(LARGEST as u64),
+                OnlyStray | Stray | Excess => is_twice,
+                DeadLease => copies > 1 && image.is_in(SERVER),
+                _ => copies > 0,
+            };
+            fits && !state.open.contains_key(&image.id) && state.is_settled(&known, image)
+        };
+        let images = known.view.images_from(0, usize::MAX).ok()?;
+        let image = images.into_iter().filter(fits).choose(self.rng)?;
+        let (id, disks) = (image.id, Vec::from_iter(state.disks_of(image.id)));
+        let (one, data) = (*disks.choose(self.rng)?, state.truths[&id].data.clone());
+        let (last, mut afterwards) = (data.len() - 1, Afterwards::Nothing);
+        if matches!(kind, OnlyStray | Stray | Excess) {
+            let is_free = |node: &&roster::Member| {
+                !disks.contains(&Disk::Local(node.raft_id))
+                    && self.shared.doors.lock().contains_key(&node.raft_id)
+            };
+            let node = known
+                .roster
+                .members
+                .iter()
+                .filter(is_free)
+                .choose(self.rng)?;
+            let disk = Disk::Local(node.raft_id);
+            state.put(id, disk, data.clone());
+            let copy = Location {
+                url: state.url(disk, &id.to_string()),
+                store: LOCAL.to_owned(),
+                metadata: [(HOLDER.to_owned(), node.name.clone())].into(),
+            };
+            if kind == Excess {
+                afterwards = Afterwards::Record(image.locations_with(None, Some(copy)));
+            }
+        }
+        match kind {
+            Lost => drop(state.objects.remove(&(id, one))),
+            Truncated => state.put(id, one, data.slice(..last)),
+            Rotten => state.put(id, one, flipped(&data, last)),
+            AllRotten => disks.iter().for_each(|disk| {
+                state.put(
+                    id,
+                    *disk,
+                    flipped(&data, if *disk == one { 0 } else { last }),
+                )
+            }),
+            OnlyCached | OnlyStray => disks
+                .iter()
+                .for_each(|disk| state.put(id, *disk, flipped(&data, last))),
+            Gone if self.rng.random_bool(0.3) => disks
+                .iter()
+                .for_each(|disk| drop(state.objects.remove(&(id, *disk)))),
+            StaleLocation => {
+                let copy = image.copies().choose(self.rng)?;
+                let stale = Location {
+                    url: copy
+                        .url
+                        .replace(&id.to_string(), &any_id(self.rng).to_string()),
+                    ..copy.clone()
+                };
+                afterwards = Afterwards::Record(image.locations_with(Some(&copy), Some(stale)));
+            }
+            // Its deletion may not come about, and then that copy is lost.
+            HalfDeleted if disks.len() > 1 && self.rng.random_bool(0.3) => {
+                state.objects.remove(&(id, one));
+                afterwards = Afterwards::Delete;
+            }
+            DeadLease => {
+                state.objects.remove(&(id, Disk::Server));
+                afterwards = Afterwards::Lease;
+            }
+            Stray | Excess => {}
+            Gone | HalfDeleted | Orphan | WrongMount | HalfUploaded | WrongUsage | Drain => {
+                return None;
+            }
+        }
+        if kind == OnlyCached {
+            state.cache(data.slice(last - last % CHUNK_SIZE as usize..));
+        }
+        let truth = state.truths.get_mut(&id)?;
+        truth.was_hit |= !matches!(kind, Stray | Excess);
+        truth.may_be_lost = kind == Gone;
+        state.diverges(kind, Some(id));
+        Some((image, afterwards))
+    }
+}
+
+/// What is done to the registry once the disks are spoiled.
+enum Afterwards {
+    Nothing,
+    Delete,
+    Record(Vec<Location>),
+    Lease,
+}

@@ -1,0 +1,196 @@
+//! A store on one of the estate's disks, with the faults of the drivers' suites: calls that fail, hang or lose their
+//! answer, a full disk, listings that are empty or break off, reads that are cut, short or have a wrong bit, writes that
+//! change one, and an object that is said to be missing.
+
+use std::{ops::Range, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use glimpse_registry::image::ImageId;
+use glimpse_store::{Capabilities, Listed, Pieces, Result, Stat, Store, StoreError, Stored, Write};
+use rand::RngExt as _;
+use tokio::time::sleep;
+
+use super::estate::{Disk, Estate, flipped};
+use crate::simulation::world::Shared;
+
+#[derive(Clone)]
+pub(super) struct SimStore {
+    pub(super) shared: Arc<Shared>,
+    pub(super) estate: Estate,
+    pub(super) disk: Disk,
+}
+
+impl SimStore {
+    /// The way of a call to the store. One that is dropped on it never arrives.
+    async fn reach(&self) -> Result<()> {
+        let (takes, fails) = {
+            let mut state = self.estate.lock();
+            let hangs = state.fails(0.003);
+            let takes = if hangs {
+                400
+            } else {
+                state.rng.random_range(1..3)
+            };
+            (takes, hangs || state.fails(0.02))
+        };
+        sleep(Duration::from_millis(takes)).await;
+        match fails {
+            true => Err(StoreError::unavailable("it fails")),
+            false => Ok(()),
+        }
+    }
+
+    /// The way back of a call that has changed something.
+    fn answer<T>(&self, answer: T) -> Result<T> {
+        match self.estate.lock().fails(0.05) {
+            true => Err(StoreError::unavailable("its answer is lost")),
+            false => Ok(answer),
+        }
+    }
+
+    fn id_at(&self, url: &str) -> Result<ImageId> {
+        let key = url.strip_prefix(&self.estate.lock().url(self.disk, ""));
+        key.and_then(|key| key.parse().ok())
+            .ok_or(StoreError::BadLocation)
+    }
+
+    async fn object(&self, url: &str) -> Result<(ImageId, Bytes)> {
+        let id = self.id_at(url)?;
+        self.reach().await?;
+        let state = self.estate.lock();
+        let object = state.objects.get(&(id, self.disk));
+        Ok((id, object.ok_or(StoreError::NotFound)?.data.clone()))
+    }
+}
+
+#[async_trait]
+impl Store for SimStore {
+    fn kind(&self) -> &'static str {
+        "simulated"
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities {
+            writable: true,
+            random_access: true,
+            one_server: self.disk == Disk::Server,
+            ..Capabilities::default()
+        }
+    }
+
+    fn urls(&self, key: &str) -> Result<Vec<String>> {
+        Ok(vec![self.estate.lock().url(self.disk, key)])
+    }
+
+    async fn put(&self, key: &str, _size: Option<u64>) -> Result<Box<dyn Write>> {
+        self.reach().await?;
+        if self.estate.lock().fails(0.03) {
+            return Err(StoreError::Full);
+        }
+        let id = key.parse().map_err(|_| StoreError::BadLocation)?;
+        Ok(Box::new(Writing(self.clone(), id, Vec::new())))
+    }
+
+    async fn get(&self, url: &str, range: Range<u64>) -> Result<Pieces> {
+        let (id, data) = self.object(url).await?;
+        if range.end > data.len() as u64 {
+            return Err(StoreError::Damaged("it ends before".to_owned()));
+        }
+        let mut data = data.slice(range.start as usize..range.end as usize);
+        let mut state = self.estate.lock();
+        if !data.is_empty() && state.lies(id, self.disk) {
+            data = flipped(&data, 0);
+        }
+        let mut pieces = vec![Ok(data.split_to(data.len() / 3)), Ok(data)];
+        if state.fails(0.02) {
+            pieces[1] = Err(StoreError::unavailable("it is cut"));
+        } else if state.fails(0.01) {
+            pieces.pop();
+        }
+        Ok(stream::iter(pieces).boxed())
+    }
+
+    async fn stat(&self, url: &str) -> Result<Stat> {
+        let (id, data) = self.object(url).await?;
+        if self.estate.lock().lies(id, self.disk) {
+            return Err(StoreError::NotFound);
+        }
+        Ok(Stat {
+            size: data.len() as u64,
+            foreign: false,
+            parts: None,
+        })
+    }
+
+    async fn delete(&self, url: &str) -> Result<()> {
+        let id = self.id_at(url)?;
+        self.reach().await?;
+        // Longer than any lease.
+        if self.estate.lock().fails(0.15) {
+            sleep(Duration::from_millis(2000)).await;
+        }
+        self.estate.allow_deletion(&self.shared, id, self.disk);
+        let removed = self.estate.lock().objects.remove(&(id, self.disk));
+        self.answer(removed)?.map(drop).ok_or(StoreError::NotFound)
+    }
+
+    async fn list(&self) -> Result<stream::BoxStream<'static, Result<Listed>>> {
+        self.reach().await?;
+        let mut state = self.estate.lock();
+        let here = state
+            .objects
+            .iter()
+            .filter(|((_, disk), _)| *disk == self.disk);
+        let mut listed = Vec::from_iter(here.map(|((id, _), object)| {
+            Ok(Listed {
+                key: id.to_string(),
+                url: state.url(self.disk, &id.to_string()),
+                size: object.data.len() as u64,
+            })
+        }));
+        if state.fails(0.03) {
+            listed.clear();
+        } else if state.fails(0.03) {
+            listed.insert(
+                listed.len() / 2,
+                Err(StoreError::unavailable("it breaks off")),
+            );
+        }
+        Ok(stream::iter(listed).boxed())
+    }
+}
+
+struct Writing(SimStore, ImageId, Vec<u8>);
+
+#[async_trait]
+impl Write for Writing {
+    async fn write(&mut self, data: Bytes) -> Result<()> {
+        self.0.reach().await?;
+        self.2.extend_from_slice(&data);
+        Ok(())
+    }
+
+    async fn finish(self: Box<Self>) -> Result<Stored> {
+        let Self(store, id, data) = *self;
+        store.reach().await?;
+        let (size, mut data) = (data.len() as u64, Bytes::from(data));
+        let url = {
+            let mut state = store.estate.lock();
+            if state.objects.contains_key(&(id, store.disk)) {
+                return Err(StoreError::Exists);
+            }
+            if !data.is_empty() && state.fails(0.03) {
+                data = flipped(&data, 0);
+            }
+            state.put(id, store.disk, data);
+            state.url(store.disk, &id.to_string())
+        };
+        store.answer(Stored { url, size })
+    }
+
+    async fn abort(self: Box<Self>) -> Result<()> {
+        Ok(())
+    }
+}
