@@ -1,11 +1,11 @@
-//! `heal`: three nodes with their own disks and two copies of each image, of which one is lost. The time from when that
-//! is known until all are whole, beside what the bound on the rate allows.
+//! `heal`: three nodes with their own disks and two copies of each image, of which one is lost. The time from the start
+//! of a scan until all are whole, beside what the bound on the rate allows. Second looks come after a second.
 
 use std::{fs, io::Read as _, path::PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
-use super::{STORE_AUDITOR, Worker, stored, until, uploaded};
+use super::{Worker, stored, until, uploaded};
 use crate::{
     Options,
     row::{Bar, Row},
@@ -13,6 +13,7 @@ use crate::{
 };
 
 const REPLICATOR: &str = "replicator";
+const SCANNER: &str = "store-scanner";
 const NODES: usize = 3;
 const SIZE: usize = 16 << 20;
 /// Bytes in a second of the whole cluster. A bound is that of a node, so each gets its share.
@@ -20,7 +21,7 @@ const RATE: usize = 200_000_000;
 
 const SETTINGS: &str = "[cache]\nsize = \"64MiB\"\nmemory = \"64MiB\"\n[log]\naccess = false
 [[placement]]\nstore = \"local\"\ncopies = 2
-[workers.store_auditor]\nsecond_look = \"1s\"\n";
+[workers.store_auditor]\nsecond_look = \"1s\"\ncheckpoint_interval = \"1s\"\n";
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let count = if options.quick { 24 } else { 500 };
@@ -33,18 +34,15 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     };
     let replicator = Worker(&nodes.all[0], REPLICATOR);
     until("all nodes to take settings", || {
-        Ok(replicator.bound("0").is_ok())
+        Ok(replicator.order("set?rate=0").is_ok())
     })?;
     let ids = upload(options, &nodes, count)?;
-    let is_whole = || Ok(ids.iter().all(|id| copies(&nodes, id).len() == 2));
-    until("the second copies", is_whole)?;
+    let is_whole = || ids.iter().all(|id| copies(&nodes, id).len() == 2);
+    until("the second copies", || {
+        Ok(is_whole() && sum(REPLICATOR, "/report/backlog")? == 0)
+    })?;
 
-    replicator.order("pause")?;
-    for replicator in everywhere(REPLICATOR) {
-        until("the pause", || {
-            Ok(replicator.status()?["activity"] == "paused")
-        })?;
-    }
+    replicator.order(&format!("set?rate={}", RATE / NODES))?;
     for (number, id) in ids.iter().enumerate() {
         fs::remove_file(
             copies(&nodes, id)
@@ -52,23 +50,10 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
                 .context("a copy is gone")?,
         )?;
     }
-    Worker(&nodes.all[0], STORE_AUDITOR).bound("0")?;
-    everywhere(STORE_AUDITOR).try_for_each(|auditor| auditor.order("run"))?;
-    let finding = until("the losses to be found", || {
-        let is_done = sum(STORE_AUDITOR, "/report/passes")? >= NODES as u64;
-        Ok(is_done && sum(STORE_AUDITOR, "/report/found")? >= count as u64)
-    })?;
-    println!("heal: {count} losses were found in {finding:.1} s, by an audit without bounds");
-    ensure!(
-        ids.iter().all(|id| copies(&nodes, id).len() == 1),
-        "copies came back in the pause"
-    );
-
-    replicator.order(&format!("set?rate={}", RATE / NODES))?;
     let before = sum(REPLICATOR, "/report/healed")?;
-    replicator.order("resume")?;
+    everywhere(SCANNER).try_for_each(|scanner| scanner.order("run"))?;
     let took = until("all to be whole", || {
-        Ok(sum(REPLICATOR, "/report/healed")? >= before + count as u64 && is_whole()?)
+        Ok(sum(REPLICATOR, "/report/healed")? >= before + count as u64 && is_whole())
     })?;
     for id in &ids {
         let both = copies(&nodes, id).into_iter().map(fs::read);
