@@ -39,13 +39,13 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
 
 /// All workers of the node are paused, and are so afterwards.
 fn measure(node: &Glimpse, count: usize) -> Result<Vec<Row>> {
-    let (auditor, pid) = (Worker(node, REAPER), node.process.pid());
+    let (reaper, pid) = (Worker(node, REAPER), node.process.pid());
     let idle = process::rss(pid);
     let mut most = idle;
-    auditor.order("resume")?;
-    let took = auditor.pass(|| most = most.max(process::rss(pid)));
-    let report = auditor.status()?["report"]["details"]["searched"]["local"].take();
-    auditor.order("pause")?;
+    reaper.order("resume")?;
+    let took = reaper.pass(|| most = most.max(process::rss(pid)));
+    let report = reaper.status()?["report"]["details"]["searched"]["local"].take();
+    reaper.order("pause")?;
     ensure!(
         report["unknown"] == 1 && report["objects"].as_u64() > Some(count as u64),
         "not all was seen: {report}"
