@@ -4,7 +4,7 @@
 use std::{path::Path, process::Command};
 
 use glimpse_tests::{
-    Client, Node, Script,
+    Client, Fault, Line, Node, Script,
     sites::{Mixed, replicate, seen},
 };
 
@@ -38,6 +38,23 @@ async fn mixed_images_come_from_the_reference_and_go_back_to_one_though_each_way
         .await;
     images.are_equal(&origin, &Client::new(&second)).await;
     replicate(&["compare", &ours, &first, "--members"], 0).await;
+
+    // A read of it that is cut goes on at its byte.
+    let cuts = Line::start(first.replace("http://", ""), Fault::Cut, 1 << 20, 1).await;
+    let (dump, (large, data)) = (node.folder().join("dump"), &images.0[10]);
+    let report = replicate(
+        &[
+            "dump",
+            &cuts.url(),
+            dump.to_str().unwrap(),
+            "--image",
+            large,
+        ],
+        0,
+    )
+    .await;
+    assert_eq!(cuts.left(), 0);
+    assert_eq!(report["bytes_moved"], data.as_ref().unwrap().len());
 
     // What changes later follows, also to the reference.
     let changes = serde_json::json!([

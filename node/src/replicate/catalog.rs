@@ -61,7 +61,7 @@ impl Catalog {
     }
 
     /// The same, and all that was learned is asked again.
-    pub(super) fn forget(&self) {
+    fn forget(&self) {
         let mut state = self.state.lock();
         (state.is_fresh, state.images, state.held) = Default::default();
     }
@@ -158,6 +158,25 @@ impl State {
             },
         };
         Some((0..manifest.chunk_count()).map(entry).collect())
+    }
+}
+
+impl Delta<'_> {
+    /// The target says which image has not given a chunk. That one is gone or damaged, and must not keep others out.
+    pub(super) fn shun_those_named_in(&self, refusal: &str) {
+        let holder = |entry: &Entry| match entry {
+            Entry::Held(_, holder) => Some(holder.image),
+            Entry::Zeros | Entry::Sent(_) => None,
+        };
+        let mut named: HashSet<ImageId> = self.entries.iter().filter_map(holder).collect();
+        named.retain(|image| refusal.contains(&image.to_string()));
+        if !named.is_empty() {
+            let mut state = self.catalog.state.lock();
+            state
+                .held
+                .retain(|_, holder| !named.contains(&holder.image));
+            state.is_fresh = false;
+        }
     }
 }
 

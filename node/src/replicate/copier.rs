@@ -119,7 +119,7 @@ impl Copier {
                     "the target does not keep this: {step}"
                 )));
             }
-            self.take(&step, source, wanted, there).await?;
+            self.take(&step, source, wanted, there, manner).await?;
             done.push(step);
         }
     }
@@ -130,12 +130,13 @@ impl Copier {
         source: &dyn Source,
         wanted: &Record,
         there: Option<Record>,
+        manner: Manner,
     ) -> Result<(), Broken> {
         let (target, id) = (&self.target, wanted.id);
         match step {
             Step::Create(attributes) => target.create(id, attributes).await,
             Step::Patch(operations) => target.patch(id, operations).await,
-            Step::Data => self.send(source, wanted).await,
+            Step::Data => self.send(source, wanted, manner.retry_for).await,
             Step::Deactivate => target.act(id, "deactivate").await,
             Step::Reactivate => target.act(id, "reactivate").await,
             Step::Members => {
@@ -146,13 +147,19 @@ impl Copier {
         }
     }
 
-    async fn send(&self, source: &dyn Source, image: &Record) -> Result<(), Broken> {
+    async fn send(
+        &self,
+        source: &dyn Source,
+        image: &Record,
+        retry_for: Duration,
+    ) -> Result<(), Broken> {
         let (target, meter) = (&self.target, &self.meter);
         let transfer = Transfer {
             source,
             target,
             meter,
             image,
+            retry_for,
         };
         let knows_chunks = self
             .knows_chunks
@@ -169,8 +176,7 @@ impl Copier {
         let sent = transfer.delta(&delta.entries, manifest.length()).await;
         match &sent {
             Ok(()) => self.catalog.learn(image.id, &manifest),
-            // An image that was named may be gone.
-            Err(Broken::Cut(_)) => self.catalog.doubt(),
+            Err(Broken::Cut(cause)) => delta.shun_those_named_in(cause),
             Err(Broken::Refused(_)) => {}
         }
         sent

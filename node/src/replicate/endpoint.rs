@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use glimpse_cache::{Manifest, ManifestName};
 use glimpse_registry::image::ImageId;
 use http::{Method, StatusCode, header};
@@ -151,11 +151,11 @@ impl Endpoint {
     /// Whether the service knows chunks, by what it answers about an image that it has.
     pub(super) async fn knows_chunks(&self, id: ImageId) -> Result<bool, Broken> {
         let path = path(id, "/glimpse/v1/manifest?wait=false");
-        Ok(self
-            .ask(Method::GET, &path, None)
-            .await?
-            .status
-            .is_success())
+        let answer = self.ask(Method::GET, &path, None).await?;
+        match Broken::of_status(answer.status, &answer.body) {
+            passing @ Broken::Cut(_) => Err(passing),
+            Broken::Refused(_) => Ok(answer.status.is_success()),
+        }
     }
 
     /// The manifest of an image, if the service knows chunks and has it at hand.
@@ -233,7 +233,10 @@ impl Source for Endpoint {
             }
             _ => return Err(Broken::of(response).await),
         };
-        Ok(stream::try_unfold((response, skip), next).boxed())
+        let pieces = stream::try_unfold((response, skip), next);
+        Ok(pieces
+            .try_filter(|piece| std::future::ready(!piece.is_empty()))
+            .boxed())
     }
 
     async fn manifest(&self, image: &Record) -> Result<Option<Manifest>, Broken> {

@@ -14,13 +14,13 @@ use tokio::{
 };
 
 use super::{
-    Source,
+    Pieces, Source,
     endpoint::{Endpoint, path},
     meter::Meter,
     record::Record,
 };
 use crate::{
-    client::transfer::{Broken, Hashes, STALL},
+    client::transfer::{Attempts, Broken, Hashes, STALL},
     data::delta::Entry,
 };
 
@@ -38,6 +38,8 @@ pub(super) struct Transfer<'a> {
     pub(super) target: &'a Endpoint,
     pub(super) meter: &'a Meter,
     pub(super) image: &'a Record,
+    /// A source that is cut is asked again for so long.
+    pub(super) retry_for: Duration,
 }
 
 /// The body of the request; `None` is its end.
@@ -64,9 +66,9 @@ impl Transfer<'_> {
 
     async fn write_whole(&self, out: &Out) -> Result<(), Broken> {
         let mut hashes = Hashes::start(&self.image.image).map_err(Broken::Refused)?;
-        let mut pieces = self.source.read(self.image, 0, None).await?;
+        let mut pieces = Reading::new(self, 0, None);
         let (size, mut last) = (self.image.size(), Bytes::new());
-        while let Some(piece) = pieces.try_next().await? {
+        while let Some(piece) = pieces.next().await? {
             hashes.update(&piece).await.map_err(Broken::Refused)?;
             if size.is_some_and(|size| hashes.at > size) {
                 return Err(Broken::Refused(
@@ -101,16 +103,14 @@ impl Transfer<'_> {
                 index = end;
                 continue;
             }
-            let read = self
-                .source
-                .read(self.image, offset(index), Some(offset(end)));
-            let (mut pieces, mut piece) = (read.await?, Bytes::new());
+            let mut pieces = Reading::new(self, offset(index), Some(offset(end)));
+            let mut piece = Bytes::new();
             for entry in run {
                 self.put(out, Some(entry.encode())).await?;
                 let mut left = chunk_len(size, index) as usize;
                 while left > 0 {
                     if piece.is_empty() {
-                        piece = pieces.try_next().await?.ok_or_else(too_short)?;
+                        piece = pieces.next().await?.ok_or_else(too_short)?;
                     }
                     let part = piece.split_to(left.min(piece.len()));
                     left -= part.len();
@@ -193,6 +193,51 @@ impl Transfer<'_> {
             StatusCode::UNAUTHORIZED | StatusCode::CONFLICT => Broken::Cut(broken.cause()),
             _ => broken,
         })
+    }
+}
+
+/// A range of the source's data. It goes on at the byte where it was cut, and the target sees only a pause.
+struct Reading<'a> {
+    transfer: &'a Transfer<'a>,
+    at: u64,
+    end: Option<u64>,
+    pieces: Option<Pieces>,
+}
+
+impl<'a> Reading<'a> {
+    fn new(transfer: &'a Transfer<'a>, at: u64, end: Option<u64>) -> Self {
+        Self {
+            transfer,
+            at,
+            end,
+            pieces: None,
+        }
+    }
+
+    async fn next(&mut self) -> Result<Option<Bytes>, Broken> {
+        let mut attempts = None;
+        loop {
+            match self.attempt().await {
+                Ok(piece) => return Ok(piece),
+                Err(broken) => {
+                    let attempts =
+                        attempts.get_or_insert_with(|| Attempts::within(self.transfer.retry_for));
+                    attempts.again(broken).await?;
+                }
+            }
+        }
+    }
+
+    async fn attempt(&mut self) -> Result<Option<Bytes>, Broken> {
+        let Transfer { source, image, .. } = self.transfer;
+        let mut pieces = match self.pieces.take() {
+            Some(pieces) => pieces,
+            None => source.read(image, self.at, self.end).await?,
+        };
+        let piece = pieces.try_next().await?;
+        self.at += piece.as_ref().map_or(0, Bytes::len) as u64;
+        self.pieces = Some(pieces);
+        Ok(piece)
     }
 }
 

@@ -199,6 +199,23 @@ async fn a_cut_is_tried_again_and_a_turned_bit_makes_no_image() {
 }
 
 #[tokio::test]
+async fn a_source_that_is_cut_goes_on_at_the_byte_and_a_rotten_image_at_the_target_keeps_no_other_out()
+ {
+    let (a, b) = two().await;
+    let data = random_bytes(3 * MIB, 1);
+    b.client().active(json!({}), data.clone()).await;
+    fs::write(&b.stored_files()[0], vec![7; data.len()]).unwrap();
+    let id = a.client().active(json!({}), data.clone()).await;
+    let cuts = Line::start(a.address(), Fault::Cut, MIB as u64, 2).await;
+    let report = replicate(&["livecopy", &cuts.url(), &url(&b)], 0).await;
+    assert_eq!(
+        (cuts.left(), &report["bytes_moved"]),
+        (0, &data.len().into())
+    );
+    assert!(b.client().download(&id).await.body == data);
+}
+
+#[tokio::test]
 async fn a_killed_dump_goes_on_where_it_ended_and_only_sound_images_are_loaded() {
     let (a, b) = two().await;
     let (dump, from, to) = (a.folder().join("dump"), url(&a), url(&b));

@@ -149,8 +149,7 @@ impl Expansion {
         let (app, range) = (Arc::clone(&self.app), start..start + u64::from(length));
         let (names, slot) = (Names::Known(known), download_slot(&app, &self.context)?);
         let mut body = ChunkBody::new(app, names, locations, Arc::default(), range, slot).of_part();
-        let unreadable =
-            |error| ApiError::unavailable(format!("image {image} cannot be read now: {error}"));
+        let unreadable = |error| unreadable(image, error);
         body.first().await.map_err(unreadable)?;
         Ok(body.collect().await.map_err(unreadable)?.to_bytes())
     }
@@ -189,7 +188,8 @@ async fn open(
     if app.stores.has_projects() {
         entrust_holders(app, context, headers, id).await;
     }
-    let known = app.data.manifests.of(&image, app).await?;
+    let known = app.data.manifests.of(&image, app).await;
+    let known = known.map_err(|error| unreadable(id, error))?;
     let reader = Reader {
         class: Class::Whole,
         project: context.project_id.as_deref().map(Arc::from),
@@ -197,6 +197,11 @@ async fn open(
     };
     let locations = Locations::of(&image, &app.stores, &[]).wanted_by(reader);
     Ok(Some((id, known, Arc::new(locations))))
+}
+
+/// The client learns which image to do without.
+fn unreadable(image: ImageId, cause: impl std::fmt::Display) -> ApiError {
+    ApiError::unavailable(format!("image {image} cannot be read now: {cause}"))
 }
 
 fn malformed(what: &str) -> ApiError {
