@@ -32,6 +32,9 @@ const CHECKS: &[(&str, Examine)] = &[
     (ADVICE, |admin| Box::pin(async { Ok(configuration(admin)) })),
     ("node", |admin| Box::pin(node(admin))),
     ("workers", |admin| Box::pin(async { Ok(held_up(admin)) })),
+    ("sites", |admin| {
+        Box::pin(workers::site_replicator::examine(&admin.app))
+    }),
     ("cache", |admin| {
         Box::pin(async { Ok(workers::prefetcher::examine(&admin.app)) })
     }),

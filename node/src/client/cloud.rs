@@ -80,6 +80,19 @@ pub(crate) fn environment() -> Environment {
         .collect()
 }
 
+/// The cloud of this name in this file, whatever other files and the environment say.
+pub(crate) fn in_file(path: &Path, name: &str) -> Result<Cloud, String> {
+    let file = read(path).map_err(|cause| cause.to_string());
+    let file = file.and_then(|text| yaml::read(&text));
+    let file = file.map_err(|cause| format!("{}: {cause}", path.display()))?;
+    let none = || format!("{} has no cloud {name}", path.display());
+    let cloud = file["clouds"].get(name).ok_or_else(none)?;
+    let mut found = Cloud::default();
+    found.overlay(cloud);
+    choose_region(&mut found, &cloud["regions"], None)?;
+    Ok(found)
+}
+
 /// Finds the cloud of this name, or that which the environment means: the named one, else that of the
 /// variables, else the only one in the files unless `is_elsewhere` (who says where the API is, has no
 /// need of a cloud). Where there is none, what the variables say besides.

@@ -44,7 +44,7 @@ pub use sections::{
     AdminConfig, ApiConfig, AuthConfig, AuthMode, CacheConfig, CleanerConfig, ClusterConfig,
     ClusterTls, ImageFormatConfig, Limits, LocationsConfig, LogConfig, LogFormat, NodeConfig,
     OutboundConfig, Placement, PrefetcherConfig, ReaperConfig, RegistryConfig, ReplicatorConfig,
-    StoreAuditorConfig, StoreCache, StoreConfig, WorkersConfig,
+    SiteConfig, SiteReplicatorConfig, StoreAuditorConfig, StoreCache, StoreConfig, WorkersConfig,
 };
 pub use sections::{PurgerConfig, RegistryAuditorConfig, UpdaterConfig};
 pub use unbuilt::{EdgeConfig, UriFilter};
@@ -71,6 +71,8 @@ pub struct Config {
     pub stores: Vec<StoreConfig>,
     /// `[[placement]]`
     pub placement: Vec<Placement>,
+    /// `[[sites]]`
+    pub sites: Vec<SiteConfig>,
     /// `[cache]`
     pub cache: CacheConfig,
     /// `[edge]`
@@ -112,6 +114,7 @@ impl Default for Config {
                 ..StoreConfig::default()
             }],
             placement: Vec::new(),
+            sites: Vec::new(),
             cache: CacheConfig::default(),
             edge: EdgeConfig::default(),
             limits: Limits::default(),

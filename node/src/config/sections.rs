@@ -11,6 +11,7 @@ mod node;
 mod outbound;
 mod placement;
 mod registry;
+mod sites;
 mod store;
 mod upkeep;
 mod workers;
@@ -26,6 +27,7 @@ pub use node::{AdminConfig, NodeConfig};
 pub use outbound::{LocationsConfig, OutboundConfig};
 pub use placement::Placement;
 pub use registry::RegistryConfig;
+pub use sites::{SiteConfig, SiteReplicatorConfig};
 pub use store::{StoreCache, StoreConfig};
 pub use upkeep::{PurgerConfig, RegistryAuditorConfig, UpdaterConfig};
 pub use workers::{

@@ -5,6 +5,7 @@ mod cluster;
 mod images;
 mod listeners;
 mod placement;
+mod sites;
 mod stores;
 
 use super::{Config, Problem};
@@ -27,6 +28,7 @@ impl Config {
         self.check_cluster(&mut found);
         self.check_stores(&mut found);
         self.check_placement(&mut found);
+        self.check_sites(&mut found);
         self.check_formats(&mut found);
         self.check_import(&mut found);
         self.check_browsers_and_probes(&mut found);

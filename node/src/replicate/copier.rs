@@ -48,6 +48,11 @@ impl Copier {
         }
     }
 
+    /// The target may have got or lost images since it was asked which chunks it has.
+    pub(crate) fn doubt_chunks(&self) {
+        self.catalog.doubt();
+    }
+
     /// Makes the target's image what `wanted` is. `there` is what the target was seen to have.
     pub(crate) async fn keep(
         &self,

@@ -57,6 +57,14 @@ impl Endpoint {
         Ok(all)
     }
 
+    /// Fails unless it is an Image API that takes this login.
+    pub(crate) async fn answers(&self) -> Result<(), String> {
+        match self.0.get("/v2/images?limit=1").await?["images"].is_array() {
+            true => Ok(()),
+            false => Err("it does not answer as an Image API does".to_owned()),
+        }
+    }
+
     /// One image, without its members.
     pub(crate) async fn show(&self, id: ImageId) -> Result<Option<Record>, Broken> {
         let answer = self.ask(Method::GET, &path(id, ""), None).await?;
@@ -111,6 +119,12 @@ impl Endpoint {
     pub(crate) async fn patch(&self, id: ImageId, operations: &[Value]) -> Result<(), Broken> {
         let body = Value::from(operations);
         self.must(Method::PATCH, &path(id, ""), Some(&body))
+            .await
+            .map(drop)
+    }
+
+    pub(crate) async fn delete(&self, id: ImageId) -> Result<(), Broken> {
+        self.must(Method::DELETE, &path(id, ""), None)
             .await
             .map(drop)
     }

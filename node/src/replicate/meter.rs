@@ -13,7 +13,7 @@ const BURST: Duration = Duration::from_millis(100);
 
 pub(crate) struct Meter {
     /// Bytes a second; 0: any.
-    rate: u64,
+    pub(crate) rate: u64,
     /// When all that has passed is paid for.
     paid: Mutex<Instant>,
     moved: AtomicU64,

@@ -123,7 +123,7 @@ impl Holdings {
         for rule in self
             .placement
             .iter()
-            .filter(|rule| rule.selects(image, now))
+            .filter(|rule| !rule.store.is_empty() && rule.selects(image, now))
         {
             let copies = wanted.entry(rule.store.as_str()).or_default();
             *copies = rule.copies.max(*copies);

@@ -25,6 +25,7 @@ mod retries;
 pub(crate) mod roster;
 mod runner;
 pub mod sharer;
+pub mod site_replicator;
 mod status;
 pub(crate) mod store_auditor;
 mod timetable;
@@ -104,6 +105,14 @@ pub enum StepError {
         name: String,
         /// What it said.
         error: glimpse_store::StoreError,
+    },
+    /// Another site gave none.
+    #[error("site {name}: {cause}")]
+    Site {
+        /// Its configured name.
+        name: String,
+        /// Why.
+        cause: String,
     },
     /// An image was not fetched into the cache.
     #[error("fetching image {image} into the cache: {cause}")]
@@ -214,6 +223,9 @@ pub fn spawn_all(app: &Arc<App>, shutdown: &CancellationToken) -> WorkersHandle 
     if let Some(sharer) = sharer::Sharer::new(Arc::clone(app)) {
         handle.spawn(sharer, app, shutdown);
     }
+    for replicator in site_replicator::SiteReplicator::all(app) {
+        handle.spawn(replicator, app, shutdown);
+    }
     // No workers: a probe may be broken off at any point, and none waits for that of another store.
     let stores = app.stores.by_name.values();
     for named in stores.filter(|named| named.store.capabilities().one_server) {
@@ -230,7 +242,12 @@ pub fn spawn_all(app: &Arc<App>, shutdown: &CancellationToken) -> WorkersHandle 
 /// Gives back what this node did for all of its cluster.
 pub async fn leave(app: &App) {
     let sharer = app.stores.has_projects().then_some(sharer::Sharer::NAME);
-    for duty in [reaper::Reaper::NAME].into_iter().chain(sharer) {
+    let sites = (!app.config.sites.is_empty()).then_some(site_replicator::SiteReplicator::NAME);
+    for duty in [reaper::Reaper::NAME]
+        .into_iter()
+        .chain(sharer)
+        .chain(sites)
+    {
         if let Err(error) = app.registry.leave_duty(duty).await {
             tracing::debug!(%error, "the duties of this node end with their leases");
         }

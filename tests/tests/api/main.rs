@@ -58,6 +58,7 @@ mod schemas;
 mod security_table;
 mod show;
 mod signatures;
+mod sites;
 mod stage;
 mod store_command;
 mod stores;

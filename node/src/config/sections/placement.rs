@@ -29,10 +29,12 @@ pub struct Placement {
     /// and at most; 0s: any.
     #[serde(with = "values::duration_or_zero")]
     pub max_age: Duration,
-    /// The store that is to have them.
+    /// The store that is to have them; it may be empty where there are sites.
     pub store: String,
     /// On so many nodes, where each has its own directory of that store.
     pub copies: usize,
+    /// Those of `[[sites]]` that are to have them.
+    pub sites: Vec<String>,
 }
 
 impl Default for Placement {
@@ -47,6 +49,7 @@ impl Default for Placement {
             max_age: Duration::ZERO,
             store: String::new(),
             copies: 1,
+            sites: Vec::new(),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{PurgerConfig, RegistryAuditorConfig, UpdaterConfig};
-use crate::config::{Schedule, Window, values};
+use crate::config::{Schedule, SiteReplicatorConfig, Window, values};
 
 /// `[workers]`: the pace of background work.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -49,6 +49,8 @@ pub struct WorkersConfig {
     pub updater: UpdaterConfig,
     /// `[workers.purger]`
     pub purger: PurgerConfig,
+    /// `[workers.site_replicator]`
+    pub site_replicator: SiteReplicatorConfig,
     /// `[workers.store_auditor]`
     pub store_auditor: StoreAuditorConfig,
     /// `[workers.replicator]`
@@ -74,6 +76,7 @@ impl Default for WorkersConfig {
             registry_auditor: RegistryAuditorConfig::default(),
             updater: UpdaterConfig::default(),
             purger: PurgerConfig::default(),
+            site_replicator: SiteReplicatorConfig::default(),
             store_auditor: StoreAuditorConfig::default(),
             replicator: ReplicatorConfig::default(),
         }

@@ -12,6 +12,7 @@ impl Config {
             };
             let store = self.stores.iter().find(|store| store.name == rule.store);
             match (store.map(|store| store.kind.as_str()), rule.copies) {
+                (None, 1) if rule.store.is_empty() && !rule.sites.is_empty() => {}
                 (None, _) => refuse("store", "must be the name of one of [[stores]]"),
                 (Some("http"), _) => refuse("store", "must be a store that takes data"),
                 (_, 0) => refuse("copies", "must be at least 1"),

@@ -1,0 +1,228 @@
+//! The worker `site-replicator`: `[[sites]]`, and rules of `[[placement]]` that name them.
+
+use glimpse_tests::{
+    Client, Fault, Line, Node, Setup, eventually, free_port, random_bytes,
+    sites::{Mixed, replicate, seen},
+};
+use serde_json::{Value, json};
+
+const WORKER: &str = "site-replicator";
+
+/// Images with `os_distro = debian` go to the site at this URL, which has these keys besides.
+fn to_site(setup: Setup, url: &str, more: &str) -> Setup {
+    let text = format!(
+        "sites = [{{name = 'far', endpoint = '{url}', members = true{more}}}]
+        placement = [{{properties = {{os_distro = 'debian'}}, sites = ['far']}}]"
+    );
+    let keys = text.parse::<toml::Table>().unwrap().into_iter();
+    keys.fold(setup, |setup, (key, value)| setup.set(&key, value))
+        .set("workers.site_replicator.interval", "100ms")
+        .set("workers.first_backoff", "50ms")
+        .set("workers.max_backoff", "200ms")
+}
+
+fn url(node: &Node) -> String {
+    format!("http://{}", node.address())
+}
+
+fn wanted() -> Value {
+    json!({"os_distro": "debian"})
+}
+
+/// Waits for a pass that has begun after now and left so many images owed.
+async fn settles(node: &Node, owed: u64) -> Value {
+    let passes = |status: &Value| status["report"]["passes"].as_u64().unwrap();
+    let before = passes(&node.worker(WORKER, |_| true).await);
+    let is_done =
+        |status: &Value| passes(status) > before + 1 && status["report"]["backlog"] == owed;
+    node.worker(WORKER, is_done).await["report"].take()
+}
+
+async fn answers(site: &Client, id: &str, status: u16) {
+    eventually("an image to come or go", async || {
+        (site.show(id).await.status == status).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn wanted_images_go_to_the_site_and_changes_follow_them_also_when_no_rule_wants_them_any_more()
+ {
+    let far = Node::start().await;
+    let node = to_site(Setup::new(), &url(&far), ", unchecked_signatures = true")
+        .start()
+        .await;
+    let (here, there) = (node.client(), far.client());
+    let mut images = Mixed::make(&here, 10).await;
+    let (queued, _) = images.0.remove(3);
+    let unwanted = here.active(json!({}), "stays").await;
+    settles(&node, 0).await;
+    images.are_equal(&here, &there).await;
+    for id in [&queued, &unwanted] {
+        there.show(id).await.expect(404);
+    }
+
+    let id = |number: usize| &images.0[number].0;
+    here.replace(id(0), "os_distro", json!("other"))
+        .await
+        .expect(200);
+    here.replace(id(0), "visibility", json!("private"))
+        .await
+        .expect(200);
+    here.decide(id(1), "pending", "accepted").await.expect(200);
+    settles(&node, 0).await;
+    images.are_equal(&here, &there).await;
+
+    there
+        .replace(id(2), "name", json!("meddled"))
+        .await
+        .expect(200);
+    assert_eq!(node.command(&["worker", "run", WORKER]).await.code, Some(0));
+    settles(&node, 0).await;
+    assert_eq!(seen(&there, id(2)).await, seen(&here, id(2)).await);
+}
+
+#[tokio::test]
+async fn a_delete_waits_out_an_outage_and_a_crash_and_takes_only_what_was_put_there() {
+    let far = Node::start().await;
+    let line = Line::start(far.address(), Fault::Cut, 0, 0).await;
+    let setup = to_site(Setup::new(), &line.url(), "").set("workers.quarantine_after", 1);
+    let mut node = setup.start().await;
+    let (here, there) = (node.client(), far.client());
+    let put = here
+        .active(json!({"os_distro": "debian", "protected": true}), "put")
+        .await;
+    let theirs = there.active(json!({"name": "theirs"}), "same").await;
+    let other = there.active(json!({}), "other").await;
+    for id in [&theirs, &other] {
+        here.active(json!({"id": id, "os_distro": "debian"}), "same")
+            .await;
+    }
+    let findings = settles(&node, 1).await["findings"].to_string();
+    assert!(
+        findings.contains(&other) && findings.contains("other data"),
+        "{findings}"
+    );
+    assert_eq!(there.show(&theirs).await.field("name"), "theirs");
+
+    line.fail_after(Fault::Cut, 0);
+    here.replace(&put, "protected", json!(false))
+        .await
+        .expect(200);
+    for id in [&put, &theirs, &other] {
+        here.remove(id).await.expect(204);
+    }
+    let told = node.command(&["doctor"]).await.stdout;
+    assert!(
+        told.contains("site far") && told.contains(&format!("image {put} at site far")),
+        "{told}"
+    );
+    node.kill();
+    node.restart().await;
+    node.worker(WORKER, |status| status["failures"].as_u64() > Some(0))
+        .await;
+    there.show(&put).await.expect(200);
+
+    line.mend();
+    settles(&node, 0).await;
+    for (id, status) in [(&put, 404), (&theirs, 200), (&other, 200)] {
+        there.show(id).await.expect(status);
+    }
+}
+
+#[tokio::test]
+async fn a_registry_that_is_empty_deletes_nothing_and_one_that_adopts_takes_over() {
+    let far = Node::start().await;
+    let first = to_site(Setup::new(), &url(&far), "").start().await;
+    let id = first.client().active(wanted(), "data").await;
+    settles(&first, 0).await;
+    drop(first);
+
+    let node = to_site(Setup::new(), &url(&far), ", adopt = true")
+        .start()
+        .await;
+    settles(&node, 0).await;
+    replicate(&["livecopy", &url(&far), &url(&node)], 0).await;
+    settles(&node, 0).await;
+    node.client().remove(&id).await.expect(204);
+    answers(&far.client(), &id, 404).await;
+}
+
+#[tokio::test]
+async fn a_dry_run_tells_what_would_go_and_sends_nothing() {
+    let far = Node::start().await;
+    let node = to_site(Setup::new(), &url(&far), "").start().await;
+    let set = async |what| {
+        assert_eq!(
+            node.command(&["worker", "set", WORKER, what]).await.code,
+            Some(0)
+        )
+    };
+    set("dry_run=true").await;
+    let id = node.client().active(wanted(), "data").await;
+    assert_eq!(settles(&node, 1).await["findings"][0]["remedy"], "copied");
+    far.client().show(&id).await.expect(404);
+    set("dry_run=").await;
+    answers(&far.client(), &id, 200).await;
+}
+
+#[tokio::test]
+async fn one_node_of_a_cluster_acts_and_another_deletes_what_that_one_has_put() {
+    let (far, ports) = (Node::start().await, [free_port(), free_port(), free_port()]);
+    let member = |number| {
+        let setup = to_site(Setup::new().member(&ports, number), &url(&far), "");
+        setup.set("workers.duty_lease", "3s").start()
+    };
+    let mut nodes: [Node; 3] = tokio::join!(member(0), member(1), member(2)).into();
+    let data = random_bytes(100_000, 1);
+    let id = nodes[0].client().active(wanted(), data.clone()).await;
+    answers(&far.client(), &id, 200).await;
+    far.client().reaches(&id, "active").await;
+    assert!(far.client().download(&id).await.body == data);
+
+    let acting = eventually("one node to act", async || {
+        let mut acting = Vec::new();
+        for (number, node) in nodes.iter().enumerate() {
+            let status = node.worker(WORKER, |_| true).await;
+            acting.extend((status["report"]["details"]["acts"] == true).then_some(number));
+        }
+        acting.pop().filter(|_| acting.is_empty())
+    })
+    .await;
+    nodes[acting].kill();
+    let survivor = nodes[(acting + 1) % 3].client();
+    eventually("a delete", async || {
+        matches!(survivor.remove(&id).await.status, 204 | 404).then_some(())
+    })
+    .await;
+    answers(&far.client(), &id, 404).await;
+}
+
+#[tokio::test]
+async fn a_site_that_is_described_wrongly_is_refused_by_its_key() {
+    for (url, more, told) in [
+        ("far.example.org", "", "sites[0].endpoint"),
+        (
+            "http://far",
+            ", credentials = 'none.yaml'",
+            "sites[0].credentials",
+        ),
+        ("http://far", ", pasword = 'x'", "pasword"),
+        (
+            "http://far",
+            "}, {name = 'far', endpoint = 'http://too'",
+            "sites[1].name",
+        ),
+    ] {
+        let refusal = to_site(Setup::new(), url, more).refused().await;
+        assert!(refusal.output.contains(told), "{}", refusal.output);
+    }
+    let without = to_site(Setup::new(), "http://far", "").set("sites", Vec::<String>::new());
+    assert!(
+        without
+            .refused()
+            .await
+            .output
+            .contains("placement[0].sites")
+    );
+}
