@@ -14,7 +14,7 @@ use bytes::Bytes;
 #[cfg(any(test, feature = "testing"))]
 use glimpse_replication::testing::Driven;
 use glimpse_replication::{
-    Clock, Handle, Leader, LogIndex, MemberChange, Seams, Syncs, Unavailable,
+    Clock, Handle, LogIndex, MemberChange, Seams, Syncs, Unavailable,
     disk::RealDisk,
     transport::{Message, NoPeers, Transport},
 };
@@ -214,17 +214,16 @@ impl Registry {
     /// Proposes a command until it is answered. One whose answer does not come in time, or whose leader has
     /// gone, may be applied all the same: it has its id, so it is applied once, whichever attempt is answered.
     async fn insist(&self, command: Bytes) -> Result<Outcome, Unavailable> {
-        let mut leader = self.group.leader();
+        let leader = self.group.leader();
         let begun = Instant::now();
         // Whether an attempt without an answer may be applied, and whether another one is worth it.
         let (mut open, mut again) = (false, true);
         loop {
-            let before = *leader.borrow_and_update();
-            let another = |now: &Leader| now.raft_id != 0 && *now != before;
+            let before = *leader.borrow();
             let answer = tokio::select! {
                 biased;
                 answer = self.group.propose(command.clone()) => answer,
-                Ok(_) = leader.wait_for(another) => {
+                () = self.group.another_leader(before) => {
                     (open, again) = (true, true);
                     continue;
                 }
@@ -239,7 +238,7 @@ impl Registry {
                 Err(Unavailable::Timeout) if again => (open, again) = (true, false),
                 // A leader that is handing over takes nothing, and the next one is there soon.
                 Err(Unavailable::NoLeader) if in_time => {
-                    let next = leader.wait_for(another);
+                    let next = self.group.another_leader(before);
                     let _ = tokio::time::timeout(SOON, next).await;
                 }
                 Err(Unavailable::Overloaded) if open && in_time => tokio::time::sleep(SOON).await,

@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 
 use crate::{
     Config, Fault, Leader, LogIndex, MemberChange, Seams, StartError, StateMachine, Status,
@@ -32,6 +32,8 @@ pub(crate) struct Shared<O> {
     applied_alone: Arc<AtomicU64>,
     status: Mutex<Status>,
     leader: watch::Sender<Leader>,
+    /// Wakes in the order of waiting, where a `watch` leaves that to chance: a simulation must run the same way twice.
+    leader_changed: Notify,
     ended: watch::Sender<Option<Result<(), Fault>>>,
 }
 
@@ -43,11 +45,14 @@ impl<O> Shared<O> {
             raft_id: status.leader,
         };
         *self.status.lock() = status;
-        self.leader.send_if_modified(|known| {
+        let changed = self.leader.send_if_modified(|known| {
             let changed = *known != leader;
             *known = leader;
             changed
         });
+        if changed {
+            self.leader_changed.notify_waiters();
+        }
     }
 
     pub(crate) fn end(&self, result: Result<(), Fault>) {
@@ -134,6 +139,7 @@ pub(crate) fn assemble<M: StateMachine>(
         applied_alone: Arc::clone(core.applied_alone()),
         status: Mutex::new(Status::default()),
         leader: watch::Sender::default(),
+        leader_changed: Notify::new(),
         ended: watch::Sender::new(None),
     });
     shared.publish(core.status());
@@ -203,6 +209,19 @@ impl<O: Send + 'static> Handle<O> {
     /// Who leads, and a word whenever that changes.
     pub fn leader(&self) -> watch::Receiver<Leader> {
         self.0.shared.leader.subscribe()
+    }
+
+    /// Returns when somebody leads, and not as `before`.
+    pub async fn another_leader(&self, before: Leader) {
+        let shared = &self.0.shared;
+        loop {
+            let changed = shared.leader_changed.notified();
+            let now = *shared.leader.borrow();
+            if now.raft_id != 0 && now != before {
+                return;
+            }
+            changed.await;
+        }
     }
 
     /// Waits until this node has applied every write acknowledged before the call (ReadIndex;

@@ -36,7 +36,7 @@ async fn count(holdings: &Holdings, node: &str) -> Result<Left, Error> {
         let named = holdings.stores.get(&copy.store);
         named.is_some_and(|named| named.elsewhere.is_some())
             && !roster.is_shared(&copy.store)
-            && copy.holder().is_none_or(|holder| holder == node)
+            && (copy.holder() == Some(node) || roster.is_unclaimed(copy))
     };
     let mut left = Left::default();
     for page in view.pages(PAGE) {
@@ -55,6 +55,13 @@ async fn count(holdings: &Holdings, node: &str) -> Result<Left, Error> {
             if !roster.is_present(node) {
                 left.obstacle =
                     Some("it is absent, and only a node itself gives its copies up".to_owned());
+            } else if roster
+                .member(node)
+                .is_some_and(|it| !it.disks.contains_key(&store))
+            {
+                left.obstacle = Some(format!(
+                    "it has not said that its directory of store {store} is there"
+                ));
             } else if image.is_lost() {
                 left.obstacle = Some(format!("image {id} has no sound copy"));
             } else if takers < wanted {

@@ -60,7 +60,8 @@ impl Holders {
     /// Whether there is no doubt that others reach it.
     fn is_elsewhere(&self, location: &Location) -> bool {
         match location.holder() {
-            _ if location.defect().is_some() => false,
+            // One of several may be on a node whose disk is lost as well: that has to say that it has it.
+            _ if location.defect().is_some() || location.is_exact() => false,
             Some(holder) => self.others.contains(holder),
             None => !self.parts.contains(&location.store),
         }

@@ -88,7 +88,10 @@ impl Locations {
             let first = place(named.of(location), named.keep_of(location));
             std::iter::once(first).chain(away)
         };
-        let list = list.into_iter().flat_map(place).collect();
+        // Last whoever has it at that URL: the record may be older than the disks, as after a restore.
+        let several = image.locations.iter().filter(|at| !at.is_one_copy());
+        let anywhere = several.filter_map(|at| Some((at, stores.get(&at.store)?)));
+        let list = list.into_iter().chain(anywhere).flat_map(place).collect();
         Self {
             image: image.id,
             version: image.version,

@@ -12,7 +12,7 @@ use std::{
 
 use glimpse_registry::{
     Error, Registry, View,
-    image::{ImageId, Timestamp},
+    image::{ImageId, Location, Timestamp},
 };
 use glimpse_replication::planted::is_planted;
 use serde::{Deserialize, Serialize};
@@ -131,6 +131,12 @@ impl Roster {
 
     pub(crate) fn is_present(&self, name: &str) -> bool {
         self.member(name).is_some_and(|member| !member.is_absent)
+    }
+
+    /// Whether any node may have that copy: the record names none that is a member, and it was not found missing.
+    pub(crate) fn is_unclaimed(&self, copy: &Location) -> bool {
+        let holder = copy.holder().and_then(|holder| self.member(holder));
+        holder.is_none() && !copy.is_exact() && copy.defect().is_none()
     }
 
     /// Whether this node sees to the image where any node could.

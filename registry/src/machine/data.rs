@@ -66,6 +66,10 @@ impl<V: StateView> Draft<'_, V> {
             manifest: data.manifest,
             ..Image::clone(&before)
         };
+        // Clients do not see which of the locations is the last one that is sound.
+        if after.is_lost() && !before.is_lost() {
+            return Err(Rejection::LastLocation.into());
+        }
         let bytes = charged(&after);
         let more = bytes.saturating_sub(charged(&before));
         if more > 0 {

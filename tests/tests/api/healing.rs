@@ -3,8 +3,10 @@
 use std::{fs, path::PathBuf};
 
 use bytes::Bytes;
-use glimpse_tests::{Node, Persona, Setup, eventually, random_bytes};
+use glimpse_tests::{Node, Origin, Persona, Setup, eventually, random_bytes};
 use serde_json::{Value, json};
+
+use crate::http_store::{located, patient};
 
 const MIB: usize = 1 << 20;
 
@@ -177,6 +179,25 @@ async fn rules_place_the_images_that_they_select_and_a_dry_run_only_says_so() {
     shows(&node, &gold, "stores", json!("local,second")).await;
     assert_eq!(node.client().show(&plain).await.field("stores"), "local");
     assert_eq!(node.files_of("second").len(), 1);
+}
+
+#[tokio::test]
+async fn a_source_that_is_too_slow_holds_up_no_other_image() {
+    let setup = placing(
+        brisk(Setup::new().more_stores("second")),
+        json!([{"store": "second"}]),
+    );
+    let (node, origin) = (
+        patient(setup.set("workers.replicator.patience", "2s")).await,
+        Origin::start().await,
+    );
+    origin.put("image", "slow");
+    let slow = located(&node.client(), &origin.faulty("held:0", "image")).await;
+    let other = node.client().active(json!({}), "data").await;
+    shows(&node, &other, "stores", json!("local,second")).await;
+    node.logs("slower than workers.replicator.min_rate").await;
+    origin.put("open", "");
+    shows(&node, &slow, "stores", json!("web,second")).await;
 }
 
 #[tokio::test]

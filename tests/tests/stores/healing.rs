@@ -8,8 +8,8 @@ use glimpse_tests::{Node, eventually, free_port, random_bytes};
 use serde_json::{Value, json};
 
 use crate::{
-    place::Place,
-    rig::{MIB, large, setup, small},
+    place::{Place, variable},
+    rig::{MIB, large, setup, small, to},
 };
 
 /// Whether a whole audit, begun now, finds each of so many copies sound.
@@ -152,4 +152,24 @@ async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
     }
     // Nothing is left of what the kills broke off.
     join_all(places.iter().map(Place::empties)).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn one_bucket_under_two_names_is_not_taken_for_two_copies() {
+    let place = Place::s3().await;
+    let mut alias = place.store.clone();
+    alias["name"] = json!("alias");
+    alias["s3"]["endpoint"] = json!(variable("RGW_S3_ENDPOINT"));
+    let node = setup([&place])
+        .with_store(toml::Table::try_from(alias).unwrap())
+        .set(
+            "placement",
+            toml::Value::try_from(json!([{"store": "alias"}])).unwrap(),
+        )
+        .start()
+        .await;
+    let id = to(&node.client(), "s3").active(json!({}), small()).await;
+    node.logs("is in the way").await;
+    assert_eq!(node.client().show(&id).await.field("stores"), "s3");
 }

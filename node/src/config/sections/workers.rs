@@ -252,6 +252,12 @@ pub struct ReplicatorConfig {
     /// Bytes that a node copies or verifies in a second at most.
     #[serde(with = "values::size")]
     pub rate: u64,
+    /// It puts an image off that takes so much longer
+    #[serde(with = "values::duration")]
+    pub patience: Duration,
+    /// than at so many bytes in a second, its own rests not counted.
+    #[serde(with = "values::size")]
+    pub min_rate: u64,
     /// Copies that it sees to in a second at most: the bound for small images.
     pub copies_per_second: u32,
     /// Bytes that are moved in one go.
@@ -270,6 +276,8 @@ impl Default for ReplicatorConfig {
             poll: Duration::from_secs(1),
             interval: Duration::from_secs(3600),
             rate: 100 << 20,
+            patience: Duration::from_secs(120),
+            min_rate: 1 << 20,
             copies_per_second: 50,
             slice: 8 << 20,
             window: Window::default(),

@@ -119,6 +119,7 @@ impl Config {
             ("workers.store_auditor.rate", auditor.rate, 1 << 20),
             ("workers.store_auditor.slice", auditor.slice, 1 << 20),
             ("workers.replicator.rate", replicator.rate, 1 << 20),
+            ("workers.replicator.min_rate", replicator.min_rate, 1),
             ("workers.replicator.slice", replicator.slice, 1 << 20),
             ("log.buffer", bytes(self.log.buffer), 64 << 10),
             ("registry.max_batch_size", bytes(registry.max_batch_size), 1),

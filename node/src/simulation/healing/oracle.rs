@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use glimpse_registry::{
     Registry, View,
     image::{Image, ImageId, Location},
+    testing::image_id,
 };
 use tokio::time::Instant;
 
@@ -99,7 +100,8 @@ impl State {
         match known.view.image(id) {
             Ok(Some(image)) if image.is_lost() && self.truths[&id].may_be_lost => true,
             Ok(Some(image)) => self.is_settled(known, &image),
-            Ok(None) => self.disks_of(id).is_empty(),
+            // What a replicator puts to tell two stores apart may stay, under the id of its node.
+            Ok(None) => self.disks_of(id).is_empty() || id < image_id(1 << 32),
             Err(_) => false,
         }
     }

@@ -122,7 +122,7 @@ impl Census {
             findings.push(Finding::new(
                 &subject,
                 format!("{count} objects, such as {key}, are of images whose record names other stores only"),
-                "they stay, since one place may have two names; a [[placement]] rule takes them in",
+                "they stay, since one place may have two names: if this one has not, remove them by hand",
             ));
         }
         let orphan = |key| {

@@ -1,7 +1,7 @@
 //! One errand, from its first read to the command that records it.
 //!
 //! It deletes no copy itself. What is to go it puts into the reaper's queue, in the command that changes the record, and
-//! that holds only at the version that the errand began with. Nothing is recorded that was not read back from its store.
+//! that holds only while the copies are those that the errand began with. Nothing is recorded that was not read back from its store.
 
 use std::sync::Arc;
 
@@ -11,18 +11,16 @@ use glimpse_registry::{
     outcome::Rejection,
 };
 use glimpse_replication::planted::is_planted;
-use glimpse_store::{Store, StoreError, discard_attempts};
+use glimpse_store::StoreError;
 
 use super::{decide::Errand, job::Tally};
 use crate::{
     app::NamedStore,
-    data::objects,
-    workers::{
-        holdings::Holdings,
-        look::{Defect, Look, Seen},
-        roster::Roster,
-    },
+    workers::{holdings::Holdings, roster::Roster},
 };
+
+/// How often a result is offered to a record whose attributes keep changing.
+const RECORD_ATTEMPTS: usize = 5;
 
 /// How an errand has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,8 +46,12 @@ pub(super) enum Failure {
     NoSource(u64),
     #[error("the copy {0} is not found sound: {1}")]
     Unsound(String, String),
-    #[error("an object under the image's key is in the way that this store has not put")]
+    #[error(
+        "an object under the image's key is in the way: it is another service's, or another store's"
+    )]
     InTheWay,
+    #[error("it is slower than workers.replicator.min_rate")]
+    TooSlow,
 }
 
 /// An errand at work.
@@ -120,12 +122,8 @@ impl Act {
             let Some(is_sound) = self.is_sound(&found, Arc::clone(own)).await? else {
                 continue;
             };
-            let is_anothers =
-                |other: &Location| other.store != found.store && other.url == found.url;
             let is_foreign = own.stat(&found.url).await?.foreign;
-            if self.image.locations.iter().any(is_anothers)
-                || is_foreign && !(is_sound && defective.is_some())
-            {
+            if is_foreign && !(is_sound && defective.is_some()) || self.is_another_store().await? {
                 return Err(Failure::InTheWay);
             }
             return match is_sound {
@@ -133,10 +131,17 @@ impl Act {
                 false => self.clear(found).await,
             };
         }
-        match discard_attempts(own.as_ref(), &key).await {
+        let attempts = match own.attempts(Some(&key)).await {
             // The right to list them may be missing for good.
-            Ok(()) | Err(StoreError::Denied(_)) => {}
-            Err(error) => return Err(error.into()),
+            Err(StoreError::Denied(_)) => Vec::new(),
+            listed => listed?,
+        };
+        // Segments without their manifest, or an image without its snapshot, look the same, and may be all that is left.
+        if !attempts.is_empty() && defective.is_some() {
+            self.secure().await?;
+        }
+        for attempt in &attempts {
+            own.discard(attempt).await?;
         }
         let made = self.named.location(self.fetch_into(own.as_ref()).await?);
         if !is_planted("a new copy is not read back") {
@@ -161,78 +166,9 @@ impl Act {
         if self.named.store.has_clones(&defective.url).await? {
             return Err(StoreError::InUse.into());
         }
-        if !self.is_whole_elsewhere().await
-            && !is_planted("a defective copy goes before its chunks are saved")
-        {
-            self.spool().await?;
-        }
+        self.secure().await?;
         self.record(None, None, Some(defective)).await?;
         Ok(Done::Again)
-    }
-
-    async fn is_whole_elsewhere(&self) -> bool {
-        for (copy, store) in self.sources() {
-            if copy.defect().is_none() && self.prove(&copy, store).await.is_ok() {
-                return true;
-            }
-        }
-        false
-    }
-
-    /// Puts the image together on this node's own disk.
-    async fn spool(&self) -> Result<(), Failure> {
-        let spool = self.holdings.machine.spool(true).await?;
-        let spool = spool.ok_or(StoreError::Unsupported("there is no spool"))?;
-        for copy in self.spooled(spool.as_ref())? {
-            match self.is_sound(&copy, Arc::clone(&spool)).await? {
-                Some(true) => return Ok(()),
-                Some(false) => drop(objects::remove(spool.as_ref(), &copy.url).await?),
-                None => {}
-            }
-        }
-        let url = self.fetch_into(spool.as_ref()).await?;
-        self.prove(&in_spool(url), spool).await
-    }
-
-    /// Where the spool would have the image.
-    pub(super) fn spooled(&self, spool: &dyn Store) -> Result<Vec<Location>, StoreError> {
-        let urls = spool.urls(&self.image.id.to_string())?;
-        Ok(urls.into_iter().map(in_spool).collect())
-    }
-
-    async fn look(&self, copy: &Location, store: Arc<dyn Store>) -> Seen {
-        let mut look = Look::new(Arc::clone(&self.image), copy.clone(), store);
-        loop {
-            let before = look.offset;
-            let seen = look
-                .advance(&self.holdings, self.holdings.config.replicator.slice)
-                .await;
-            self.tally.spend(look.offset - before).await;
-            if let Some(seen) = seen {
-                return seen;
-            }
-        }
-    }
-
-    /// `None`: there is no such object.
-    async fn is_sound(
-        &self,
-        copy: &Location,
-        store: Arc<dyn Store>,
-    ) -> Result<Option<bool>, Failure> {
-        match self.look(copy, store).await {
-            Seen::Sound => Ok(Some(true)),
-            Seen::Defect(Defect::Missing, _) => Ok(None),
-            Seen::Defect(Defect::WrongSize | Defect::Corrupt, _) => Ok(Some(false)),
-            Seen::Defect(Defect::Unreadable, cause) => Err(unsound(copy, cause)),
-        }
-    }
-
-    async fn prove(&self, copy: &Location, store: Arc<dyn Store>) -> Result<(), Failure> {
-        match self.look(copy, store).await {
-            Seen::Sound => Ok(()),
-            Seen::Defect(_, cause) => Err(unsound(copy, cause)),
-        }
     }
 
     /// Records what lies at that URL as this node's copy. What clients have noted on the one that it replaces stays.
@@ -253,34 +189,32 @@ impl Act {
         sound: Option<Location>,
         discarded: Option<Location>,
     ) -> Result<Done, Failure> {
-        let (image, sound) = (&self.image, sound.map(|copy| copy.with_defect(None)));
-        let locations = image.locations_with(struck, sound);
-        let set = self
-            .holdings
-            .registry
-            .set_copies(image, locations, discarded);
-        match set.await {
-            Ok(()) => Ok(Done::Healed),
-            Err(Error::Rejected(Rejection::VersionConflict { .. } | Rejection::ImageNotFound)) => {
-                Ok(Done::Again)
+        let (registry, began) = (&self.holdings.registry, &self.image);
+        let locations = began.locations_with(struck, sound.map(|copy| copy.with_defect(None)));
+        let mut image = Arc::clone(began);
+        for _ in 0..RECORD_ATTEMPTS {
+            match registry
+                .set_copies(&image, locations.clone(), discarded.clone())
+                .await
+            {
+                Ok(()) => return Ok(Done::Healed),
+                Err(Error::Rejected(
+                    Rejection::VersionConflict { .. } | Rejection::ImageNotFound,
+                )) => {}
+                Err(error) => return Err(error.into()),
             }
-            Err(error) => Err(error.into()),
+            // A new name or tag is no reason to read it all again.
+            let view = registry.read().await?;
+            let is_as_before = |now: &Arc<Image>| {
+                (&now.locations, now.manifest) == (&began.locations, began.manifest)
+                    // An import that has come and gone may have removed what lay under the key.
+                    && (now.import.is_none() || now.is_in(&self.named.name))
+            };
+            match view.image(began.id)?.filter(is_as_before) {
+                Some(now) if view.leaving(now.id)?.is_empty() => image = now,
+                Some(_) | None => break,
+            }
         }
+        Ok(Done::Again)
     }
-}
-
-fn in_spool(url: String) -> Location {
-    Location {
-        url,
-        store: "spool".to_owned(),
-        metadata: [].into(),
-    }
-}
-
-fn unsound(copy: &Location, cause: String) -> Failure {
-    let place = match copy.holder() {
-        Some(node) => format!("on {node}"),
-        None => format!("in {}", copy.store),
-    };
-    Failure::Unsound(place, cause)
 }

@@ -63,9 +63,9 @@ fn in_one_place(facts: &Facts) -> Option<Errand> {
 /// In a store of which each node has a part.
 fn among_parts(facts: &Facts) -> Option<Errand> {
     let Facts { roster, copies, .. } = facts;
+    let matters = facts.wanted.is_some() || roster.members.iter().any(|one| one.is_draining);
     // Made while the node was alone. Until it has said so, nobody knows how many copies there are.
     if let Some(copy) = copies.iter().find(|copy| copy.holder().is_none()) {
-        let matters = facts.wanted.is_some() || roster.members.iter().any(|one| one.is_draining);
         let claim = (matters && copy.defect().is_none()).then(|| Errand::Claim(copy.clone()));
         return claim.or_else(|| in_one_place(facts));
     }
@@ -82,11 +82,18 @@ fn among_parts(facts: &Facts) -> Option<Errand> {
         let gone = copies.iter().find(has_left).filter(|_| is_first);
         return gone.cloned().map(Errand::Forget);
     }
+    // Its holder has left, and may have put it into a directory that this node mounts too.
+    if let [copy] = copies.as_slice()
+        && matters
+        && roster.is_unclaimed(copy)
+    {
+        return Some(Errand::Claim(copy.clone()));
+    }
     // What lies here may be the last object that is right, and others fetch only what the record leads them to.
     let is_recorded_right = mine.map_or(facts.stray.is_none(), |own| own.defect().is_none());
     let is_needed = copies.iter().any(|copy| copy.defect().is_some())
         && !holders.iter().any(|node| sound_at(node).is_some());
-    if is_needed && !is_recorded_right {
+    if is_needed && (!is_recorded_right || facts.is_spooled) {
         return Some(Errand::Make(mine.cloned()));
     }
     let own = mine.or(facts.stray.as_ref())?.clone().exact();
@@ -202,6 +209,7 @@ mod tests {
             ("a? b c",   "a b c",   Some(2), ""),
             ("b c",      "a b",     Some(2), "b forgets a, c makes"),
             ("b c",      "a",       Some(2), "b makes, c makes"),
+            ("b c",      "a",       Some(1), "b makes, c claims"),
             // Draining, with and without a rule, and where too few would be left.
             ("a< b c",   "a b",     Some(2), "c makes"),
             ("a< b c",   "a b c",   Some(2), "a drops for bc"),

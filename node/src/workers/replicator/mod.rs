@@ -9,11 +9,13 @@ mod decide;
 mod fetch;
 mod job;
 mod pick;
+mod proofs;
 mod survey;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
+    time::Duration,
 };
 
 use futures_util::TryStreamExt as _;
@@ -23,7 +25,7 @@ use glimpse_registry::{
 };
 use glimpse_replication::planted::is_planted;
 use glimpse_store::StoreError;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 pub(crate) use self::survey::examine;
 use self::{
@@ -50,6 +52,8 @@ struct Running {
     job: Job<Result<Done, Failure>>,
     /// The share whose lease it needs.
     share: Option<u8>,
+    /// How long its next step may take. It earns time with each byte, so that a slow source cannot hold up all other images.
+    patience: Duration,
 }
 
 /// The worker.
@@ -218,7 +222,15 @@ impl Replicator {
             }
             .run(errand)
         });
-        self.running = Some((Running { item, job, share }, since));
+        self.running = Some((
+            Running {
+                item,
+                job,
+                share,
+                patience: self.holdings.config.replicator.patience,
+            },
+            since,
+        ));
         Ok(())
     }
 
@@ -227,20 +239,33 @@ impl Replicator {
         let (registry, name) = (&self.holdings.registry, |share| {
             format!("{}/{share}", Self::NAME)
         });
+        let (begun, too_slow) = (Instant::now(), (0, Some(Err(Failure::TooSlow))));
+        let step = timeout(running.patience, running.job.advance());
+        let step = async { step.await.unwrap_or(too_slow) };
         let advanced = match running.share {
-            None => Some(running.job.advance().await),
+            None => Some(step.await),
             Some(share) => {
                 let duty = self.duties.entry(share);
                 let duty = duty.or_insert_with(|| Duty::new(name(share), self.holdings.lease()));
                 match duty.take(registry).await {
-                    Ok(true) => duty.during(registry, running.job.advance()).await,
-                    Ok(false) | Err(_) => None,
+                    Ok(true) => duty.during(registry, step).await,
+                    Ok(false) | Err(_) => {
+                        drop(step);
+                        None
+                    }
                 }
             }
         };
         let (bytes, outcome) = match advanced {
             Some((bytes, Some(outcome))) => (bytes, outcome),
             Some((bytes, None)) => {
+                let earned = Duration::from_secs_f64(
+                    bytes as f64 / self.holdings.config.replicator.min_rate as f64,
+                );
+                running.patience = running
+                    .patience
+                    .saturating_add(earned)
+                    .saturating_sub(begun.elapsed());
                 self.running = Some((running, since));
                 return bytes;
             }

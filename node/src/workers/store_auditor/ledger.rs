@@ -60,6 +60,9 @@ pub(super) struct Finding {
     /// When the last look was, and at which version of the record.
     looked: Timestamp,
     version: Version,
+    /// It has not had its second look yet.
+    #[serde(default)]
+    pub(super) is_new: bool,
     /// The same two moments by a clock that does not jump; for what an earlier process has found, the start of this one.
     #[serde(skip, default = "Instant::now")]
     first_look: Instant,
@@ -135,6 +138,7 @@ impl Ledger {
                 tracing::error!(image.id = %image, store, cause, "a stored copy is defective");
             }
         }
+        let is_new = before.as_ref().is_none_or(|one| one.is_new && !is_apart);
         let same = before.filter(|one| one.defect == defect);
         self.findings.push(Finding {
             image,
@@ -146,12 +150,18 @@ impl Ledger {
             first_look: same.map_or_else(Instant::now, |one| one.first_look),
             last_look: Instant::now(),
             looked: now,
+            is_new,
             version: look.image.version,
         });
         if self.findings.len() > config.max_findings {
             // What an outage has left goes first, then what the records say anyway.
-            self.findings
-                .sort_by_key(|one| (one.defect == Defect::Unreadable, one.mark().is_some()));
+            self.findings.sort_by_key(|one| {
+                (
+                    one.defect == Defect::Unreadable,
+                    one.mark().is_some(),
+                    !one.is_new,
+                )
+            });
             self.findings.truncate(config.max_findings);
         }
     }

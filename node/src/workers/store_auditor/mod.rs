@@ -214,9 +214,7 @@ impl<const READS: bool> Auditor<READS> {
     /// Whether the ledger is full of what waits for its second look: a further defect would be forgotten.
     fn is_full(&self) -> bool {
         let waiting = self.ledger.findings.iter().filter(|one| {
-            one.certainty == Certainty::Suspected
-                && one.defect != Defect::Unreadable
-                && self.auditable(&one.store).is_some()
+            one.is_new && one.defect != Defect::Unreadable && self.auditable(&one.store).is_some()
         });
         waiting.count() >= self.config.max_findings
     }

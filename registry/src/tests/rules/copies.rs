@@ -8,7 +8,7 @@ use crate::{
     outcome::{Outcome, Rejection},
     tests::{
         fixture::{Node, attributes, rejection},
-        rules::data::active,
+        rules::data::{self, active},
     },
 };
 
@@ -58,6 +58,26 @@ fn of_two_holders_that_trust_each_other_only_one_gives_its_copy_up() {
     let (id, expected) = (image.id, None);
     node.run(Command::DeleteImage { id, expected });
     assert_eq!(queued(&node), ["a", "b", "c"]);
+}
+
+#[test]
+fn no_client_takes_the_last_sound_location_away() {
+    let mut node = Node::new();
+    let image = active(&mut node, &["http://h/a", "http://h/b"]);
+    let first = &image.locations[0];
+    node.run(Command::Copies(CopyCommand::Set {
+        id: image.id,
+        expected: image.version,
+        locations: image.locations_with(
+            Some(first),
+            Some(first.clone().with_defect(Some("missing"))),
+        ),
+        discarded: Vec::new(),
+    }));
+    let image = node.image(1);
+    let without = |at| data::set(&image, None, |data| drop(data.locations.remove(at)));
+    assert_eq!(rejection(node.run(without(1))), Rejection::LastLocation);
+    assert!(matches!(node.run(without(0)), Outcome::Image(_)));
 }
 
 #[test]

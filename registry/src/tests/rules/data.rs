@@ -16,7 +16,7 @@ fn location(url: &str) -> Location {
     }
 }
 
-fn set(now: &Image, quota: Option<u64>, change: impl FnOnce(&mut ImageData)) -> Command {
+pub(super) fn set(now: &Image, quota: Option<u64>, change: impl FnOnce(&mut ImageData)) -> Command {
     let mut data = ImageData::of(now);
     change(&mut data);
     Command::SetData {
