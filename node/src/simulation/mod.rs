@@ -16,6 +16,7 @@ mod workers;
 mod world;
 
 use std::{
+    collections::BTreeSet,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::atomic::{AtomicUsize, Ordering},
     time::Instant,
@@ -156,10 +157,17 @@ fn find_planted(bugs: &'static [&'static str], keeps_its_promises: fn(u64) -> bo
         let began = Instant::now();
         plant(Some(bug));
         let mut seeds = Random::new(1);
-        let clusters = (1..=MOST).find(|_| !keeps_its_promises(seeds.below(1 << 20)));
+        let mut seeds = (1..=MOST).map(|count| (count, seeds.below(1 << 20)));
+        let found = seeds.find(|(_, seed)| !keeps_its_promises(*seed));
         plant(None);
-        println!("| {bug} | {clusters:?} | {:.1?} |", began.elapsed());
-        clusters
+        println!("| {bug} | {found:?} | {:.1?} |", began.elapsed());
+        found
     });
-    assert!(found.iter().all(Option::is_some), "not all bugs are found");
+    let seeds: Option<BTreeSet<_>> = found.iter().map(|found| Some(found.as_ref()?.1)).collect();
+    let seeds = Vec::from_iter(seeds.expect("not all bugs are found"));
+    let kept = with_each(&seeds, |seed| keeps_its_promises(*seed));
+    assert!(
+        kept.iter().all(|is| *is),
+        "one of {seeds:?} fails without a bug"
+    );
 }

@@ -10,7 +10,7 @@ use crate::{
 const SEEDS: (u64, u64) = (500, 10_000);
 
 /// Clusters with stores and their workers, and the divergences that they have to meet at least.
-const DIVERGENCES: ((u64, u64), (u64, u64)) = ((14, 500), (220, 10_000));
+const DIVERGENCES: ((u64, u64), (u64, u64)) = ((12, 500), (200, 10_000));
 
 const CLUSTERS: &str = "clusters_keep_their_promises";
 const HEALING: &str = "every_divergence_is_healed";

@@ -88,6 +88,7 @@ impl State {
         };
         let disks: Option<BTreeSet<_>> = image.copies().map(is_sound).collect();
         disks == Some(self.disks_of(image.id))
+            && image.copies().count() == self.disks_of(image.id).len()
             && image.upload.is_none()
             && known
                 .view

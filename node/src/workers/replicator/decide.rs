@@ -32,7 +32,7 @@ pub(super) enum Errand {
     Claim(Location),
     /// Give up this node's object, if all of those are found sound.
     Drop { own: Location, kept: Vec<Location> },
-    /// Strike a copy from the record that has left the cluster with its node.
+    /// Strike a copy from the record that has left the cluster with its node, or was counted twice.
     Forget(Location),
 }
 
@@ -50,6 +50,15 @@ fn in_one_place(facts: &Facts) -> Option<Errand> {
     if copies.is_empty() {
         let is_mine = facts.wanted.is_some() && roster.owns(facts.image);
         return is_mine.then_some(Errand::Make(None));
+    }
+    // One object was taken for two, before both nodes had told that they mount the same directory.
+    let disks = |copy: &Location| roster.member(copy.holder()?)?.disks.get(facts.store);
+    for (at, copy) in copies.iter().enumerate() {
+        if disks(copy).is_some() && copies[..at].iter().any(|other| disks(other) == disks(copy)) {
+            return roster
+                .owns(facts.image)
+                .then(|| Errand::Forget(copy.clone()));
+        }
     }
     let is_mine = |copy: &&Location| match copy.holder() {
         Some(holder) if roster.is_present(holder) => roster.is_me(Some(holder)),
@@ -230,7 +239,8 @@ mod tests {
             ("a b c d!", "a b c d", Some(2), ""),
             // One place for all.
             ("a= b= c",  "c",       Some(2), ""),
-            ("a= b= c",  "a b c",   Some(1), ""),
+            ("a= b= c",  "a c",     Some(1), ""),
+            ("a= b= c",  "a b c",   Some(1), "a forgets b"),
             ("a= b= c",  "",        Some(2), "a makes"),
             ("a= b=",    "b*",      None,    "b mends b"),
             ("a= b=?",   "b*",      None,    "a mends b"),

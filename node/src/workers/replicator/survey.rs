@@ -83,7 +83,7 @@ pub(super) fn announce(subject: String, errand: &Errand) -> Finding {
             "it would go once the others are read and found sound",
         ),
         Errand::Forget(_) => (
-            "a holder has left",
+            "a holder has left, or shares its directory with another",
             "its copy would be struck from the record",
         ),
     };
