@@ -106,10 +106,16 @@ pub(super) async fn run<W: Worker>(
                 }
             }
         };
+        // Clients come before an operator, too.
+        let rested = sleep(rest);
+        let ordered = async {
+            drop(hurried.wait_for(|is| *is).await);
+            rested.await;
+        };
         tokio::select! {
             biased;
             () = shutdown.cancelled() => {}
-            _ = hurried.wait_for(|is| *is) => {}
+            () = ordered => {}
             () = wait => {}
         }
     }
@@ -271,6 +277,31 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_order_to_run_does_not_cut_short_the_rest_that_clients_get() {
+        let (worker, config) = (Steady(u32::MAX), WorkersConfig::default());
+        let (control, never) = (Control::of(&worker), CancellationToken::new());
+        let loaded = || Conditions {
+            load: 1.0,
+            ..Conditions::default()
+        };
+        let orders = async {
+            for _ in 0..1000 {
+                control.hurry();
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        tokio::select! {
+            () = run(worker, &config, &control, loaded, &never) => {}
+            () = orders => {}
+        }
+        assert!(
+            (45..50).contains(&control.status().steps),
+            "{:?}",
+            control.status()
+        );
     }
 
     #[tokio::test(start_paused = true)]
