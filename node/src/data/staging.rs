@@ -111,25 +111,34 @@ impl Staging {
         view: impl Fn() -> View,
         max_age: Duration,
     ) -> Result<u64, glimpse_registry::Error> {
-        let mut removed = self.remove_folders().await + self.parts.sweep(&view, max_age).await?;
-        let Ok(mut listed) = self.named.store.list().await else {
-            return Ok(0);
-        };
-        while let Some(Ok(found)) = listed.next().await {
-            let Some(id) = image_of(&found.key) else {
-                continue;
-            };
-            if wanted(&view(), id, &found.url)? {
-                continue;
-            }
-            match self.named.store.delete(&found.url).await {
-                Ok(()) => removed += 1,
-                Err(StoreError::NotFound) => {}
-                Err(error) => tracing::warn!(image.id = %id, %error, "a staged file stays"),
-            }
-        }
-        Ok(removed)
+        let removed = self.remove_folders().await + self.parts.sweep(&view, max_age).await?;
+        Ok(removed + remove_unwanted(self.named.store.as_ref(), view).await?)
     }
+}
+
+/// The part of [`Staging::sweep`] that is about whole files.
+pub(crate) async fn remove_unwanted(
+    store: &dyn Store,
+    view: impl Fn() -> View,
+) -> Result<u64, glimpse_registry::Error> {
+    let mut removed = 0;
+    let Ok(mut listed) = store.list().await else {
+        return Ok(0);
+    };
+    while let Some(Ok(found)) = listed.next().await {
+        let Some(id) = image_of(&found.key) else {
+            continue;
+        };
+        if wanted(&view(), id, &found.url)? {
+            continue;
+        }
+        match store.delete(&found.url).await {
+            Ok(()) => removed += 1,
+            Err(StoreError::NotFound) => {}
+            Err(error) => tracing::warn!(image.id = %id, %error, "a staged file stays"),
+        }
+    }
+    Ok(removed)
 }
 
 impl Staging {

@@ -8,7 +8,10 @@ use std::{
 
 use bytes::Bytes;
 use glimpse_cache::{ChunkName, Manifest};
-use glimpse_registry::image::{ImageId, Timestamp};
+use glimpse_registry::{
+    image::{ImageId, Timestamp},
+    task::STAGING,
+};
 use parking_lot::{Mutex, MutexGuard};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::Instant;
@@ -28,6 +31,7 @@ pub(super) const SERVER: &str = "server";
 pub(super) enum Disk {
     Local(u64),
     Spool(u64),
+    Staging(u64),
     Mounted,
     Server,
 }
@@ -37,6 +41,7 @@ impl Disk {
     pub(super) fn of(store: &str, node: u64) -> Self {
         match store {
             LOCAL => Self::Local(node),
+            STAGING => Self::Staging(node),
             MOUNTED => Self::Mounted,
             _ => Self::Server,
         }
@@ -142,7 +147,7 @@ impl State {
     pub(super) fn url(&self, disk: Disk, key: &str) -> String {
         match disk {
             Disk::Local(_) if self.has_one_path => format!("file:///images/{key}"),
-            Disk::Local(_) | Disk::Spool(_) | Disk::Mounted | Disk::Server => {
+            Disk::Local(_) | Disk::Spool(_) | Disk::Staging(_) | Disk::Mounted | Disk::Server => {
                 format!("file:///{disk:?}/{key}")
             }
         }

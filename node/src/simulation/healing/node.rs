@@ -25,7 +25,7 @@ use super::{
 use crate::{
     app::{NamedStore, Stores},
     cluster::{Peer, answer_for_store},
-    data::{objects, tests::rig::named_store, upload::resolve},
+    data::{objects, staging, tests::rig::named_store, upload::resolve},
     simulation::{
         host::{LEASE, TIMEOUT},
         workers::dead_uploads,
@@ -85,6 +85,7 @@ pub(in crate::simulation) fn start(
     tasks.spawn(workers::simulate(StoreScanner::new(own()), own()));
     tasks.spawn(workers::simulate(Replicator::new(own()), own()));
     tasks.spawn(audit_registry(own()));
+    tasks.spawn(sweep_staging(own()));
     for collector in Collector::all(&holdings) {
         let reaper = SimReaper(collector, own(), Arc::clone(shared));
         tasks.spawn(workers::simulate(reaper, own()));
@@ -103,6 +104,17 @@ async fn audit_registry(holdings: Arc<Holdings>) {
                     .look(&holdings.registry, &[LOCAL, MOUNTED, SERVER])
                     .await,
             );
+        }
+    }
+}
+
+/// What the importer does about staged files.
+async fn sweep_staging(holdings: Arc<Holdings>) {
+    let (registry, store) = (&holdings.registry, holdings.staging.store.as_ref());
+    loop {
+        sleep(holdings.config.reaper.sweep_interval).await;
+        if registry.read().await.is_ok() {
+            drop(staging::remove_unwanted(store, || registry.read_local()).await);
         }
     }
 }

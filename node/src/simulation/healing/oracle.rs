@@ -225,7 +225,9 @@ impl Estate {
     pub(in crate::simulation) fn lose(&self, shared: &Shared, node: u64, are_gone: bool) {
         let (known, mut state) = (Known::now(shared), self.lock());
         state.was_replaced = true;
-        let is_its = |disk: &Disk| [Disk::Local(node), Disk::Spool(node)].contains(disk);
+        let is_its = |disk: &Disk| {
+            [Disk::Local(node), Disk::Spool(node), Disk::Staging(node)].contains(disk)
+        };
         let held = Vec::from_iter(
             state
                 .objects

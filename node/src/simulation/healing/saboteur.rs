@@ -58,6 +58,8 @@ pub(super) enum Divergence {
     Orphan,
     /// So many of them that the store is likely another cloud's.
     WrongMount,
+    /// A staged file of an image that has its data.
+    ForgottenStaging,
     /// An upload ends after its object is made.
     HalfUploaded,
     /// An image is deleted of which one object is gone already.
@@ -74,9 +76,9 @@ use self::Divergence::*;
 
 impl Divergence {
     #[rustfmt::skip]
-    pub(super) const ALL: [Self; 17] = [
+    pub(super) const ALL: [Self; 18] = [
         Lost, Truncated, Rotten, AllRotten, OnlyCached, OnlyStray, Gone, Stray, Excess, StaleLocation, Orphan, WrongMount,
-        HalfUploaded, HalfDeleted, DeadLease, WrongUsage, Drain,
+        HalfUploaded, HalfDeleted, DeadLease, WrongUsage, Drain, ForgottenStaging,
     ];
 }
 
@@ -346,6 +348,7 @@ impl Saboteur<'_> {
                 AllRotten => copies > 1 && image.size == Some(LARGEST as u64),
                 OnlyStray | Stray | Excess => is_twice,
                 DeadLease => copies > 1 && image.is_in(SERVER),
+                HalfDeleted => copies > 1,
                 _ => copies > 0,
             };
             fits && !state.open.contains_key(&image.id) && state.is_settled(&known, image)
@@ -405,13 +408,17 @@ impl Saboteur<'_> {
                 afterwards = Afterwards::Record(image.locations_with(Some(&copy), Some(stale)));
             }
             // Its deletion may not come about, and then that copy is lost.
-            HalfDeleted if disks.len() > 1 && self.rng.random_bool(0.3) => {
+            HalfDeleted if self.rng.random_bool(0.6) => {
                 state.objects.remove(&(id, one));
                 afterwards = Afterwards::Delete;
             }
             DeadLease => {
                 state.objects.remove(&(id, Disk::Server));
                 afterwards = Afterwards::Lease;
+            }
+            ForgottenStaging => {
+                let node = *self.shared.doors.lock().keys().choose(self.rng)?;
+                state.put(id, Disk::Staging(node), data.clone());
             }
             Stray | Excess => {}
             Gone | HalfDeleted | Orphan | WrongMount | HalfUploaded | WrongUsage | Drain => {
@@ -422,7 +429,7 @@ impl Saboteur<'_> {
             state.cache(data.slice(last - last % CHUNK_SIZE as usize..));
         }
         let truth = state.truths.get_mut(&id)?;
-        truth.was_hit |= !matches!(kind, Stray | Excess);
+        truth.was_hit |= !matches!(kind, Stray | Excess | ForgottenStaging);
         truth.may_be_lost = kind == Gone;
         state.diverges(kind, Some(id));
         Some((image, afterwards))
