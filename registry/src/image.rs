@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
     str::FromStr,
+    time::Duration,
 };
 
 use serde::{Deserialize, Serialize};
@@ -57,6 +58,26 @@ impl FromStr for ImageId {
     Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize,
 )]
 pub struct Timestamp(pub u64);
+
+impl Timestamp {
+    /// So much later, or the end of time.
+    pub fn plus(self, time: Duration) -> Self {
+        Self(
+            self.0
+                .saturating_add(time.as_micros().try_into().unwrap_or(u64::MAX)),
+        )
+    }
+
+    /// So much earlier, or the epoch.
+    pub fn minus(self, time: Duration) -> Self {
+        Self(self.0.saturating_sub(Self(0).plus(time).0))
+    }
+
+    /// How long ago that is; no time if it is later.
+    pub fn since(self, then: Self) -> Duration {
+        Duration::from_micros(self.0.saturating_sub(then.0))
+    }
+}
 
 /// The version of a record: the log index of the command that last changed it. Grows with every
 /// change and is never reused; it is the strong `ETag` of the image record.

@@ -65,7 +65,7 @@ pub(super) async fn order(
         "confirm" => {
             return refusal(
                 StatusCode::CONFLICT,
-                "on this node it waits for no confirmation",
+                "on this node it waits for no confirmation: `glimpse worker run reaper` on each node has it search now",
             );
         }
         "pause" if !worker.can_pause => {

@@ -394,7 +394,7 @@ fn may_change(
 
 /// `DELETE /v2/images/{id}`
 pub(super) async fn delete(
-    app: &App,
+    app: &Arc<App>,
     context: &Context,
     id: &str,
     headers: &HeaderMap,
@@ -418,7 +418,9 @@ pub(super) async fn delete(
                 app.data.end_uploads(image.id);
                 app.data.reaper_wake.send_replace(());
                 if let Some(key) = key {
-                    Box::pin(key.pay(app)).await;
+                    // In a task of its own: the client may hang up.
+                    let app = Arc::clone(app);
+                    drop(tokio::spawn(async move { key.pay(&app).await }).await);
                 }
                 return Ok(no_content());
             }

@@ -44,12 +44,12 @@ pub(super) enum ClusterCommand {
     },
     /// Have a node give the copies on its own disks to the others, and wait until it has none
     ///
-    /// It goes on serving, and passes on what is uploaded to it. That lasts until it is removed, whether or not this
+    /// It goes on serving, and passes on what is uploaded to it: take it out of the load balancer before you remove it. That lasts until it is removed, whether or not this
     /// command waits.
     Drain {
         /// Its node.name
         node: String,
-        /// End that: it takes copies again
+        /// End that: it keeps its share of the copies again
         #[arg(long)]
         cancel: bool,
         /// Say what is left now, and do not wait

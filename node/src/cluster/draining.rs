@@ -5,7 +5,10 @@ use std::sync::Arc;
 use glimpse_registry::{Error, image::Location};
 use serde::{Deserialize, Serialize};
 
-use crate::{app::App, workers::holdings::Holdings};
+use crate::{
+    app::App,
+    workers::{Worker as _, holdings::Holdings, notes, replicator::Replicator},
+};
 
 /// Images that are read at a time.
 const PAGE: usize = 1000;
@@ -38,7 +41,9 @@ async fn count(holdings: &Holdings, node: &str) -> Result<Left, Error> {
             && !roster.is_shared(&copy.store)
             && (copy.holder() == Some(node) || roster.is_unclaimed(copy))
     };
-    let mut left = Left::default();
+    let (registry, mut left) = (&holdings.registry, Left::default());
+    let is_held_back = notes::is_paused(registry, Replicator::NAME)
+        || notes::settings(registry, Replicator::NAME).dry_run;
     for page in view.pages(PAGE) {
         for image in page?.iter().filter(|image| !image.is_deleted()) {
             let Some(Location { store, .. }) = image.copies().find(may_be_here) else {
@@ -52,7 +57,9 @@ async fn count(holdings: &Holdings, node: &str) -> Result<Left, Error> {
                 .get(store.as_str())
                 .copied()
                 .unwrap_or(1);
-            if !roster.is_present(node) {
+            if is_held_back {
+                left.obstacle = Some("the replicator is paused, or runs dry".to_owned());
+            } else if !roster.is_present(node) {
                 left.obstacle =
                     Some("it is absent, and only a node itself gives its copies up".to_owned());
             } else if roster

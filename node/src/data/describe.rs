@@ -60,7 +60,11 @@ impl Describing {
             let pieces = match place.store.stat(&place.url).await {
                 Ok(stat) if Some(stat.size) != image.size => Err(DIFFERS),
                 Ok(stat) if stat.size == 0 => Ok(stream::empty().boxed()),
-                Ok(stat) => Ok(place.store.get(&place.url, 0..stat.size).await?),
+                Ok(stat) => place
+                    .store
+                    .get(&place.url, 0..stat.size)
+                    .await
+                    .map_err(Into::into),
                 Err(error) => Err(error.into()),
             };
             let Ok(pieces) = pieces.map_err(|error| failure = error) else {
@@ -112,7 +116,7 @@ impl Describing {
         let digests = self.hashers.finish().await;
         let digests = digests.map_err(StoreError::unavailable)?;
         let now = app.registry.read().await?.image(self.image.id)?;
-        let is_there = |now: &Arc<Image>| now.locations.iter().any(|at| at.url == self.place.url);
+        let is_there = |now: &Arc<Image>| now.copies().any(|at| at.url == self.place.url);
         let now = now.filter(is_there).ok_or(Error::Changed)?;
         let length = now.size.ok_or(Error::Changed)?;
         if !agrees(&now, now.manifest, length, &digests, self.algorithm) {

@@ -84,7 +84,7 @@ pub(super) async fn record(
                 false => Err(ManifestError::Differs),
             };
         }
-        if of(&now) != of(read) || !now.locations.iter().any(|location| location.url == url) {
+        if of(&now) != of(read) || !now.copies().any(|copy| copy.url == url) {
             return Err(ManifestError::Lost);
         }
         let mut data = ImageData::of(&now);

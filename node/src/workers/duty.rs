@@ -10,6 +10,7 @@ use glimpse_replication::planted::is_planted;
 use tokio::time::{Instant, timeout_at};
 
 use super::StepError;
+use crate::config::Config;
 
 /// This node's part in it.
 pub(crate) struct Duty {
@@ -30,6 +31,12 @@ impl Duty {
             until: None,
             others: None,
         }
+    }
+
+    /// The same on a node of that configuration.
+    pub(crate) fn on(config: &Config, name: &str) -> Self {
+        let is_alone = config.cluster.listen.is_empty();
+        Self::new(name, (!is_alone).then_some(config.workers.duty_lease))
     }
 
     /// Whether it is still this node's.

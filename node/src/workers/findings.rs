@@ -71,8 +71,7 @@ impl Report {
 
     /// How long the oldest thing has waited. It grows while the worker is paused or hangs, too.
     pub fn backlog_age(&self, now: Timestamp) -> Duration {
-        let since = self.backlog_since.unwrap_or(now);
-        Duration::from_micros(now.0.saturating_sub(since.0))
+        now.since(self.backlog_since.unwrap_or(now))
     }
 }
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use glimpse_registry::{
     View,
     cluster::Node,
-    image::Timestamp,
     task::{Task, TaskKind},
 };
 use tokio::{
@@ -120,7 +119,7 @@ impl Importer {
         let report = &mut self.report;
         report.passes += 1;
         report.last_pass = Some(now);
-        report.next_pass = Some(Timestamp(now.0.saturating_add(interval.as_micros() as u64)));
+        report.next_pass = Some(now.plus(interval));
         report.found += (unfinished + removed) as u64;
         report.healed = report.found;
         Ok(())

@@ -137,7 +137,10 @@ impl Look {
         }
         let wrong = proof.judge(&self.image).await?;
         Ok(Some(wrong.map_or(Seen::Sound, |what| {
-            Seen::Defect(Defect::Corrupt, format!("its {what} is not the image's"))
+            Seen::Defect(
+                Defect::Corrupt,
+                format!("its bytes do not agree with the image's {what}"),
+            )
         })))
     }
 }

@@ -1,8 +1,8 @@
 //! Background work: one trait, one runner, one file per worker.
 //!
 //! A worker does a bounded piece of work and says how it went; the runner owns everything that all
-//! workers need: pace, retries with backoff, pauses, status and shutdown. A step that changes something
-//! is never broken off. What would cost data if it were decided wrongly is decided by pure
+//! workers need: pace, retries with backoff, pauses, status and shutdown. A step is broken off only
+//! where its worker says that it may be. What would cost data if it were decided wrongly is decided by pure
 //! functions of facts (`decide.rs`).
 
 pub mod cache_auditor;
@@ -64,7 +64,7 @@ pub trait Worker: Send + 'static {
     /// Whether an operator may pause it.
     const CAN_PAUSE: bool = true;
     /// Whether the shutdown may break a step off.
-    const ONLY_READS: bool = false;
+    const CAN_BE_BROKEN_OFF: bool = false;
     /// Whether it changes nothing while `notes::settings(..).dry_run` is set, and reports as findings what it would do.
     const CAN_DRY_RUN: bool = false;
     /// One bounded piece of work. An error is retried by the runner after a pause.
@@ -241,14 +241,11 @@ pub fn spawn_all(app: &Arc<App>, shutdown: &CancellationToken) -> WorkersHandle 
 
 /// Gives back what this node did for all of its cluster.
 pub async fn leave(app: &App) {
-    let sharer = app.stores.has_projects().then_some(sharer::Sharer::NAME);
-    let sites = (!app.config.sites.is_empty()).then_some(site_replicator::SiteReplicator::NAME);
-    for duty in [reaper::Reaper::NAME]
-        .into_iter()
-        .chain(sharer)
-        .chain(sites)
-    {
-        if let Err(error) = app.registry.leave_duty(duty).await {
+    let known = app.registry.read_local().cluster().unwrap_or_default();
+    let is_own =
+        |duty: &&glimpse_registry::cluster::Duty| duty.incarnation == app.registry.incarnation();
+    for duty in known.duties.iter().filter(is_own) {
+        if let Err(error) = app.registry.leave_duty(&duty.name).await {
             tracing::debug!(%error, "the duties of this node end with their leases");
         }
     }

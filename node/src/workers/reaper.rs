@@ -34,7 +34,6 @@ mod sweep;
 
 use std::{sync::Arc, time::Duration};
 
-use glimpse_registry::image::Timestamp;
 use tokio::{sync::watch, time::Instant};
 
 use self::decide::{Fate, Removal, Upload};
@@ -96,8 +95,7 @@ impl Reaper {
             return Ok(());
         }
         let registry = &self.app.registry;
-        let keep = u64::try_from(self.config.keep_deleted.as_micros()).unwrap_or(u64::MAX);
-        let until = Timestamp(registry.clock().0.saturating_sub(keep));
+        let until = registry.clock().minus(self.config.keep_deleted);
         loop {
             let due = registry.read_local();
             let due = due.pending_delete_images(until, self.config.batch)?;
@@ -226,7 +224,7 @@ impl Reaper {
                     self.app.data.return_leftovers(left);
                     return Err(error);
                 }
-                result => outcome = outcome.and(result),
+                result => outcome = outcome.and(result.map(drop)),
             }
         }
         self.app.data.return_leftovers(left);

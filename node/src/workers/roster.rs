@@ -226,7 +226,7 @@ impl Presence {
 impl Worker for Presence {
     const NAME: &'static str = "presence";
     const CAN_PAUSE: bool = false;
-    const ONLY_READS: bool = true;
+    const CAN_BE_BROKEN_OFF: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         self.has_spoken = false;

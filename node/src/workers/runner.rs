@@ -72,7 +72,7 @@ pub(super) async fn run<W: Worker>(
         let result = tokio::select! {
             biased;
             result = worker.step() => result,
-            () = shutdown.cancelled(), if W::ONLY_READS => break,
+            () = shutdown.cancelled(), if W::CAN_BE_BROKEN_OFF => break,
         };
         let work = match result {
             Ok(Progress::Did(work)) => work,

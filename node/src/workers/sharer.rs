@@ -58,11 +58,10 @@ pub struct Sharer {
 impl Sharer {
     /// `None`: there is no such store.
     pub fn new(app: Arc<App>) -> Option<Self> {
-        let config = &app.config;
-        let lease = (!config.cluster.listen.is_empty()).then_some(config.workers.duty_lease);
+        let duty = Duty::on(&app.config, Self::NAME);
         app.stores.has_projects().then(|| Self {
             app,
-            duty: Duty::new(Self::NAME, lease),
+            duty,
             wanted: BTreeMap::new(),
             as_of: None,
             next_look: Instant::now(),

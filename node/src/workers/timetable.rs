@@ -50,7 +50,7 @@ impl Timetable {
 
     /// How long there is no need to ask again.
     pub(super) fn rest(&self, now: Timestamp) -> Duration {
-        let until = |next: Timestamp| Duration::from_micros(next.0.saturating_sub(now.0));
+        let until = |next: Timestamp| next.since(now);
         self.next.map_or(LOOK_EVERY, until).min(LOOK_EVERY)
     }
 

@@ -47,13 +47,8 @@ fn held_by(node: &Node) -> BTreeSet<String> {
 async fn settled(nodes: &[Node], images: &Images, copies: usize) {
     eventually(&format!("{copies} copies of each image"), async || {
         for node in nodes {
-            let is_well = node
-                .admin()
-                .call("POST", "/doctor/copies")
-                .send()
-                .await
-                .json()["well"]
-                == true;
+            let doctor = node.admin().call("POST", "/doctor/copies").send().await;
+            let is_well = doctor.status == 200 && !doctor.text().contains("image ");
             let backlog = &node.worker("replicator", |_| true).await["report"]["backlog"];
             (is_well && backlog == 0).then_some(())?;
         }
@@ -180,6 +175,8 @@ async fn what_a_node_had_alone_is_copied_to_who_joins_and_is_not_drained_below_t
         "{}",
         told.stdout
     );
+    let doctor = nodes[0].command(&["doctor", "copies"]).await.stdout;
+    assert!(doctor.contains("is being drained"), "{doctor}");
     nodes[1]
         .command(&["cluster", "drain", "one", "--cancel"])
         .await;
@@ -190,13 +187,16 @@ async fn what_a_node_had_alone_is_copied_to_who_joins_and_is_not_drained_below_t
 async fn a_directory_that_all_nodes_mount_is_one_copy_and_no_drain_takes_it_away() {
     let shared = tempfile::tempdir().unwrap();
     let nodes = start_each(3, || twice(cluster::setup(shared.path()))).await;
-    let images = upload(&nodes, 6).await;
-    eventually("the doctor knows that it is one directory", async || {
-        let told = nodes[0].command(&["doctor", "copies"]).await.stdout;
-        told.contains("each node has its own directory")
-            .then_some(())
-    })
-    .await;
+    let first = upload(&nodes, 1).await;
+    for node in &nodes {
+        eventually("the doctor knows that it is one directory", async || {
+            let told = node.command(&["doctor", "copies"]).await.stdout;
+            told.contains("each node has its own directory")
+                .then_some(())
+        })
+        .await;
+    }
+    let images = [first, upload(&nodes, 6).await].concat();
     let drained = nodes[0].command(&["cluster", "drain", "node-2"]).await;
     assert!(
         drained.stdout.ends_with("it can be removed\n"),
@@ -207,11 +207,14 @@ async fn a_directory_that_all_nodes_mount_is_one_copy_and_no_drain_takes_it_away
         let passes = |status: &serde_json::Value| status["report"]["passes"].as_u64();
         let before = passes(&node.worker("replicator", |_| true).await);
         node.command(&["worker", "run", "replicator"]).await;
-        let status = node
-            .worker("replicator", |status| passes(status) > before)
-            .await;
-        assert_eq!(status["report"]["found"], 0);
+        node.worker("replicator", |status| {
+            passes(status) > before && status["report"]["backlog"] == 0
+        })
+        .await;
     }
+    nodes[0]
+        .worker("reaper", |status| status["report"]["backlog"] == 0)
+        .await;
     for (id, data) in &images {
         assert!(fs::read(shared.path().join("images").join(id)).unwrap() == *data);
     }

@@ -500,7 +500,10 @@ async fn an_encryption_key_goes_with_its_image_where_cinder_says_so() {
 async fn a_key_is_deleted_after_an_outage_and_told_of_where_a_kill_took_its_token() {
     let manager = StandIn::start().await;
     let setup = manager.setup().set("workers.reaper.interval", "20ms");
-    let setup = setup.set("workers.first_backoff", "20ms");
+    let setup = setup
+        .set("workers.first_backoff", "20ms")
+        .set("workers.max_backoff", "1s")
+        .set("workers.quarantine", "1s");
     let mut node = setup.start().await;
     let mut keys = Vec::new();
     for _ in 0..2 {

@@ -19,6 +19,7 @@ fn to_site(setup: Setup, url: &str, more: &str) -> Setup {
         .set("workers.site_replicator.interval", "100ms")
         .set("workers.first_backoff", "50ms")
         .set("workers.max_backoff", "200ms")
+        .set("workers.quarantine", "1s")
 }
 
 fn url(node: &Node) -> String {
@@ -170,7 +171,11 @@ async fn a_dry_run_tells_what_would_go_and_sends_nothing() {
 async fn one_node_of_a_cluster_acts_and_another_deletes_what_that_one_has_put() {
     let (far, ports) = (Node::start().await, [free_port(), free_port(), free_port()]);
     let member = |number| {
-        let setup = to_site(Setup::new().member(&ports, number), &url(&far), "");
+        let setup = to_site(
+            crate::cluster::patient(Setup::new()).member(&ports, number),
+            &url(&far),
+            "",
+        );
         setup.set("workers.duty_lease", "3s").start()
     };
     let mut nodes: [Node; 3] = tokio::join!(member(0), member(1), member(2)).into();

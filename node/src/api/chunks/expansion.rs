@@ -6,7 +6,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures_util::stream;
 use glimpse_cache::{CHUNK_SIZE, Cache, ChunkName, ChunkRef, chunk_len};
-use glimpse_registry::image::ImageId;
+use glimpse_registry::image::{ImageId, Location};
 use http::HeaderMap;
 use http_body_util::BodyExt as _;
 use tokio::sync::oneshot;
@@ -185,6 +185,15 @@ async fn open(
         Err(error) if error.status.is_server_error() => return Err(error),
         Ok(None) | Err(_) => return Ok(None),
     };
+    // Who runs the server of a read-only location would learn what others upload, and could hold that up.
+    let is_kept_here = |at: &Location| {
+        app.stores
+            .get(&at.store)
+            .is_some_and(|named| named.store.capabilities().writable)
+    };
+    if !image.locations.iter().all(is_kept_here) {
+        return Ok(None);
+    }
     if app.stores.has_projects() {
         entrust_holders(app, context, headers, id).await;
     }

@@ -58,7 +58,7 @@ impl Placement {
     /// Whether the rule is about that image now.
     pub fn selects(&self, image: &Image, now: Timestamp) -> bool {
         let (attributes, size) = (&image.attributes, image.size.unwrap_or(0));
-        let age = Duration::from_micros(now.0.saturating_sub(image.created_at.0));
+        let age = now.since(image.created_at);
         let has = |(name, value): (&String, &String)| {
             let found = attributes.properties.get(name);
             found.is_some_and(|found| found.as_ref() == Some(value))

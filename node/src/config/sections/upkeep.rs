@@ -83,6 +83,9 @@ pub struct UpdaterConfig {
     /// Bytes that are read in one go.
     #[serde(with = "values::size")]
     pub slice: u64,
+    /// An image is put off of which they take longer: its server holds up no others.
+    #[serde(with = "values::duration")]
+    pub patience: Duration,
     /// So often it is kept how far a pass is, and looked whether something is due.
     #[serde(with = "values::duration")]
     pub checkpoint_interval: Duration,
@@ -96,6 +99,7 @@ impl Default for UpdaterConfig {
             rate: 32 << 20,
             reads_per_second: 20,
             slice: 8 << 20,
+            patience: Duration::from_secs(30),
             checkpoint_interval: Duration::from_secs(10),
         }
     }

@@ -150,16 +150,23 @@ async fn the_reaper_removes_orphans_it_knows_and_keeps_what_is_not_its_own() {
     let queued = rig.image().await;
     let active = rig.image().await;
     rig.put(active, "data").await.unwrap();
-    let foreign = ImageId::from_random(rand::random());
-    for id in [deleted, queued, foreign] {
+    let [foreign, bare] = [(); 2].map(|()| ImageId::from_random(rand::random()));
+    let mut without_formats = rig.record(queued).attributes.clone();
+    without_formats.disk_format = None;
+    rig.app
+        .registry
+        .create_image(bare, without_formats)
+        .await
+        .unwrap();
+    for id in [deleted, queued, bare, foreign] {
         let mut write = rig.store().put(&id.to_string(), None).await.unwrap();
         write.write(Bytes::from_static(b"x")).await.unwrap();
         write.finish().await.unwrap();
     }
     std::fs::write(rig.dir.path().join("images/notes.txt"), "mine").unwrap();
-    assert_eq!(rig.files().len(), 5);
+    assert_eq!(rig.files().len(), 6);
     reaper.step().await.unwrap();
-    assert_eq!(rig.files().len(), 5, "seen once");
+    assert_eq!(rig.files().len(), 6, "seen once");
     reaper.step().await.unwrap();
     let left: BTreeSet<_> = rig
         .files()

@@ -5,12 +5,7 @@ pub(crate) mod secrets;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use glimpse_registry::{
-    Error,
-    image::{ImageId, Timestamp},
-    outcome::Rejection,
-    upkeep::UpkeepCommand,
-};
+use glimpse_registry::{Error, image::ImageId, outcome::Rejection, upkeep::UpkeepCommand};
 use tokio::time::{Instant, sleep};
 
 use self::secrets::Debt;
@@ -109,7 +104,7 @@ impl Purger {
         }
         let is_deleted = view.image(image)?.is_none_or(|image| image.is_deleted());
         drop(view);
-        let age = Duration::from_micros(now.0.saturating_sub(since.0));
+        let age = now.since(since);
         let outcome = match fate(is_deleted, age, &self.config) {
             Fate::Wait => Err("its image is not deleted yet".to_owned()),
             Fate::Void => Ok(()),
@@ -140,8 +135,7 @@ impl Purger {
         if keep.is_zero() || Instant::now() < self.next_pass {
             return Ok(false);
         }
-        let keep = keep.as_micros().try_into().unwrap_or(u64::MAX);
-        let before = Timestamp(registry.clock().0.saturating_sub(keep));
+        let before = registry.clock().minus(keep);
         let batch = self.app.config.workers.reaper.batch;
         let seen = registry
             .read_local()
@@ -174,7 +168,7 @@ impl Purger {
 impl Worker for Purger {
     const NAME: &'static str = "purger";
     /// What is broken off is done again.
-    const ONLY_READS: bool = true;
+    const CAN_BE_BROKEN_OFF: bool = true;
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {

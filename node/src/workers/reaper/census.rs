@@ -108,8 +108,7 @@ impl Census {
 
     pub(super) fn findings(&self, store: &str, config: &ReaperConfig) -> Vec<Finding> {
         let (mut findings, subject) = (Vec::new(), format!("store {store}"));
-        let mut remedy =
-            "the reaper removes it if it still is one after workers.reaper.orphan_grace";
+        let mut remedy = "the reaper removes it if it still is one after workers.reaper.orphan_grace, and its image does not need it";
         if self.is_too_much(config) {
             findings.push(Finding::new(
                 &subject,

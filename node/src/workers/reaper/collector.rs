@@ -5,7 +5,12 @@ use std::{
     sync::Arc,
 };
 
-use glimpse_registry::image::{ImageId, UploadId};
+use glimpse_registry::{
+    Error,
+    image::{ImageId, UploadId},
+    outcome::Rejection,
+    task::STAGING,
+};
 use glimpse_store::{Attempt, StoreError};
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
@@ -122,10 +127,10 @@ impl Collector {
     }
 
     /// Removes what lies under the key of an image without data. An upload of the reaper's own keeps everybody else
-    /// from the key meanwhile, and is refused where the image has data or another upload.
-    pub(super) async fn leftover(&self, name: &str, id: ImageId) -> Result<(), StepError> {
+    /// from the key meanwhile, and is refused where the image has data or another upload. Says whether something is removed.
+    pub(super) async fn leftover(&self, name: &str, id: ImageId) -> Result<bool, StepError> {
         let Some(named) = self.holdings.stores.get(name) else {
-            return Ok(());
+            return Ok(false);
         };
         let registry = &self.holdings.registry;
         // Unique without chance, which a simulation could not repeat.
@@ -133,10 +138,15 @@ impl Collector {
         // Once its lease is over, what lies under the key may be the next upload's.
         let time = self.holdings.upload_lease / 2;
         let until = Instant::now() + time;
-        let begun = registry.begin_upload(id, upload, name.to_owned(), 0, None);
-        match begun.await {
+        let begin = |store: &str| registry.begin_upload(id, upload, store.to_owned(), 0, None);
+        let begun = match begin(name).await {
+            // Staging takes an image that has no formats yet, and keeps others out just as well.
+            Err(Error::Rejected(Rejection::FormatsUnset)) => begin(STAGING).await,
+            begun => begun,
+        };
+        match begun {
             Ok(_) => {}
-            Err(glimpse_registry::Error::Rejected(_)) => return Ok(()),
+            Err(Error::Rejected(_)) => return Ok(false),
             Err(error) => return Err(error.into()),
         }
         let removed = timeout_at(until, objects::remove_key(named, &id.to_string())).await;
@@ -154,7 +164,7 @@ impl Collector {
             tracing::warn!(image.id = %id, store = name, "removed what kept an upload out");
         }
         match registry.abort_upload(id, upload).await {
-            Ok(()) | Err(glimpse_registry::Error::Rejected(_)) => Ok(()),
+            Ok(()) | Err(Error::Rejected(_)) => Ok(removed),
             Err(error) => Err(error.into()),
         }
     }

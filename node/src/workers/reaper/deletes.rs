@@ -230,13 +230,7 @@ impl Collector {
     }
 
     fn is_overdue(&self, pending: &PendingDelete) -> bool {
-        let waited = self
-            .holdings
-            .registry
-            .clock()
-            .0
-            .saturating_sub(pending.queued_at.0);
-        u128::from(waited) >= self.config.overdue.as_micros()
+        self.holdings.registry.clock().since(pending.queued_at) >= self.config.overdue
     }
 
     fn warn_of_overdue(&mut self) {

@@ -195,10 +195,7 @@ impl Collector {
                 .urls(key)
                 .map_err(|error| StepError::store(name, error));
             let is_in_the_way = store.projects().is_none() || urls?.contains(&suspect.url);
-            if is_in_the_way {
-                self.leftover(name, id).await?;
-            }
-            return Ok(is_in_the_way);
+            return Ok(is_in_the_way && self.leftover(name, id).await?);
         }
         drop(view);
         // Where it was found: the place of a key may go by an owner, and it has none any more.

@@ -81,7 +81,10 @@ pub async fn examine(app: &App) -> Result<Vec<Finding>, Error> {
     let mut look = Err(app.registry.read().await?);
     loop {
         match advance(app, look).await? {
-            Ok(flaws) => return Ok(flaws.iter().map(suspects::finding).collect()),
+            Ok(flaws) => {
+                let ills = flaws.iter().filter(|flaw| !suspects::is_routine(flaw));
+                return Ok(ills.map(suspects::finding).collect());
+            }
             Err(audit) => look = Ok(audit),
         }
     }
@@ -90,7 +93,7 @@ pub async fn examine(app: &App) -> Result<Vec<Finding>, Error> {
 impl Worker for RegistryAuditor {
     const NAME: &'static str = "registry-auditor";
     /// Each repair is one command.
-    const ONLY_READS: bool = true;
+    const CAN_BE_BROKEN_OFF: bool = true;
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {

@@ -37,6 +37,14 @@ fn decide(before: Stage, is_old: bool, may_repair: bool) -> Stage {
     }
 }
 
+/// Whether it comes about in a sound cluster: a worker lets its lease run out while it rests, a node is removed.
+pub(super) fn is_routine(flaw: &Flaw) -> bool {
+    matches!(
+        flaw.remedy,
+        Remedy::Command(UpkeepCommand::DropDuty(_)) | Remedy::DropNote(_)
+    )
+}
+
 struct Suspect {
     flaw: Flaw,
     stage: Stage,
@@ -119,7 +127,14 @@ impl Suspects {
             let (subject, wrong) = (&flaw.subject, &flaw.wrong);
             if before == Stage::Suspected && is_old {
                 self.done.found += 1;
-                tracing::error!(subject, wrong, "the registry disagrees with itself");
+                match is_routine(&flaw) {
+                    true => tracing::info!(
+                        subject,
+                        wrong,
+                        "something in the registry is of no more use"
+                    ),
+                    false => tracing::error!(subject, wrong, "the registry disagrees with itself"),
+                }
             }
             if stage == Stage::Repaired {
                 stage = repair(registry, &flaw.remedy)
@@ -155,10 +170,7 @@ impl Suspects {
     /// For the runner.
     pub fn report(&self, now: Timestamp) -> Report {
         let open = self.all.iter().filter(|it| it.stage != Stage::Repaired);
-        let next = |due: Instant| {
-            let left = due.saturating_duration_since(Instant::now()).as_micros();
-            Timestamp(now.0.saturating_add(left.try_into().unwrap_or(u64::MAX)))
-        };
+        let next = |due: Instant| now.plus(due.saturating_duration_since(Instant::now()));
         Report {
             next_pass: self.due.map(next),
             backlog: open.clone().count() as u64,

@@ -25,6 +25,7 @@ use glimpse_registry::{
 };
 use glimpse_replication::planted::is_planted;
 use glimpse_store::StoreError;
+use serde_json::json;
 use tokio::time::{Instant, timeout};
 
 pub(crate) use self::survey::examine;
@@ -76,6 +77,8 @@ pub(crate) struct Replicator {
     spooled: BTreeSet<ImageId>,
     /// What a dry run would have done.
     announced: Option<BTreeMap<Item, Finding>>,
+    /// Of an errand, with its image.
+    last_failure: Option<String>,
     found: u64,
     healed: u64,
 }
@@ -95,6 +98,7 @@ impl Replicator {
             duties: BTreeMap::new(),
             spooled: BTreeSet::new(),
             announced: None,
+            last_failure: None,
             found: 0,
             healed: 0,
         }
@@ -295,6 +299,7 @@ impl Replicator {
             Ok(Done::Again) => self.put_aside(item, since),
             Err(failure) => {
                 tracing::warn!(image.id = %image, store, %failure, "the copies of an image cannot be put right now");
+                self.last_failure = Some(format!("{}: {failure}", survey::subject(image, store)));
                 self.retries.failed(item.clone(), failure);
                 self.put_aside(item, since);
             }
@@ -334,7 +339,7 @@ impl Replicator {
 impl Worker for Replicator {
     const NAME: &'static str = "replicator";
     /// Whatever it is broken off in, the next process finds what is left.
-    const ONLY_READS: bool = true;
+    const CAN_BE_BROKEN_OFF: bool = true;
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
@@ -388,6 +393,7 @@ impl Worker for Replicator {
             backlog: all.clone().count() as u64,
             backlog_since: all.min().copied(),
             findings: announced.cloned().collect(),
+            details: json!({"last_failure": self.last_failure}),
             ..self.picker.report()
         };
         self.retries

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use glimpse_registry::{
     Error, View,
     image::{Image, Timestamp},
-    outcome::Rejection,
 };
 use glimpse_replication::planted::is_planted;
 use serde::{Deserialize, Serialize};
@@ -92,26 +91,20 @@ impl Picker {
         let (saved, at) = self.saved;
         if saved == self.now {
             self.saved.1 = Instant::now();
-        } else if at.elapsed() >= self.holdings.config.replicator.checkpoint_interval {
-            match notes::write(&self.holdings.registry, &self.key, &self.now).await {
-                Ok(()) | Err(Error::Rejected(Rejection::NodeTooOld)) => {
-                    self.saved = (self.now, Instant::now())
-                }
-                Err(error) => return Err(error),
-            }
+        } else if at.elapsed() >= self.holdings.config.replicator.checkpoint_interval
+            && notes::checkpoint(&self.holdings.registry, &self.key, &self.now).await?
+        {
+            self.saved = (self.now, Instant::now());
         }
         Ok(())
     }
 
     pub(super) fn report(&self) -> Report {
         let left = self.next_pass.saturating_duration_since(Instant::now());
-        let left = u64::try_from(left.as_micros()).unwrap_or(u64::MAX);
         Report {
             passes: self.passes,
             last_pass: self.last_pass,
-            next_pass: Some(Timestamp(
-                self.holdings.registry.clock().0.saturating_add(left),
-            )),
+            next_pass: Some(self.holdings.registry.clock().plus(left)),
             cursor: self.now.cursor.map(|row| row.to_string()),
             ..Report::default()
         }

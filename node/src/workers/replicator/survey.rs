@@ -111,15 +111,27 @@ fn shortfall(facts: &Facts) -> Option<(String, &'static str)> {
     (sound < wanted).then(|| (format!("sound copies: {sound} of {wanted}"), remedy))
 }
 
-/// Images that are lost, or have fewer copies than they are to have.
+/// Nodes that hold no copies for now; images that are lost, or have fewer copies than they are to have.
 pub(crate) async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
     let (holdings, view) = (Holdings::of(app), app.registry.read().await?);
     let roster = holdings.roster(&view)?;
     let (mut lost, mut short) = (Vec::new(), Vec::new());
+    for node in &roster.members {
+        let (wrong, remedy) = match (node.is_absent, node.is_draining) {
+            (true, _) => ("is absent", "bring it back, replace it or remove it"),
+            (false, true) => (
+                "is being drained",
+                "remove it once it holds no copies, or `glimpse cluster drain --cancel`",
+            ),
+            (false, false) => continue,
+        };
+        lost.push(Finding::new(format!("node {}", node.name), wrong, remedy));
+    }
     for page in view.pages(PAGE) {
         for image in page? {
             if image.is_lost() && !image.is_deleted() {
-                let remedy = "unless a cache has it: put an object back from a backup, then `glimpse worker run replicator`";
+                let remedy =
+                    "unless a cache has it: put an object back from a backup (ops/COPIES.md)";
                 lost.push(Finding::new(
                     format!("image {}", image.id),
                     "no sound copy is left",

@@ -88,11 +88,10 @@ impl SiteReplicator {
     /// One for each site.
     pub fn all(app: &Arc<App>) -> Vec<Self> {
         let (config, now) = (&app.config, Instant::now());
-        let lease = (!config.cluster.listen.is_empty()).then_some(config.workers.duty_lease);
         let new = |site: &SiteConfig| Self {
             app: Arc::clone(app),
             site: site.clone(),
-            duty: Duty::new(Self::NAME, lease),
+            duty: Duty::on(config, Self::NAME),
             copier: None,
             queue: VecDeque::new(),
             owed: BTreeSet::new(),
@@ -215,7 +214,7 @@ impl SiteReplicator {
 impl Worker for SiteReplicator {
     const NAME: &'static str = "site-replicator";
     /// It writes, but any transfer may be broken off, and one may last for hours.
-    const ONLY_READS: bool = true;
+    const CAN_BE_BROKEN_OFF: bool = true;
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {

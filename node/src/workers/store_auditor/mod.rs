@@ -12,7 +12,6 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use glimpse_registry::{
     Error, View,
     image::{Image, Location, Timestamp},
-    outcome::Rejection,
 };
 use glimpse_replication::planted::is_planted;
 use tokio::time::Instant;
@@ -348,19 +347,9 @@ impl<const READS: bool> Auditor<READS> {
             });
         drop(view);
         self.saved_at = Instant::now();
-        if self.saved != self.ledger {
-            match notes::write(
-                &self.holdings.registry,
-                &Self::key(&self.holdings),
-                &self.ledger,
-            )
-            .await
-            {
-                Ok(()) => self.saved.clone_from(&self.ledger),
-                // Until all nodes are updated, it lasts as long as this process.
-                Err(Error::Rejected(Rejection::NodeTooOld)) => {}
-                Err(error) => return Err(error),
-            }
+        let (registry, key) = (&self.holdings.registry, Self::key(&self.holdings));
+        if self.saved != self.ledger && notes::checkpoint(registry, &key, &self.ledger).await? {
+            self.saved.clone_from(&self.ledger);
         }
         Ok(())
     }
@@ -398,7 +387,7 @@ impl<const READS: bool> Worker for Auditor<READS> {
         "store-scanner"
     };
     const CAN_DRY_RUN: bool = true;
-    const ONLY_READS: bool = true;
+    const CAN_BE_BROKEN_OFF: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         let before = self.ledger.pass.clone();
@@ -450,10 +439,9 @@ impl<const READS: bool> Worker for Auditor<READS> {
             .audited(&self.holdings.registry.read_local())
             .ok()
             .flatten();
-        let interval = u64::try_from(self.interval().as_micros()).unwrap_or(u64::MAX);
         let next = audited.filter(|_| self.ledger.pass.is_none());
         self.ledger
-            .report(next.map(|then| Timestamp(then.0.saturating_add(interval))))
+            .report(next.map(|then| then.plus(self.interval())))
     }
 }
 

@@ -3,14 +3,14 @@
 
 mod decide;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use glimpse_registry::{
     Error,
     image::{Image, ImageId, Timestamp, Version},
-    outcome::Rejection,
     status::Status,
 };
+use glimpse_store::StoreError;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
@@ -61,17 +61,12 @@ pub struct Updater {
     healed: u64,
 }
 
-fn later(time: Timestamp, by: Duration) -> Timestamp {
-    let by = by.as_micros().try_into().unwrap_or(u64::MAX);
-    Timestamp(time.0.saturating_add(by))
-}
-
 impl Updater {
     /// That of this node.
     pub fn new(app: Arc<App>) -> Self {
         Self {
             config: app.config.workers.updater.clone(),
-            duty: Self::duty(&app),
+            duty: Duty::on(&app.config, Self::NAME),
             ledger: Ledger::default(),
             saved: Ledger::default(),
             saved_at: Instant::now(),
@@ -85,12 +80,6 @@ impl Updater {
         }
     }
 
-    fn duty(app: &App) -> Duty {
-        let is_in_cluster = !app.config.cluster.listen.is_empty();
-        let lease = is_in_cluster.then_some(app.config.workers.duty_lease);
-        Duty::new(Self::NAME, lease)
-    }
-
     fn errand(&self, image: &Image) -> Option<Errand> {
         let (stores, now) = (&self.app.stores, self.app.registry.clock());
         let lacks_hash = image.checksum.is_none() || image.os_hash_value.is_none();
@@ -102,7 +91,7 @@ impl Updater {
             is_undescribed: image.manifest.is_none()
                 || lacks_hash && self.app.config.locations.do_secure_hash,
             is_readable: image.size.is_some() && places.any(|store| store.is_some()),
-            is_old: later(image.updated_at, self.config.min_age) <= now,
+            is_old: image.updated_at.plus(self.config.min_age) <= now,
         })
     }
 
@@ -110,7 +99,7 @@ impl Updater {
     fn next_pass(&self) -> Result<Option<Timestamp>, Error> {
         // What was noted while the clock was far ahead holds nothing up.
         let (registry, interval) = (&self.app.registry, self.config.interval);
-        let is_sane = |last: &Timestamp| *last <= later(registry.clock(), interval);
+        let is_sane = |last: &Timestamp| *last <= registry.clock().plus(interval);
         let from = match self.ledger.last_pass.filter(is_sane) {
             _ if interval.is_zero() => None,
             Some(last) => Some(last),
@@ -119,7 +108,7 @@ impl Updater {
                 oldest.first().map(|image| image.created_at)
             }
         };
-        Ok(from.map(|from| later(from, interval)))
+        Ok(from.map(|from| from.plus(interval)))
     }
 
     /// The next image of the pass, or else one that is to be tried again. The cursor stays at an image until it is done.
@@ -192,7 +181,9 @@ impl Updater {
                 Some(reading) => reading,
                 None => Describing::begin(&app, Arc::clone(&image)).await?,
             };
-            work.bytes = reading.read(&app, slice).await?;
+            let patience = app.config.workers.updater.patience;
+            let read = tokio::time::timeout(patience, reading.read(&app, slice)).await;
+            work.bytes = read.map_err(|_| StoreError::silent(patience))??;
             match work.bytes < slice {
                 true => reading.record(&app).await.map(|()| None),
                 false => Ok(Some(reading)),
@@ -256,13 +247,10 @@ impl Updater {
 
     async fn save(&mut self) -> Result<(), Error> {
         self.saved_at = Instant::now();
-        if self.saved != self.ledger {
-            match notes::write(&self.app.registry, Self::NAME, &self.ledger).await {
-                Ok(()) => self.saved.clone_from(&self.ledger),
-                // Until all nodes are updated, it lasts as long as this process.
-                Err(Error::Rejected(Rejection::NodeTooOld)) => {}
-                Err(error) => return Err(error),
-            }
+        if self.saved != self.ledger
+            && notes::checkpoint(&self.app.registry, Self::NAME, &self.ledger).await?
+        {
+            self.saved.clone_from(&self.ledger);
         }
         Ok(())
     }
@@ -271,7 +259,7 @@ impl Updater {
 impl Worker for Updater {
     const NAME: &'static str = "updater";
     /// Each change is one command.
-    const ONLY_READS: bool = true;
+    const CAN_BE_BROKEN_OFF: bool = true;
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
@@ -291,7 +279,7 @@ impl Worker for Updater {
             let is_gone = |id: ImageId| matches!(registry.image_local(id), Ok(None));
             self.waiting.retain(|id, _| !is_gone(*id));
             if self.duty.until().is_some() {
-                self.duty = Self::duty(&app);
+                self.duty = Duty::on(&app.config, Self::NAME);
                 registry.leave_duty(Self::NAME).await?;
             }
             return Ok(Progress::Idle);
