@@ -3,7 +3,8 @@
 //! clocks and network fail. What is promised is checked while it runs, after all faults are gone, and once more by
 //! applying the whole log again.
 //!
-//! `cargo xtask simulate` runs many seeds; `GLIMPSE_SEED` repeats one. With the same seed all happens again.
+//! `cargo xtask simulate` runs many seeds; `GLIMPSE_SEED` repeats one. With the same seed all happens again;
+//! `GLIMPSE_SIMULATION_LOG=1` prints what the nodes log meanwhile.
 
 mod clients;
 mod faults;
@@ -53,6 +54,9 @@ fn simulate(seed: u64) -> Summary {
 
 /// On time that passes only when nobody has anything to do.
 fn on_paused_time<T>(run: impl Future<Output = T>) -> T {
+    let log = std::env::var_os("GLIMPSE_SIMULATION_LOG")
+        .map(|_| tracing_subscriber::fmt().without_time().finish());
+    let _log = log.map(tracing::subscriber::set_default);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)

@@ -184,7 +184,9 @@ pub(crate) async fn simulate<W: Worker>(worker: W, holdings: Arc<holdings::Holdi
         now: holdings.registry.clock(),
         ..Conditions::default()
     };
-    runner::run(worker, &holdings.config, &control, conditions, &shutdown).await;
+    let span = tracing::info_span!("node", raft_id = holdings.registry.node());
+    let running = runner::run(worker, &holdings.config, &control, conditions, &shutdown);
+    tracing::Instrument::instrument(running, span).await;
 }
 
 /// Starts every worker of the node; they end when `shutdown` is cancelled.

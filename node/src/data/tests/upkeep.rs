@@ -112,7 +112,12 @@ async fn wrong_usage_metadata_dead_leases_and_notes_of_removed_nodes_are_repaire
         run(&mut auditor).await.found == 4
     })
     .await;
-    assert_eq!(examine(&rig.app).await.unwrap(), auditor.report().findings);
+    // The lease and the note are no illness.
+    let (ills, all) = (examine(&rig.app).await.unwrap(), auditor.report().findings);
+    assert!(
+        ills.len() == 2 && ills.iter().all(|ill| all.contains(ill)),
+        "{ills:?}"
+    );
     set_dry_run(&rig, RegistryAuditor::NAME, false).await;
     rig.until("all is healed", async || {
         run(&mut auditor).await.healed == 4

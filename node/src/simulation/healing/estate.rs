@@ -130,6 +130,7 @@ impl Estate {
     pub(super) fn calm_down(&self) {
         let mut state = self.lock();
         state.is_faulty = false;
+        tracing::info!("nothing fails any more");
         state.calm_since.get_or_insert_with(Instant::now);
     }
 

@@ -212,6 +212,14 @@ impl Peers for Node {
             raft_id: node.raft_id,
             name: node.name.clone(),
         }));
+        // Founders know each other before the registry does.
+        let is_unknown = |id: &u64| {
+            *id != self.registry.node() && known.nodes.iter().all(|node| node.raft_id != *id)
+        };
+        others.extend((1..=3).filter(is_unknown).map(|raft_id| Peer {
+            raft_id,
+            name: format!("node-{raft_id}"),
+        }));
         others.sort_by_key(|peer| Some(peer.name.as_str()) != first);
         others
     }

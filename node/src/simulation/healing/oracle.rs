@@ -182,8 +182,10 @@ impl Estate {
                     .is_some_and(|truth| truth.was_hit);
             assert!(
                 !is_marked || may_be,
-                "a copy of {} is defective, and nothing was done to it",
-                image.id
+                "a copy of {} is defective, and nothing was done to it: {:?} on {:?}",
+                image.id,
+                Vec::from_iter(image.copies().map(|copy| (copy.url, copy.metadata))),
+                state.disks_of(image.id)
             );
         }
         for (id, since) in state.open.clone().into_iter().filter(|_| at_open) {

@@ -118,6 +118,7 @@ fn any_id(rng: &mut StdRng) -> ImageId {
 
 impl State {
     fn diverges(&mut self, kind: Divergence, id: Option<ImageId>) {
+        tracing::info!(?kind, image.id = ?id, "something diverges");
         *self.divergences.entry(kind).or_default() += 1;
         self.open.extend(id.map(|id| (id, Instant::now())));
     }

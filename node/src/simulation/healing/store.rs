@@ -101,7 +101,8 @@ impl Store for SimStore {
         let mut data = data.slice(range.start as usize..range.end as usize);
         let mut state = self.estate.lock();
         if !data.is_empty() && state.lies(id, self.disk) {
-            data = flipped(&data, 0);
+            // Not the bit that rots: two wrongs would make a right.
+            data = [&[data[0] ^ 2], &data[1..]].concat().into();
         }
         let mut pieces = vec![Ok(data.split_to(data.len() / 3)), Ok(data)];
         if state.fails(0.02) {
@@ -131,6 +132,7 @@ impl Store for SimStore {
         if self.estate.lock().fails(0.15) {
             sleep(Duration::from_millis(2000)).await;
         }
+        tracing::info!(image.id = %id, disk = ?self.disk, "an object is deleted");
         self.estate.allow_deletion(&self.shared, id, self.disk);
         let removed = self.estate.lock().objects.remove(&(id, self.disk));
         self.answer(removed)?.map(drop).ok_or(StoreError::NotFound)

@@ -62,6 +62,8 @@ pub(super) struct Act {
     pub(super) image: Arc<Image>,
     pub(super) named: NamedStore,
     pub(super) tally: Tally,
+    /// A defective object under the image's key that the record does not name. It may have chunks that no copy has.
+    pub(super) remains: Option<Location>,
 }
 
 impl Act {
@@ -106,7 +108,7 @@ impl Act {
         }
     }
 
-    async fn make(&self, defective: Option<&Location>) -> Result<Done, Failure> {
+    async fn make(mut self, defective: Option<&Location>) -> Result<Done, Failure> {
         if let Some(copy) = defective {
             let aimed = self.aimed(copy.clone());
             match self.is_sound(&aimed, self.named.of(&aimed)).await? {
@@ -116,7 +118,7 @@ impl Act {
             }
         }
         // What an earlier attempt has put, or what was moved there.
-        let (own, key) = (self.named.own(), self.image.id.to_string());
+        let (own, key) = (&Arc::clone(self.named.own()), self.image.id.to_string());
         for url in own.urls(&key)? {
             let found = self.aimed(self.named.location(url));
             let Some(is_sound) = self.is_sound(&found, Arc::clone(own)).await? else {
@@ -128,7 +130,10 @@ impl Act {
             }
             return match is_sound {
                 true => self.adopt(defective, &found.url).await,
-                false => self.clear(found).await,
+                false => {
+                    self.remains = Some(found.clone().with_defect(Some("corrupt")));
+                    self.clear(found).await
+                }
             };
         }
         let attempts = match own.attempts(Some(&key)).await {

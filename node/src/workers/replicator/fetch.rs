@@ -34,7 +34,12 @@ impl Act {
     /// The image's copies that can be asked, the likeliest and nearest first.
     pub(super) fn sources(&self) -> Vec<Source> {
         let (roster, mut sources) = (&self.roster, Vec::new());
-        for copy in self.image.copies().map(|copy| self.aimed(copy)) {
+        for copy in self
+            .image
+            .copies()
+            .chain(self.remains.clone())
+            .map(|copy| self.aimed(copy))
+        {
             let is_away =
                 copy.is_exact() && !copy.holder().is_some_and(|node| roster.is_present(node));
             if let Some(named) = self.holdings.stores.get(&copy.store)

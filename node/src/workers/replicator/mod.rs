@@ -223,6 +223,7 @@ impl Replicator {
                 image,
                 named,
                 tally,
+                remains: None,
             }
             .run(errand)
         });

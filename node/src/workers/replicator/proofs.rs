@@ -18,21 +18,22 @@ impl Act {
     pub(super) async fn is_another_store(&self) -> Result<bool, StoreError> {
         let (own, others) = (self.named.own(), self.image.locations.iter());
         let others = others.filter(|at| at.store != self.named.name);
-        let others = Vec::from_iter(others.filter_map(|at| self.holdings.writable(&at.store)));
+        let mut others = Vec::from_iter(others.filter_map(|at| self.holdings.writable(&at.store)));
         // There only images have a place.
         if others.is_empty() || own.projects().is_some() {
             return Ok(false);
         }
         let key = ImageId(u128::from(self.holdings.registry.node()).to_be_bytes()).to_string();
-        objects::remove_key(&self.named, &key).await?;
+        // What an earlier one has left anywhere would be taken for this one.
+        others.retain(|other| other.store.projects().is_none());
+        for named in others.iter().chain([&&self.named]) {
+            objects::remove_key(named, &key).await?;
+        }
         let mut writer = own.put(&key, Some(1)).await?;
         writer.write("?".into()).await?;
         let probe = writer.finish().await?;
         let mut is_seen = Ok(false);
-        for other in others
-            .iter()
-            .filter(|other| other.store.projects().is_none())
-        {
+        for other in others {
             for url in other.store.urls(&key)? {
                 match other.own().stat(&url).await {
                     Err(StoreError::NotFound) => {}

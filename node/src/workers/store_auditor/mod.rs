@@ -54,6 +54,8 @@ pub(crate) struct Auditor<const READS: bool> {
     /// Whether those are of the pass, and not a second look.
     is_of_pass: bool,
     is_hurried: bool,
+    /// When the last pass began, or this process, by a clock that nobody sets.
+    pass_began: Instant,
     /// Stores whose probes fail, and since when.
     away: BTreeMap<String, Instant>,
 }
@@ -71,6 +73,7 @@ impl<const READS: bool> Auditor<READS> {
             looks: Vec::new(),
             is_of_pass: false,
             is_hurried: false,
+            pass_began: Instant::now(),
             away: BTreeMap::new(),
         };
         auditor.observe();
@@ -169,11 +172,11 @@ impl<const READS: bool> Auditor<READS> {
             self.holdings.registry.clock(),
         );
         let interval = self.interval();
-        let is_due = self
-            .audited(&view)?
-            .is_some_and(|then| are_apart(then, now, interval));
+        let is_due = self.audited(&view)?.is_some_and(|then| {
+            are_apart(then, now, interval) || self.pass_began.elapsed() >= interval
+        });
         if self.ledger.pass.is_none() && (is_due || self.is_hurried || self.is_heir(&view)?) {
-            self.is_hurried = false;
+            (self.is_hurried, self.pass_began) = (false, Instant::now());
             self.ledger.pass = Some(Pass {
                 began: now,
                 ..Pass::default()
