@@ -92,6 +92,9 @@ pub(super) struct State {
     pub(super) slowest: Duration,
     /// Changes of records up to this were inspected.
     pub(super) inspected: Timestamp,
+    /// The nodes' disks that each record named then, and the objects that were ever deleted.
+    pub(super) recorded: BTreeMap<ImageId, BTreeSet<Disk>>,
+    pub(super) deleted: BTreeSet<(ImageId, Disk)>,
     pub(super) tidings: Vec<Weak<Tidings>>,
 }
 
@@ -118,6 +121,8 @@ impl Estate {
             divergences: BTreeMap::new(),
             slowest: Duration::ZERO,
             inspected: Timestamp(0),
+            recorded: BTreeMap::new(),
+            deleted: BTreeSet::new(),
             tidings: Vec::new(),
         })))
     }

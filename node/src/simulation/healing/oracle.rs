@@ -107,6 +107,29 @@ impl State {
         }
     }
 
+    /// As long as no node is lost, a record loses a holder only to the reaper, and only one that its rule can spare.
+    fn follow_holders(&mut self, known: &Known, image: &Image) {
+        let (id, here) = (image.id, image.copies().filter(|copy| copy.store == LOCAL));
+        let now = BTreeSet::from_iter(here.filter_map(|copy| known.disk_of(&copy)));
+        let before = self.recorded.insert(id, now.clone()).unwrap_or_default();
+        let leaving = known.view.leaving(id).unwrap_or_default();
+        for disk in before.difference(&now).filter(|_| !self.was_replaced) {
+            let is_queued = leaving
+                .iter()
+                .any(|copy| known.disk_of(copy) == Some(*disk));
+            // A stale location is deleted under another key.
+            let is_gone = self.deleted.contains(&(id, *disk)) || self.truths[&id].was_hit;
+            assert!(
+                is_queued || is_gone,
+                "the copy of {id} on {disk:?} is forgotten"
+            );
+            let mut rules = placement().into_iter().filter(|rule| rule.store == LOCAL);
+            let is_short =
+                rules.any(|rule| rule.selects(image, image.updated_at) && now.len() < rule.copies);
+            assert!(!is_short, "{id} gives up a copy that it needs");
+        }
+    }
+
     /// Notes how long something has been wrong since nothing fails, which has a bound.
     fn has_waited(&mut self, known: &Known, id: ImageId, since: Instant) {
         let Some(calm) = self.calm_since else {
@@ -138,7 +161,8 @@ impl State {
 impl Estate {
     /// An object is about to be deleted.
     pub(super) fn allow_deletion(&self, shared: &Shared, id: ImageId, disk: Disk) {
-        let (known, state) = (Known::now(shared).unwrap(), self.lock());
+        let (known, mut state) = (Known::now(shared).unwrap(), self.lock());
+        state.deleted.insert((id, disk));
         let Some(object) = state.objects.get(&(id, disk)) else {
             return;
         };
@@ -173,6 +197,7 @@ impl Estate {
             .unwrap_or_default()
         {
             state.inspected = image.updated_at;
+            state.follow_holders(&known, &image);
             let is_marked = image.copies().any(|copy| copy.defect().is_some());
             // A node that is replaced may still record a copy on the disk that leaves with it.
             let may_be = state.was_replaced
