@@ -1,13 +1,18 @@
-//! Images of all kinds at one site, and `glimpse replicate` to bring them to another.
+//! Images of all kinds at one site, and `glimpse replicate` or the worker to bring them to another.
 
 use std::path::Path;
 
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use crate::{Client, Fault, Line, command, eventually, glimpse, random_bytes, samples};
+use crate::{
+    Client, Fault, Line, Node, Setup, command, eventually, glimpse, random_bytes, samples,
+};
 
 const MIB: usize = 1 << 20;
+
+/// The worker that keeps images at other sites.
+pub const WORKER: &str = "site-replicator";
 
 /// What may differ between an image and its copy.
 const OF_THE_SITE: [&str; 5] = [
@@ -141,6 +146,12 @@ fn signature() -> Value {
     properties.map(add).into_iter().collect()
 }
 
+/// Begins an upload in parts with these bytes, and does not say how long it is.
+pub async fn begin_parts(site: &Client, id: &str, first: &[u8]) {
+    let begin = site.file(id).header("upload-complete", "?0");
+    begin.body(first.to_vec()).send().await.expect(201);
+}
+
 /// An image and its members, without what is of the site.
 pub async fn seen(site: &Client, id: &str) -> Value {
     let mut image = site.show(id).await.expect(200).json();
@@ -170,4 +181,27 @@ pub async fn replicate(words: &[&str], code: i32) -> Value {
         output.stderr
     );
     serde_json::from_str(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
+}
+
+/// Images with `os_distro = debian` go to the site at this URL, which has these keys besides.
+pub fn to_site(setup: Setup, url: &str, more: &str) -> Setup {
+    let text = format!(
+        "sites = [{{name = 'far', endpoint = '{url}', members = true{more}}}]
+        placement = [{{properties = {{os_distro = 'debian'}}, sites = ['far']}}]"
+    );
+    let keys = text.parse::<toml::Table>().unwrap().into_iter();
+    keys.fold(setup, |setup, (key, value)| setup.set(&key, value))
+        .set("workers.site_replicator.interval", "100ms")
+        .set("workers.first_backoff", "50ms")
+        .set("workers.max_backoff", "200ms")
+        .set("workers.quarantine", "1s")
+}
+
+/// Waits for a pass that has begun after now and left so many images owed.
+pub async fn settles(node: &Node, owed: u64) -> Value {
+    let passes = |status: &Value| status["report"]["passes"].as_u64().unwrap();
+    let before = passes(&node.worker(WORKER, |_| true).await);
+    let is_done =
+        |status: &Value| passes(status) > before + 1 && status["report"]["backlog"] == owed;
+    node.worker(WORKER, is_done).await["report"].take()
 }

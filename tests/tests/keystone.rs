@@ -3,6 +3,8 @@
 
 #[path = "keystone/commands.rs"]
 mod commands;
+#[path = "keystone/sites.rs"]
+mod sites;
 
 use std::time::{Duration, Instant};
 

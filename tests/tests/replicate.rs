@@ -1,11 +1,11 @@
-//! `glimpse replicate` with the reference service. Stage `differential` installs that and names its Python environment
-//! in `GLIMPSE_REFERENCE`; `GLIMPSE_IMAGES` says how many images there are.
+//! `glimpse replicate` and the worker `site-replicator` with the reference service. Stage `differential` installs that and
+//! names its Python environment in `GLIMPSE_REFERENCE`; `GLIMPSE_IMAGES` says how many images there are.
 
 use std::{path::Path, process::Command};
 
 use glimpse_tests::{
-    Client, Fault, Line, Node, Script,
-    sites::{Mixed, replicate, seen},
+    Client, Fault, Line, Node, Script, Setup,
+    sites::{Mixed, replicate, seen, settles, to_site},
 };
 
 async fn reference(folder: &Path) -> (Script, String) {
@@ -82,4 +82,30 @@ async fn mixed_images_come_from_the_reference_and_go_back_to_one_though_each_way
             seen(&client, id(number)).await
         );
     }
+
+    the_worker_keeps_images_at(&second).await;
+}
+
+/// A part of the test above, since a reference takes long to start.
+async fn the_worker_keeps_images_at(reference: &str) {
+    let setup = to_site(Setup::new(), reference, ", unchecked_signatures = true");
+    // The reference would take the empty beginning of an upload in parts for all of it.
+    let setup = setup.set("workers.site_replicator.resumable_size", "1B");
+    let node = setup.start().await;
+    let (here, there) = (node.client(), Client::new(reference));
+    let mut images = Mixed::make(&here, 10).await;
+    let (queued, _) = images.0.remove(3);
+    settles(&node, 0).await;
+    images.are_equal(&here, &there).await;
+    there.show(&queued).await.expect(404);
+
+    let (protected, _) = images.0.remove(1);
+    let unprotected = here.replace(&protected, "protected", false.into()).await;
+    unprotected.expect(200);
+    here.remove(&protected).await.expect(204);
+    let renamed = here.replace(&images.0[0].0, "name", "new".into()).await;
+    renamed.expect(200);
+    settles(&node, 0).await;
+    there.show(&protected).await.expect(404);
+    images.are_equal(&here, &there).await;
 }

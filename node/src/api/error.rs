@@ -280,9 +280,10 @@ impl From<Broken> for ApiError {
         let status = match broken {
             Broken::Store(error) => return error.into(),
             Broken::Registry(error) => return error.into(),
-            Broken::WrongSize { .. } | Broken::Cut { .. } | Broken::NotSigned => {
-                StatusCode::BAD_REQUEST
-            }
+            Broken::WrongSize { .. }
+            | Broken::Cut { .. }
+            | Broken::NotSigned
+            | Broken::NotExpected => StatusCode::BAD_REQUEST,
             Broken::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
             Broken::Refused(_) => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             Broken::Idle(_) => StatusCode::REQUEST_TIMEOUT,

@@ -110,6 +110,7 @@ pub(super) async fn take(
         store,
         declared,
         signature,
+        expected: None,
         body,
         expects_continue,
         in_parts: false,

@@ -17,6 +17,7 @@ use serde_json::json;
 use crate::{
     api::{
         body,
+        chunks::Expansion,
         error::ApiError,
         image_data::{self, Accepted, Target, closing, unread},
         images, precondition,
@@ -26,11 +27,12 @@ use crate::{
     cluster::Relayed,
     config::Config,
     data::{
+        delta,
         parts::{self, Told},
         pipeline::Broken,
         slots::Slot,
         upload::{
-            self, UploadError,
+            self, Expected,
             resumable::{self, Append, Found, Outcome},
         },
     },
@@ -43,6 +45,7 @@ const COMPLETE: HeaderName = HeaderName::from_static("upload-complete");
 const OFFSET: HeaderName = HeaderName::from_static("upload-offset");
 const LENGTH: HeaderName = HeaderName::from_static("upload-length");
 pub(super) const LIMIT: HeaderName = HeaderName::from_static("upload-limit");
+const ACCEPT_PATCH: HeaderName = HeaderName::from_static("accept-patch");
 const VERSION: HeaderName = HeaderName::from_static("upload-draft-interop-version");
 
 /// The version of the draft that is spoken here.
@@ -164,7 +167,7 @@ async fn accept(
 /// `/v2/images/{id}/uploads/{upload}`: the node answers that has what came so far.
 pub(super) async fn call(
     app: &Arc<App>,
-    context: &Context,
+    context: &Arc<Context>,
     id: &str,
     name: &str,
     request: Request<Body>,
@@ -203,7 +206,7 @@ async fn holder(app: &App, id: &str, name: &str) -> Result<Option<u64>, ApiError
 /// `PATCH`
 async fn append(
     app: &Arc<App>,
-    context: &Context,
+    context: &Arc<Context>,
     id: &str,
     name: &str,
     request: Request<Body>,
@@ -212,14 +215,13 @@ async fn append(
     let offset = fields::integer(&head.headers, &OFFSET);
     let part = Part::of(&head, offset.unwrap_or(0));
     let accepted = async {
-        let sent = head.headers.get(header::CONTENT_TYPE);
-        if !sent.is_some_and(|sent| sent.as_bytes().eq_ignore_ascii_case(MEDIA_TYPE.as_bytes())) {
+        if !part.is_delta && !is_sent_as(&head.headers, MEDIA_TYPE) {
             let error = ApiError::new(
                 StatusCode::UNSUPPORTED_MEDIA_TYPE,
                 format!("a part must be sent as Content-Type {MEDIA_TYPE}"),
             );
             let accepted = HeaderValue::from_static(MEDIA_TYPE);
-            return Err(error.with_header(HeaderName::from_static("accept-patch"), accepted));
+            return Err(error.with_header(ACCEPT_PATCH, accepted));
         }
         let Some(offset) = offset else {
             return Err(ApiError::bad_request(
@@ -231,7 +233,9 @@ async fn append(
         }
         let (image, found) = find(app, context, id, name).await?;
         precondition::write_below(&head.headers, &image)?;
-        part.length.clone()?;
+        if part.length.clone()?.is_none() && part.is_delta {
+            return Err(ApiError::bad_request("A delta needs Upload-Length."));
+        }
         part.check(&app.config)?;
         // The whole is verified with what the caller of its last part may have.
         let signature = match &found {
@@ -253,8 +257,21 @@ async fn append(
         Ok(accepted) => accepted,
         Err(error) => return Err(unread(app, error, body, part.expects_continue)),
     };
+    let is_delta = part.is_delta;
     let append = part.append(offset, signature);
     let outcome = match found {
+        Found::Open(part) if is_delta => {
+            let rest = offset..append.length.unwrap_or_default();
+            let (app, context) = (Arc::clone(app), Arc::clone(context));
+            let expansion = Expansion::new(Arc::clone(&app), context, head.headers, body, rest);
+            let (data, mut refusal) = expansion.into_body();
+            let outcome = resumable::append(app, part, append, data, slot).await;
+            match (outcome, refusal.try_recv()) {
+                // The upload knows no more than that its body broke.
+                (Ok(Outcome::Failed(_)), Ok(error)) => Ok(Outcome::Failed(told(error))),
+                (outcome, _) => outcome,
+            }
+        }
         Found::Open(part) => resumable::append(Arc::clone(app), part, append, body, slot).await,
         Found::Ended(state) => {
             if !append.expects_continue {
@@ -357,13 +374,25 @@ struct Part {
     /// Bytes of this part.
     coming: Option<u64>,
     expects_continue: bool,
+    /// Its body is not data but entries (`data/delta.rs`).
+    is_delta: bool,
+    /// Hashes of the whole; `Some(None)`: they cannot be read.
+    expected: Option<Option<Expected>>,
+}
+
+fn is_sent_as(headers: &HeaderMap, media_type: &str) -> bool {
+    let sent = headers.get(header::CONTENT_TYPE);
+    sent.is_some_and(|sent| sent.as_bytes().eq_ignore_ascii_case(media_type.as_bytes()))
 }
 
 impl Part {
     fn of(head: &Parts, offset: u64) -> Self {
         let headers = &head.headers;
         let complete = fields::boolean(headers, &COMPLETE).unwrap_or(false);
+        let is_delta = is_sent_as(headers, delta::MEDIA_TYPE);
+        let expected = headers.get(Expected::HEADER);
         let coming = match body::present(&head.method, headers) {
+            true if is_delta => None,
             true => fields::integer(headers, &header::CONTENT_LENGTH),
             false => Some(0),
         };
@@ -384,11 +413,19 @@ impl Part {
             },
             coming,
             expects_continue: headers.contains_key(header::EXPECT),
+            is_delta,
+            expected: expected.map(|text| Expected::parse(text.to_str().ok()?)),
         }
     }
 
     /// The bounds on what one request brings.
     fn check(&self, config: &Config) -> Result<(), ApiError> {
+        if self.expected == Some(None) {
+            return Err(ApiError::bad_request(format!(
+                "{} must be md5=HEX, and may have other hashes after commas",
+                Expected::HEADER
+            )));
+        }
         let limits = &config.limits;
         let coming = self.coming.unwrap_or(0);
         if coming > limits.resumable_max_append {
@@ -412,14 +449,14 @@ impl Part {
             length: self.length.ok().flatten(),
             coming: self.coming,
             signature,
-            tell,
+            expected: self.expected.flatten(),
+            tell: |error| told(ApiError::of_upload(error, "of the upload")),
         }
     }
 }
 
 /// How a client is told why its upload came to nothing.
-fn tell(error: UploadError) -> Told {
-    let error = ApiError::of_upload(error, "of the upload");
+fn told(error: ApiError) -> Told {
     Told {
         status: error.status.as_u16(),
         message: error.message,
@@ -444,6 +481,8 @@ fn answer(
             headers.insert(COMPLETE, shown(false));
             headers.insert(OFFSET, offset.into());
             headers.insert(LIMIT, offer(config));
+            let media_types = HeaderValue::try_from(format!("{MEDIA_TYPE}, {}", delta::MEDIA_TYPE));
+            headers.extend(media_types.ok().map(|types| (ACCEPT_PATCH, types)));
             headers.extend(location.map(|place| (header::LOCATION, place)));
             return Ok(response);
         }

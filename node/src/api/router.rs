@@ -468,7 +468,7 @@ async fn answer(
         (R::File(id), PUT) => Box::pin(image_data::upload(app, caller, id, request)).await,
         (R::File(id), GET | HEAD) => Box::pin(image_data::download(app, caller, id, request)).await,
         (R::Upload(id, upload), GET | HEAD | PATCH | DELETE) => {
-            Box::pin(resumable::call(app, caller, id, upload, request)).await
+            Box::pin(resumable::call(app, &context, id, upload, request)).await
         }
         (R::Manifest(id), GET) => Box::pin(chunks::manifest(app, caller, id, query)).await,
         (R::Delta(id), PUT) => Box::pin(chunks::delta(app, &context, id, request)).await,

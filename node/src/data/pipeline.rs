@@ -131,6 +131,9 @@ pub enum Broken {
     /// Not what the image's signature is of: 400.
     #[error("Signature verification failed: the data is not what was signed")]
     NotSigned,
+    /// Not of the hashes that the client has told: 400.
+    #[error("the data has not the hashes that were told")]
+    NotExpected,
     /// The connection broke.
     #[error("the upload was cut off after {received} bytes: {cause}")]
     Cut {

@@ -170,7 +170,7 @@ impl From<Broken> for Failure {
             | Broken::Idle(_)
             | Broken::Store(_)
             | Broken::Fault(_) => Self::Failed(broken.to_string()),
-            Broken::NotSigned => Self::Refused(broken.to_string()),
+            Broken::NotSigned | Broken::NotExpected => Self::Refused(broken.to_string()),
         }
     }
 }

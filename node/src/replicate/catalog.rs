@@ -17,6 +17,9 @@ use crate::{
 /// Manifests that are asked for at once.
 const AT_ONCE: usize = 8;
 
+/// The record of an image takes about the memory of so many chunks: a target cannot have it filled by a list without end.
+const CHUNKS_OF_A_RECORD: usize = 64;
+
 /// An image waits for others that are bringing more than one in so many of its missing chunks.
 const WORTH_WAITING: usize = 8;
 
@@ -109,7 +112,7 @@ impl Catalog {
         if self.state.lock().is_fresh {
             return Ok(());
         }
-        let listed = target.list().await?;
+        let listed = target.list(self.most.div_ceil(CHUNKS_OF_A_RECORD)).await?;
         // A chunk is known in one image only, and others may have it too.
         if self
             .state
@@ -166,7 +169,7 @@ impl Delta<'_> {
     pub(super) fn shun_those_named_in(&self, refusal: &str) {
         let holder = |entry: &Entry| match entry {
             Entry::Held(_, holder) => Some(holder.image),
-            Entry::Zeros | Entry::Sent(_) => None,
+            Entry::Zeros | Entry::Sent(_) | Entry::Bare(_) => None,
         };
         let mut named: HashSet<ImageId> = self.entries.iter().filter_map(holder).collect();
         named.retain(|image| refusal.contains(&image.to_string()));

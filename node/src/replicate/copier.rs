@@ -1,7 +1,6 @@
 //! Brings images to one target: looks, decides, takes the first step, and looks again.
 
-use std::time::Duration;
-
+use glimpse_cache::CHUNK_SIZE;
 use tokio::sync::OnceCell;
 
 use super::{
@@ -9,12 +8,13 @@ use super::{
     catalog::Catalog,
     endpoint::Endpoint,
     meter::Meter,
-    plan::{Choices, Obstacle, Step, decide},
+    plan::{Choices, Obstacle, Step, decide, may_go_on},
     record::Record,
     report::{Line, Outcome},
     send::Transfer,
+    tries::{Manner, Tries},
 };
-use crate::client::transfer::{Attempts, Broken};
+use crate::{client::transfer::Broken, data::delta::Entry};
 
 /// More than any image needs: past them somebody else keeps changing it.
 const MOST_STEPS: usize = 12;
@@ -23,28 +23,36 @@ pub(crate) struct Copier {
     pub(crate) target: Endpoint,
     pub(crate) meter: Meter,
     choices: Choices,
+    resumable_size: u64,
     knows_chunks: OnceCell<bool>,
     catalog: Catalog,
 }
 
-/// How one image is seen to.
-#[derive(Clone, Copy)]
-pub(crate) struct Manner {
-    /// Nothing is changed.
-    pub(crate) is_dry_run: bool,
-    /// What may pass is tried again for so long after it first happened.
-    pub(crate) retry_for: Duration,
+/// How data is moved.
+pub(crate) struct Bounds {
+    /// Bytes a second; 0: any.
+    pub(crate) rate: u64,
+    /// Chunks of the target that are remembered.
+    pub(crate) known_chunks: usize,
+    /// From so many bytes to be sent on, an upload is one in parts. The target writes those twice.
+    pub(crate) resumable_size: u64,
+}
+
+/// How far one image has come.
+struct Way {
+    done: Vec<Step>,
+    tries: Tries,
 }
 
 impl Copier {
-    /// It moves `rate` bytes a second (0: any), and remembers so many of the target's `chunks`.
-    pub(crate) fn new(target: Endpoint, choices: Choices, rate: u64, chunks: usize) -> Self {
+    pub(crate) fn new(target: Endpoint, choices: Choices, bounds: &Bounds) -> Self {
         Self {
             target,
-            meter: Meter::new(rate),
+            meter: Meter::new(bounds.rate),
+            resumable_size: bounds.resumable_size,
             choices,
             knows_chunks: OnceCell::new(),
-            catalog: Catalog::new(chunks),
+            catalog: Catalog::new(bounds.known_chunks),
         }
     }
 
@@ -61,23 +69,27 @@ impl Copier {
         there: Option<Record>,
         manner: Manner,
     ) -> Line {
-        let (mut seen, mut done, mut attempts) = (Some(there), Vec::new(), None);
+        let mut seen = Some(there);
+        let mut way = Way {
+            done: Vec::new(),
+            tries: Tries::new(manner, format!("image {}", wanted.id)),
+        };
         let obstacle = loop {
             let broken = match self
-                .attempt(source, wanted, seen.take(), manner, &mut done)
+                .attempt(source, wanted, seen.take(), manner, &mut way)
                 .await
             {
                 Ok(obstacle) => break obstacle,
                 Err(broken) => broken,
             };
-            let attempts = attempts.get_or_insert_with(|| Attempts::within(manner.retry_for));
-            if let Err(broken) = attempts.again(broken).await {
+            if let Err(broken) = way.tries.again(broken).await {
                 return Line::new(wanted, Outcome::Failed, broken.cause());
             }
         };
         if let Some(obstacle) = obstacle {
             return Line::new(wanted, Outcome::Conflict, obstacle.to_string());
         }
+        let done = way.done;
         let is_copy = done
             .iter()
             .any(|step| matches!(step, Step::Create(_) | Step::Data));
@@ -95,8 +107,9 @@ impl Copier {
         wanted: &Record,
         mut seen: Option<Option<Record>>,
         manner: Manner,
-        done: &mut Vec<Step>,
+        way: &mut Way,
     ) -> Result<Option<Obstacle>, Broken> {
+        let Way { done, tries } = way;
         loop {
             let mut there = match seen.take() {
                 Some(there) => there,
@@ -104,6 +117,11 @@ impl Copier {
             };
             if let Some(there) = there.as_mut().filter(|_| wanted.members.is_some()) {
                 there.members = self.target.members(there).await?;
+            }
+            let begun = self.begun(wanted, there.as_ref(), manner).await?;
+            if let Some(at) = begun {
+                tries.reached(at);
+                there = there.as_ref().map(Record::as_queued);
             }
             let steps = match decide(wanted, there.as_ref(), &self.choices) {
                 Ok(steps) => steps,
@@ -124,24 +142,45 @@ impl Copier {
                     "the target does not keep this: {step}"
                 )));
             }
-            self.take(&step, source, wanted, there, manner).await?;
+            let transfer = Transfer {
+                source,
+                target: &self.target,
+                meter: &self.meter,
+                image: wanted,
+                manner,
+            };
+            self.take(&step, &transfer, there, begun).await?;
             done.push(step);
+        }
+    }
+
+    /// How far an upload of this data is that was cut. A dry run does not ask, which would disturb one that is not.
+    async fn begun(
+        &self,
+        wanted: &Record,
+        there: Option<&Record>,
+        manner: Manner,
+    ) -> Result<Option<u64>, Broken> {
+        let asks = !manner.is_dry_run
+            && there.is_some_and(|there| may_go_on(wanted, there, &self.choices));
+        match wanted.size().filter(|_| asks) {
+            Some(size) => self.target.parts_end_at(wanted.id, size).await,
+            None => Ok(None),
         }
     }
 
     async fn take(
         &self,
         step: &Step,
-        source: &dyn Source,
-        wanted: &Record,
+        transfer: &Transfer<'_>,
         there: Option<Record>,
-        manner: Manner,
+        begun: Option<u64>,
     ) -> Result<(), Broken> {
-        let (target, id) = (&self.target, wanted.id);
+        let (target, wanted, id) = (&self.target, transfer.image, transfer.image.id);
         match step {
             Step::Create(attributes) => target.create(id, attributes).await,
             Step::Patch(operations) => target.patch(id, operations).await,
-            Step::Data => self.send(source, wanted, manner.retry_for).await,
+            Step::Data => self.send(transfer, begun).await,
             Step::Deactivate => target.act(id, "deactivate").await,
             Step::Reactivate => target.act(id, "reactivate").await,
             Step::Members => {
@@ -152,38 +191,55 @@ impl Copier {
         }
     }
 
-    async fn send(
-        &self,
-        source: &dyn Source,
-        image: &Record,
-        retry_for: Duration,
-    ) -> Result<(), Broken> {
-        let (target, meter) = (&self.target, &self.meter);
-        let transfer = Transfer {
-            source,
-            target,
-            meter,
-            image,
-            retry_for,
-        };
+    async fn send(&self, transfer: &Transfer<'_>, begun: Option<u64>) -> Result<(), Broken> {
+        let (target, image) = (&self.target, transfer.image);
         let knows_chunks = self
             .knows_chunks
             .get_or_try_init(|| target.knows_chunks(image.id));
-        let manifest = match knows_chunks.await? {
-            true => source.manifest(image).await?,
-            false => None,
-        };
+        if !*knows_chunks.await? {
+            return transfer.whole().await;
+        }
+        let manifest = transfer.source.manifest(image).await?;
         let Some(manifest) = manifest.filter(|manifest| Some(manifest.length()) == image.size())
         else {
-            return transfer.whole().await;
+            return self.send_to_ours(transfer, None, begun).await;
         };
         let delta = self.catalog.delta(target, image.id, &manifest).await?;
-        let sent = transfer.delta(&delta.entries, manifest.length()).await;
+        let sent = self
+            .send_to_ours(transfer, Some(&delta.entries), begun)
+            .await;
         match &sent {
             Ok(()) => self.catalog.learn(image.id, &manifest),
             Err(Broken::Cut(cause)) => delta.shun_those_named_in(cause),
             Err(Broken::Refused(_)) => {}
         }
         sent
+    }
+
+    /// In parts, where such have begun or are worth their cost and the target takes them.
+    async fn send_to_ours(
+        &self,
+        transfer: &Transfer<'_>,
+        entries: Option<&[Entry]>,
+        mut begun: Option<u64>,
+    ) -> Result<(), Broken> {
+        let image = transfer.image;
+        if let Some((size, hashes)) = image.size().zip(image.hashes()) {
+            let missing = entries.map_or(size, |entries| {
+                let sent = entries.iter().filter(|one| matches!(one, Entry::Sent(_)));
+                size.min(sent.count() as u64 * u64::from(CHUNK_SIZE))
+            });
+            if begun.is_none() && missing >= self.resumable_size {
+                begun = self.target.begin_parts(image.id, size).await?.then_some(0);
+            }
+            if let Some(from) = begun {
+                let entries = entries.unwrap_or_default();
+                return transfer.rest(entries, from, &hashes).await;
+            }
+        }
+        match entries {
+            Some(entries) => transfer.delta(entries).await,
+            None => transfer.whole().await,
+        }
     }
 }

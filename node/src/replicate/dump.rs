@@ -20,15 +20,25 @@ use tokio::{
 
 use super::{
     Pieces, Source,
-    copier::Manner,
     meter::Meter,
     plan::Obstacle,
     record::Record,
     report::{Line, Outcome},
+    tries::{Manner, Tries},
 };
-use crate::client::transfer::{Attempts, Broken, Hashes, piece};
+use crate::client::transfer::{Broken, Hashes, piece};
 
 pub(crate) struct Dump(pub(crate) PathBuf);
+
+/// What the data in a dump is compared by.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Proof {
+    Hash,
+    Size,
+}
+
+/// Images may be private, and a directory that was there before may not be.
+const FILE_MODE: u32 = 0o600;
 
 /// What says which file an error is about.
 fn at(path: &Path) -> impl Fn(io::Error) -> Broken + Copy {
@@ -65,6 +75,10 @@ impl Dump {
                     .and_then(|stem| stem.to_str()?.parse::<ImageId>().ok()),
             );
         }
+        if ids.is_empty() {
+            let cause = "it is no dump: there is no ID.json in it";
+            return Err(at(&self.0)(io::Error::other(cause)));
+        }
         let (mut whole, mut broken) = (Vec::new(), Vec::new());
         for id in ids {
             let detail = match self.record(id).await {
@@ -93,30 +107,50 @@ impl Dump {
         wanted: &Record,
         meter: &Meter,
         manner: Manner,
+        proof: Proof,
     ) -> Line {
         let there = self.record(wanted.id).await.ok().flatten();
         let had_data = there.as_ref().filter(|there| there.has_data());
         if had_data.is_some_and(|there| !there.has_data_of(wanted)) {
             return Line::new(wanted, Outcome::Conflict, Obstacle::OtherData.to_string());
         }
-        let size = fs::metadata(self.path(wanted.id, "data"))
-            .await
-            .map(|file| file.len());
-        let is_whole = size.is_ok_and(|size| wanted.size().is_none_or(|wanted| wanted == size));
-        let lacks_data = wanted.has_data() && !(is_whole && had_data.is_some());
-        if !lacks_data && there.as_ref() == Some(wanted) {
-            return Line::new(wanted, Outcome::Equal, "");
+        let kept = async {
+            let is_damaged = had_data.is_some() && !self.has_data_of(wanted, proof).await?;
+            let lacks_data = is_damaged || wanted.has_data() && had_data.is_none();
+            if !lacks_data && there.as_ref() == Some(wanted) {
+                return Ok((Outcome::Equal, ""));
+            }
+            if !manner.is_dry_run {
+                if is_damaged {
+                    // It may be gone already.
+                    drop(fs::remove_file(self.path(wanted.id, "data")).await);
+                }
+                self.write(source, wanted, lacks_data, meter, manner)
+                    .await?;
+            }
+            let outcome = Outcome::of(lacks_data || there.is_none(), manner.is_dry_run);
+            let detail = is_damaged.then_some("its data in the dump was lost or damaged");
+            Ok::<_, Broken>((outcome, detail.unwrap_or_default()))
+        };
+        match kept.await {
+            Ok((outcome, detail)) => Line::new(wanted, outcome, detail),
+            Err(broken) => Line::new(wanted, Outcome::Failed, broken.cause()),
         }
-        if !manner.is_dry_run
-            && let Err(broken) = self.write(source, wanted, lacks_data, meter, manner).await
-        {
-            return Line::new(wanted, Outcome::Failed, broken.cause());
+    }
+
+    async fn has_data_of(&self, image: &Record, proof: Proof) -> Result<bool, Broken> {
+        let path = self.path(image.id, "data");
+        let mut file = match File::open(&path).await {
+            Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(false),
+            opened => opened.map_err(at(&path))?,
+        };
+        let size = file.metadata().await.map_err(at(&path))?.len();
+        let has_its_size = image.size().is_none_or(|said| said == size);
+        if !has_its_size || proof == Proof::Size {
+            return Ok(has_its_size);
         }
-        Line::new(
-            wanted,
-            Outcome::of(lacks_data || there.is_none(), manner.is_dry_run),
-            "",
-        )
+        let hashes = hash(&mut file, &path, image).await?;
+        Ok(hashes.verify(&image.image).await.is_ok())
     }
 
     async fn write(
@@ -127,15 +161,17 @@ impl Dump {
         meter: &Meter,
         manner: Manner,
     ) -> Result<(), Broken> {
-        let mut attempts = Attempts::within(manner.retry_for);
-        while with_data && let Err(broken) = self.fetch(source, image, meter, &mut attempts).await {
-            attempts.again(broken).await?;
+        let mut tries = Tries::new(manner, format!("image {}", image.id));
+        while with_data && let Err(broken) = self.fetch(source, image, meter, &mut tries).await {
+            tries.again(broken).await?;
         }
         let new = self.path(image.id, "new");
         let text = serde_json::to_vec_pretty(image)
             .map_err(io::Error::other)
             .map_err(at(&new))?;
-        let mut file = File::create(&new).await.map_err(at(&new))?;
+        let mut options = File::options();
+        let file = options.write(true).create(true).truncate(true);
+        let mut file = file.mode(FILE_MODE).open(&new).await.map_err(at(&new))?;
         file.write_all(&text).await.map_err(at(&new))?;
         self.publish(file, &new, &self.path(image.id, "json")).await
     }
@@ -145,26 +181,19 @@ impl Dump {
         source: &dyn Source,
         image: &Record,
         meter: &Meter,
-        attempts: &mut Attempts,
+        tries: &mut Tries,
     ) -> Result<(), Broken> {
         let (part, data) = (self.path(image.id, "part"), self.path(image.id, "data"));
-        // Data without its record, or of another size, is proved like a part.
+        // Data without its record is proved like a part.
         drop(fs::rename(&data, &part).await);
         let mut options = File::options();
-        let file = options.read(true).append(true).create(true).open(&part);
-        let mut file = file.await.map_err(at(&part))?;
+        let file = options.read(true).append(true).create(true);
+        let mut file = file.mode(FILE_MODE).open(&part).await.map_err(at(&part))?;
         if image.size().is_none() {
             // Nobody can tell whether anything is missing.
             file.set_len(0).await.map_err(at(&part))?;
         }
-        let mut hashes = Hashes::start(&image.image).map_err(Broken::Refused)?;
-        loop {
-            let piece = piece(&mut file).await.map_err(at(&part))?;
-            if piece.is_empty() {
-                break;
-            }
-            hashes.update(&piece).await.map_err(Broken::Refused)?;
-        }
+        let mut hashes = hash(&mut file, &part, image).await?;
         let known = hashes.at;
         if image.size().is_none_or(|size| known < size) {
             let mut pieces = source.read(image, known, None).await?;
@@ -174,7 +203,7 @@ impl Dump {
                 // Nothing may be on its way into the file when the next try reads it.
                 file.flush().await.map_err(at(&part))?;
                 hashes.update(&piece).await.map_err(Broken::Refused)?;
-                attempts.moved();
+                tries.reached(hashes.at);
                 if image.size().is_some_and(|size| hashes.at > size) {
                     break;
                 }
@@ -224,6 +253,18 @@ impl Dump {
 
     fn path(&self, id: ImageId, extension: &str) -> PathBuf {
         self.0.join(format!("{id}.{extension}"))
+    }
+}
+
+/// Of a file, from where it stands to its end.
+async fn hash(file: &mut File, path: &Path, image: &Record) -> Result<Hashes, Broken> {
+    let mut hashes = Hashes::start(&image.image).map_err(Broken::Refused)?;
+    loop {
+        let piece = piece(file).await.map_err(at(path))?;
+        if piece.is_empty() {
+            return Ok(hashes);
+        }
+        hashes.update(&piece).await.map_err(Broken::Refused)?;
     }
 }
 

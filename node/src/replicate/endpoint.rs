@@ -25,6 +25,8 @@ use crate::client::{
 
 const PATCH: &str = "application/openstack-images-v2.1-json-patch";
 
+const NO_IMAGE_API: &str = "it does not answer as an Image API does";
+
 pub(crate) struct Endpoint(pub(super) Client);
 
 /// The path of an image, or of what is below it.
@@ -41,28 +43,38 @@ impl Endpoint {
         client.await.map(Self)
     }
 
-    /// Every image that the caller sees.
-    pub(crate) async fn list(&self) -> Result<BTreeMap<ImageId, Record>, Broken> {
+    /// The images that the caller sees, the newest first; no more pages are asked for once there are `most`.
+    pub(crate) async fn list(&self, most: usize) -> Result<BTreeMap<ImageId, Record>, Broken> {
         let mut all = BTreeMap::new();
         for hidden in [false, true] {
-            let first = format!(
+            let mut next = Some(format!(
                 "/v2/images?limit=1000&visibility=all&member_status=all&os_hidden={hidden}"
-            );
-            let listed = self.0.list(&first, "images", usize::MAX).await;
-            for image in listed.map_err(Broken::Cut)? {
-                let image = Record::new(image).map_err(Broken::Refused)?;
-                all.insert(image.id, image);
+            ));
+            while let Some(link) = next.take().filter(|_| all.len() < most) {
+                let (mut page, before) = (self.must(Method::GET, &link, None).await?, all.len());
+                for image in images_of(&mut page)? {
+                    let image = Record::new(image).map_err(Broken::Refused)?;
+                    all.insert(image.id, image);
+                }
+                // A page without anything new would not be the last of such pages.
+                let link = page["next"].as_str().filter(|_| all.len() > before);
+                next = link.map(str::to_owned);
             }
         }
         Ok(all)
     }
 
-    /// Fails unless it is an Image API that takes this login.
-    pub(crate) async fn answers(&self) -> Result<(), String> {
-        match self.0.get("/v2/images?limit=1").await?["images"].is_array() {
-            true => Ok(()),
-            false => Err("it does not answer as an Image API does".to_owned()),
+    /// Fails unless it is an Image API that takes this login. No answer at all is final: most likely the address is wrong.
+    pub(crate) async fn answers(&self) -> Result<(), Broken> {
+        let answer = self.ask(Method::GET, "/v2/images?limit=1", None).await;
+        let answer = answer.map_err(|broken| Broken::Refused(broken.cause()))?;
+        if answer.status == StatusCode::NOT_FOUND || answer.status.is_redirection() {
+            return Err(Broken::Refused(format!(
+                "{NO_IMAGE_API}: {}",
+                answer.status
+            )));
         }
+        images_of(&mut told(&answer)?).map(drop)
     }
 
     /// One image, without its members.
@@ -196,7 +208,7 @@ impl Endpoint {
         told(&self.ask(method, path, body).await?)
     }
 
-    async fn ask(
+    pub(super) async fn ask(
         &self,
         method: Method,
         path: &str,
@@ -269,6 +281,13 @@ async fn next(
         let skipped = skip.min(piece.len() as u64);
         (piece.slice(skipped as usize..), (response, skip - skipped))
     }))
+}
+
+fn images_of(page: &mut Value) -> Result<Vec<Value>, Broken> {
+    match page.get_mut("images").map(Value::take) {
+        Some(Value::Array(images)) => Ok(images),
+        _ => Err(Broken::Refused(NO_IMAGE_API.to_owned())),
+    }
 }
 
 fn stalled() -> Broken {

@@ -9,10 +9,13 @@ pub(crate) mod copier;
 pub(crate) mod dump;
 pub(crate) mod endpoint;
 pub(crate) mod meter;
+mod parts;
 pub(crate) mod plan;
+mod reading;
 pub(crate) mod record;
 pub(crate) mod report;
 mod send;
+pub(crate) mod tries;
 
 use async_trait::async_trait;
 use bytes::Bytes;

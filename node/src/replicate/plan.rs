@@ -104,6 +104,14 @@ pub(crate) fn decide(
     Ok(steps)
 }
 
+/// Whether the upload that the target has under way may be one of this data that was cut, and is to be gone on with.
+pub(super) fn may_go_on(wanted: &Record, there: &Record, choices: &Choices) -> bool {
+    there.status() == "saving"
+        && wanted.hashes().is_some()
+        && decide(wanted, Some(&there.as_queued()), choices)
+            .is_ok_and(|steps| steps.contains(&Step::Data))
+}
+
 fn patch(present: &Map<String, Value>, wanted: &Map<String, Value>) -> Option<Step> {
     let gone = present.keys().filter(|name| !wanted.contains_key(*name));
     let changed = wanted
@@ -198,6 +206,27 @@ mod tests {
         ]);
         for row in table.as_array().unwrap() {
             assert_eq!(told(&row[0], &row[1], &Choices::default()), row[2], "{row}");
+        }
+    }
+
+    #[test]
+    fn an_upload_is_gone_on_with_only_where_the_data_would_be_sent_and_can_be_proved() {
+        let saving = json!({"status": "saving"});
+        let table = json!([
+            [{}, saving, false, true],
+            [{}, saving, true, false],
+            [{}, {"status": "importing"}, false, false],
+            [{}, {"status": "saving", "owner": "q"}, false, false],
+            [{"checksum": null}, saving, false, false],
+            [{"status": "queued"}, saving, false, false],
+        ]);
+        for row in table.as_array().unwrap() {
+            let choices = Choices {
+                without_data: row[2] == true,
+                ..Choices::default()
+            };
+            let goes_on = may_go_on(&image(&row[0]), &image(&row[1]), &choices);
+            assert_eq!(goes_on, row[3], "{row}");
         }
     }
 

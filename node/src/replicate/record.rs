@@ -6,7 +6,10 @@ use glimpse_registry::image::ImageId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::api::attribute::{self, Invalid};
+use crate::{
+    api::attribute::{self, Invalid},
+    data::upload::Expected,
+};
 
 /// The status of each, by project.
 pub(crate) type Members = BTreeMap<String, String>;
@@ -58,6 +61,20 @@ impl Record {
 
     pub(crate) fn is_shared(&self) -> bool {
         self.text("visibility") == Some("shared")
+    }
+
+    /// What a target can prove its data by; `None`: too little is known of it.
+    pub(super) fn hashes(&self) -> Option<Expected> {
+        let md5 = self.text("checksum").map(|value| ("md5", value));
+        let other = self.text("os_hash_algo").zip(self.text("os_hash_value"));
+        Expected::of(md5.into_iter().chain(other))
+    }
+
+    /// The same as it would be without the upload that it has.
+    pub(super) fn as_queued(&self) -> Self {
+        let mut queued = self.clone();
+        queued.image["status"] = "queued".into();
+        queued
     }
 
     /// What clients set. What is null is left out, and tags are in order.

@@ -1,6 +1,8 @@
 //! `/v2/images/{id}/glimpse/v1/`: manifests, and uploads that name chunks of other images.
 
-use glimpse_tests::{Answer, Client, Persona, Setup, random_bytes, sha512_hex};
+use glimpse_tests::{
+    Answer, Client, Persona, Setup, md5_hex, random_bytes, sha512_hex, sites::begin_parts,
+};
 use serde_json::json;
 use uuid::Uuid;
 
@@ -32,6 +34,30 @@ async fn delta(client: &Client, id: &str, size: usize, entries: Vec<u8>) -> Answ
         .call("PUT", &format!("/v2/images/{id}/glimpse/v1/delta"))
         .header("content-type", "application/octet-stream")
         .header("x-openstack-image-size", &size.to_string())
+        .body(entries)
+        .send()
+        .await
+}
+
+fn bare(data: &[u8]) -> Vec<u8> {
+    [&[3], &(data.len() as u64).to_le_bytes()[..], data].concat()
+}
+
+/// The last part of an upload of so many bytes, as a delta.
+async fn rest(
+    client: &Client,
+    id: &str,
+    (from, size): (usize, usize),
+    hashes: &str,
+    entries: Vec<u8>,
+) -> Answer {
+    client
+        .call("PATCH", &format!("/v2/images/{id}/uploads/current"))
+        .header("content-type", "application/vnd.glimpse.delta")
+        .header("upload-offset", &from.to_string())
+        .header("upload-length", &size.to_string())
+        .header("upload-complete", "?1")
+        .header("x-glimpse-hashes", hashes)
         .body(entries)
         .send()
         .await
@@ -127,7 +153,10 @@ async fn a_delta_that_is_not_what_it_says_leaves_the_image_queued() {
         (3, sent(&name, b"ab"), 400),
         (3, sent(&name, b"abc\0"), 400),
         (3, sent(&name[..9], b""), 400),
-        (3, vec![3], 400),
+        (3, vec![4], 400),
+        (3, bare(b""), 400),
+        (3, bare(b"abcd"), 400),
+        (3, [bare(b"a"), vec![0]].concat(), 400),
         (3, vec![], 400),
         (MIB + 1, vec![0], 400),
         (4, held(&name, &holder, 0), 409),
@@ -143,4 +172,78 @@ async fn a_delta_that_is_not_what_it_says_leaves_the_image_queued() {
     let without_size = without_size.header("content-type", "application/octet-stream");
     without_size.body(vec![0]).send().await.expect(400);
     node.keeps(1).await;
+}
+
+#[tokio::test]
+async fn the_rest_of_an_upload_may_be_a_delta_and_the_whole_must_have_the_hashes_that_it_tells() {
+    let node = Setup::trusted().start().await;
+    let [client, stranger] = ["a", "b"].map(|project| node.client_of(&Persona::member(project)));
+    let (holder, private) = (
+        client.active(json!({}), "end").await,
+        stranger.active(json!({}), "end").await,
+    );
+    let (first, name) = (random_bytes(MIB, 1), name(&client, &holder).await);
+    let data = [&first[..], &vec![0; MIB], b"end"].concat();
+    let entries = |holder: &str| [bare(&first[7..]), vec![0], held(&name, holder, 0)].concat();
+    let (md5, sha512, range) = (md5_hex(&data), sha512_hex(&data), (7, data.len()));
+    let (id, right) = (
+        client.created(json!({})).await,
+        format!("md5={md5}, sha512={sha512}"),
+    );
+    for wrong in [
+        format!("md5={}, sha256=00", md5_hex(b"")),
+        format!("md5={md5}, sha512={}", sha512_hex(b"")),
+    ] {
+        begin_parts(&client, &id, &first[..7]).await;
+        let refusal = rest(&client, &id, range, &wrong, entries(&holder)).await;
+        assert!(refusal.expect(400).text().contains("not the hashes"));
+        client.reaches(&id, "queued").await;
+    }
+
+    begin_parts(&client, &id, &first[..7]).await;
+    let vacuous = rest(&client, &id, range, "sha256=00", vec![0]).await;
+    assert!(vacuous.expect(400).text().contains("must be md5"));
+    let refusal = rest(&client, &id, range, &right, entries(&private)).await;
+    assert!(refusal.expect(409).text().contains(&private));
+    let (range, last) = ((2 * MIB, data.len()), held(&name, &holder, 0));
+    rest(&client, &id, range, &right, last).await.expect(204);
+    assert!(client.download(&id).await.body == data);
+}
+
+#[tokio::test]
+async fn zeros_that_cost_their_sender_nothing_count_against_the_size_cap_and_the_quota() {
+    let node = Setup::trusted()
+        .set("limits.image_size_cap", "3MiB")
+        .set("limits.user_storage_quota", "4MiB")
+        .start()
+        .await;
+    let client = node.client_of(&Persona::member("a"));
+    let (first, id) = (
+        client.created(json!({})).await,
+        client.created(json!({})).await,
+    );
+    let is_refused = async |said: usize, sent: usize, status: u16| {
+        delta(&client, &id, said * MIB, vec![0; sent])
+            .await
+            .expect(status);
+        client.reaches(&id, "queued").await;
+        // Its length is not told at its beginning, so nothing is reserved.
+        begin_parts(&client, &id, b"").await;
+        let hashes = format!("md5={}", md5_hex(&vec![0; said * MIB]));
+        rest(&client, &id, (0, said * MIB), &hashes, vec![0; sent])
+            .await
+            .expect(status);
+        let upload = format!("/v2/images/{id}/uploads/current");
+        client.delete(&upload).await;
+        client.reaches(&id, "queued").await;
+    };
+    // Over the cap and within the quota; more than it says; within the cap and over the quota.
+    is_refused(4, 4, 413).await;
+    is_refused(1, 1000, 400).await;
+    delta(&client, &first, 3 * MIB, vec![0; 3])
+        .await
+        .expect(204);
+    is_refused(2, 2, 413).await;
+    node.keeps(1).await;
+    delta(&client, &id, MIB, vec![0]).await.expect(204);
 }

@@ -1,12 +1,13 @@
 //! `glimpse replicate` between two nodes. With the reference service: `tests/replicate.rs`.
 
-use std::fs;
+use std::{fs, os::unix::fs::PermissionsExt as _, time::Duration};
 
 use glimpse_tests::{
     Client, Fault, Line, Node, Setup, TestCertificate, command, eventually, glimpse, random_bytes,
     sites::{Mixed, replicate, seen},
 };
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 const MIB: usize = 1 << 20;
 
@@ -198,6 +199,129 @@ async fn a_cut_is_tried_again_and_a_turned_bit_makes_no_image() {
     assert!(b.client().download(&id).await.body == data);
 }
 
+/// Has what a command sends end after so many bytes, and the command with it.
+async fn cut_short(words: &[&str], target: &Node, after: usize) {
+    let line = Line::start(target.address(), Fault::Cut, after as u64, 1).await;
+    replicate(&[words, &[&line.url(), "--retry-for", "0"]].concat(), 1).await;
+}
+
+/// The bytes that a node has of an upload in parts, once they are more than so many.
+async fn has_more_than(node: &Node, id: &str, least: usize) -> usize {
+    let staged = || {
+        Vec::from_iter(
+            node.staged_files()
+                .into_iter()
+                .filter(|file| file.ends_with(id)),
+        )
+    };
+    let has_them = || {
+        fs::metadata(staged().first()?)
+            .ok()
+            .filter(|file| file.len() > least as u64)
+    };
+    eventually("parts", async || has_them()).await;
+    let upload = format!("/v2/images/{id}/uploads/current");
+    let answer = node.client().get(&upload).await.expect(204);
+    answer.header("upload-offset").unwrap().parse().unwrap()
+}
+
+#[tokio::test]
+async fn an_upload_that_was_cut_goes_on_at_its_byte_in_the_next_run_and_still_sends_only_what_is_missing()
+ {
+    let (a, b) = two().await;
+    let (own, common) = (random_bytes(3 * MIB, 1), random_bytes(MIB + 5, 2));
+    b.client().active(json!({}), common.clone()).await;
+    let data = [&own[..], &vec![0; MIB], &common].concat();
+    let id = a.client().active(json!({}), data.clone()).await;
+    let words = ["livecopy", "--resumable-size", "3MiB", &url(&a)];
+    cut_short(&words, &b, 3 * MIB / 2).await;
+    let kept = has_more_than(&b, &id, MIB).await;
+    a.client()
+        .replace(&id, "name", json!("new"))
+        .await
+        .expect(200);
+    let report = replicate(&[&words[..], &[&url(&b)]].concat(), 0).await;
+    assert_eq!(about(&report, &id), "copied: set /name, data");
+    assert_eq!(report["bytes_moved"], own.len() - kept);
+    assert!(b.client().download(&id).await.body == data);
+}
+
+#[tokio::test]
+async fn a_load_gets_through_a_line_that_never_carries_a_whole_image_and_trusts_no_parts_that_it_finds()
+ {
+    let (a, b) = two().await;
+    let (data, dump) = (random_bytes(3 * MIB, 1), a.folder().join("dump"));
+    let id = a.client().active(json!({}), data.clone()).await;
+    let dump = dump.to_str().unwrap();
+    replicate(&["dump", &url(&a), dump], 0).await;
+    b.client().created(json!({"id": id})).await;
+    let forged = b.client().file(&id).header("upload-complete", "?0");
+    let forged = forged.header("upload-length", &data.len().to_string());
+    forged.body("other bytes").send().await.expect(201);
+
+    let line = Line::start(b.address(), Fault::Cut, 2 * MIB as u64, usize::MAX).await;
+    let words = [
+        "replicate",
+        "load",
+        dump,
+        &line.url(),
+        "--resumable-size",
+        "1MiB",
+    ];
+    let told = glimpse(a.folder(), &words, &[]).await;
+    assert_eq!(told.code, Some(0), "{told:?}");
+    let why = format!(
+        "image {id}: 400 Bad Request: the data has not the hashes that were told; trying again"
+    );
+    assert!(told.stderr.contains(&why), "{told:?}");
+    assert!(b.client().download(&id).await.body == data);
+}
+
+#[tokio::test]
+async fn a_target_that_bounds_its_parts_gets_more_of_them_or_the_whole() {
+    let bounded = Setup::new()
+        .set("limits.resumable_max_append", "1MiB")
+        .set("import.staging_size", "2MiB");
+    let (a, b) = tokio::join!(Node::start(), bounded.start());
+    let mut images = Mixed(Vec::new());
+    for data in [random_bytes(3 * MIB / 2, 1), random_bytes(3 * MIB, 2)] {
+        let id = a.client().active(json!({}), data.clone()).await;
+        images.0.push((id, Some(data)));
+    }
+    let words = ["livecopy", &url(&a), &url(&b), "--resumable-size", "1B"];
+    replicate(&words, 0).await;
+    images.are_equal(&a.client(), &b.client()).await;
+}
+
+#[tokio::test]
+async fn what_is_no_site_or_no_dump_is_refused_at_once() {
+    let node = Node::start().await;
+    let closed = Setup::trusted().start().await;
+    fs::create_dir(node.folder().join("empty")).unwrap();
+    let (site, address) = (url(&node), node.address());
+    for (words, code, why) in [
+        (&["size", "http://127.0.0.1:1"][..], 1, "refused"),
+        (
+            &["size", &format!("{site}/other")],
+            1,
+            "does not answer as an Image API",
+        ),
+        (&["compare", &site, &url(&closed)], 1, "401"),
+        (&["size", &address], 2, "a URL begins with http://"),
+        (&["load", "empty", &site], 1, "empty: it is no dump"),
+        (&["load", ".", &site], 1, "it is no dump"),
+    ] {
+        // With patience it would not end.
+        let words = [&["replicate"], words, &["--retry-for", "86400"]].concat();
+        let told = timeout(Duration::from_secs(60), glimpse(node.folder(), &words, &[]));
+        let told = told.await.expect("an end");
+        assert!(
+            told.code == Some(code) && told.stderr.contains(why),
+            "{told:?}"
+        );
+    }
+}
+
 #[tokio::test]
 async fn a_source_that_is_cut_goes_on_at_the_byte_and_a_rotten_image_at_the_target_keeps_no_other_out()
  {
@@ -241,7 +365,8 @@ async fn a_killed_dump_goes_on_where_it_ended_and_only_sound_images_are_loaded()
     assert_eq!(replicate(&words, 0).await["counts"], json!({"equal": 10}));
 
     let (rotten, data) = images.0.remove(2);
-    fs::write(file(&rotten, "data"), vec![7; data.unwrap().len()]).unwrap();
+    let data = data.unwrap();
+    fs::write(file(&rotten, "data"), vec![7; data.len()]).unwrap();
     let report = replicate(
         &["load", folder, &to, "--members", "--unchecked-signatures"],
         1,
@@ -254,6 +379,23 @@ async fn a_killed_dump_goes_on_where_it_ended_and_only_sound_images_are_loaded()
     );
     b.client().reaches(&rotten, "queued").await;
     images.are_equal(&a.client(), &b.client()).await;
+
+    let hasty = replicate(&[&words[..], &["--size-only"]].concat(), 0).await;
+    assert_eq!(hasty["counts"], json!({"equal": 10}));
+    let report = replicate(&words, 0).await;
+    assert_eq!(
+        about(&report, &rotten),
+        "copied: its data in the dump was lost or damaged"
+    );
+    assert_eq!(report["bytes_moved"], data.len());
+    assert!(fs::read(file(&rotten, "data")).unwrap() == data);
+    for kind in ["data", "json"] {
+        let mode = fs::metadata(file(&rotten, kind))
+            .unwrap()
+            .permissions()
+            .mode();
+        assert_eq!(mode & 0o077, 0);
+    }
 }
 
 #[tokio::test]

@@ -2,25 +2,9 @@
 
 use glimpse_tests::{
     Client, Fault, Line, Node, Setup, eventually, free_port, random_bytes,
-    sites::{Mixed, replicate, seen},
+    sites::{Mixed, WORKER, replicate, seen, settles, to_site},
 };
 use serde_json::{Value, json};
-
-const WORKER: &str = "site-replicator";
-
-/// Images with `os_distro = debian` go to the site at this URL, which has these keys besides.
-fn to_site(setup: Setup, url: &str, more: &str) -> Setup {
-    let text = format!(
-        "sites = [{{name = 'far', endpoint = '{url}', members = true{more}}}]
-        placement = [{{properties = {{os_distro = 'debian'}}, sites = ['far']}}]"
-    );
-    let keys = text.parse::<toml::Table>().unwrap().into_iter();
-    keys.fold(setup, |setup, (key, value)| setup.set(&key, value))
-        .set("workers.site_replicator.interval", "100ms")
-        .set("workers.first_backoff", "50ms")
-        .set("workers.max_backoff", "200ms")
-        .set("workers.quarantine", "1s")
-}
 
 fn url(node: &Node) -> String {
     format!("http://{}", node.address())
@@ -28,15 +12,6 @@ fn url(node: &Node) -> String {
 
 fn wanted() -> Value {
     json!({"os_distro": "debian"})
-}
-
-/// Waits for a pass that has begun after now and left so many images owed.
-async fn settles(node: &Node, owed: u64) -> Value {
-    let passes = |status: &Value| status["report"]["passes"].as_u64().unwrap();
-    let before = passes(&node.worker(WORKER, |_| true).await);
-    let is_done =
-        |status: &Value| passes(status) > before + 1 && status["report"]["backlog"] == owed;
-    node.worker(WORKER, is_done).await["report"].take()
 }
 
 async fn answers(site: &Client, id: &str, status: u16) {
@@ -129,6 +104,29 @@ async fn a_delete_waits_out_an_outage_and_a_crash_and_takes_only_what_was_put_th
     for (id, status) in [(&put, 404), (&theirs, 200), (&other, 200)] {
         there.show(id).await.expect(status);
     }
+}
+
+#[tokio::test]
+async fn an_upload_that_is_cut_goes_on_and_holds_up_no_delete() {
+    const MIB: usize = 1 << 20;
+    let far = Node::start().await;
+    let line = Line::start(far.address(), Fault::Cut, 2 * MIB as u64, usize::MAX).await;
+    let setup = to_site(Setup::new(), &line.url(), "");
+    let setup = setup.set("workers.site_replicator.resumable_size", "1MiB");
+    let node = setup.start().await;
+    let (here, there, data) = (node.client(), far.client(), random_bytes(3 * MIB, 1));
+    let id = here.active(wanted(), data.clone()).await;
+    settles(&node, 0).await;
+    assert!(there.download(&id).await.body == data);
+
+    line.fail_after(Fault::Cut, MIB as u64);
+    let id = here.active(wanted(), random_bytes(3 * MIB, 2)).await;
+    node.worker(WORKER, |status| status["failures"].as_u64() > Some(0))
+        .await;
+    assert_eq!(there.show(&id).await.field("status"), "saving");
+    here.remove(&id).await.expect(204);
+    line.mend();
+    answers(&there, &id, 404).await;
 }
 
 #[tokio::test]

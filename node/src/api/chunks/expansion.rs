@@ -1,11 +1,11 @@
 //! The data that the entries of a delta come to. Chunks of other images are read as a download of the caller would.
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::stream;
-use glimpse_cache::{CHUNK_SIZE, Cache, ChunkName, ChunkRef, chunk_len};
+use glimpse_cache::{CHUNK_SIZE, Cache, ChunkName, ChunkRef};
 use glimpse_registry::image::{ImageId, Location};
 use http::HeaderMap;
 use http_body_util::BodyExt as _;
@@ -23,40 +23,40 @@ use crate::{
         manifests::Known,
         places::{Class, Reader},
         reading::Names,
+        upload::drain,
     },
     stores::projects::entrust_holders,
 };
 
-pub(super) struct Expansion {
+pub(in crate::api) struct Expansion {
     app: Arc<App>,
     context: Arc<Context>,
     headers: HeaderMap,
     entries: Body,
     /// Has come of them, and is not used yet.
     unread: Bytes,
-    size: u64,
-    /// Of the next entry.
-    index: u32,
+    /// Of the image: what no entry was read for yet.
+    rest: Range<u64>,
     sent: Option<Sent>,
     /// The image that was named last.
     holder: Option<(ImageId, Arc<Known>, Arc<Locations>)>,
 }
 
-/// A chunk whose bytes are coming. They are passed on as they come, so that a slow line is not taken for a dead one.
+/// An entry whose bytes are coming. They are passed on as they come, so that a slow line is not taken for a dead one.
 struct Sent {
-    name: ChunkName,
-    hasher: blake3::Hasher,
-    left: usize,
+    /// `None`: they are bare.
+    proof: Option<(ChunkName, blake3::Hasher)>,
+    left: u64,
 }
 
 impl Expansion {
-    /// Of an image of this size.
-    pub(super) fn new(
+    /// Of an image from some byte to its end.
+    pub(in crate::api) fn new(
         app: Arc<App>,
         context: Arc<Context>,
         headers: HeaderMap,
         entries: Body,
-        size: u64,
+        rest: Range<u64>,
     ) -> Self {
         Self {
             app,
@@ -64,15 +64,14 @@ impl Expansion {
             headers,
             entries,
             unread: Bytes::new(),
-            size,
-            index: 0,
+            rest,
             sent: None,
             holder: None,
         }
     }
 
     /// The data, and where it is told why that broke.
-    pub(super) fn into_body(self) -> (Body, oneshot::Receiver<ApiError>) {
+    pub(in crate::api) fn into_body(self) -> (Body, oneshot::Receiver<ApiError>) {
         let (tell, told) = oneshot::channel();
         let pieces = stream::try_unfold((self, tell), |(mut this, tell)| async move {
             match this.next().await {
@@ -80,6 +79,8 @@ impl Expansion {
                 Err(error) => {
                     let cause = std::io::Error::other(error.message.clone());
                     drop(tell.send(error));
+                    // Or the client, who is still sending, might never hear which image to do without.
+                    drain(&this.app, this.entries);
                     Err(cause)
                 }
             }
@@ -91,21 +92,33 @@ impl Expansion {
         if let Some(sent) = self.sent.take() {
             return self.more_of(sent).await.map(Some);
         }
-        let length = chunk_len(self.size, self.index);
-        if length == 0 {
+        if self.rest.is_empty() {
             return match self.read(1).await? {
                 None => Ok(None),
                 Some(_) => Err(malformed("goes on behind the last chunk")),
             };
         }
-        self.index = self.index.saturating_add(1);
-        let piece = match self.entry().await? {
-            Entry::Zeros => Cache::zeros(length as usize),
-            Entry::Held(name, holder) => self.held(name, holder, length).await?,
-            Entry::Sent(name) => {
-                let (hasher, left) = (blake3::Hasher::new(), length as usize);
-                self.more_of(Sent { name, hasher, left }).await?
+        let (entry, chunk) = (self.entry().await?, u64::from(CHUNK_SIZE));
+        let most = self.rest.end - self.rest.start;
+        let left = match entry {
+            Entry::Bare(length) if (1..=most).contains(&length) => length,
+            Entry::Bare(_) => return Err(malformed("has bare bytes of a wrong length")),
+            Entry::Zeros | Entry::Sent(_) | Entry::Held(..) => {
+                if !self.rest.start.is_multiple_of(chunk) {
+                    return Err(malformed("has a chunk that begins within another"));
+                }
+                most.min(chunk)
             }
+        };
+        self.rest.start += left;
+        let piece = match entry {
+            Entry::Zeros => Cache::zeros(left as usize),
+            Entry::Held(name, holder) => self.held(name, holder, left as u32).await?,
+            Entry::Sent(name) => {
+                let proof = Some((name, blake3::Hasher::new()));
+                self.more_of(Sent { proof, left }).await?
+            }
+            Entry::Bare(_) => self.more_of(Sent { proof: None, left }).await?,
         };
         Ok(Some(piece))
     }
@@ -122,14 +135,16 @@ impl Expansion {
     }
 
     async fn more_of(&mut self, mut sent: Sent) -> Result<Bytes, ApiError> {
-        let piece = self.need(sent.left).await?;
-        sent.hasher.update(&piece);
-        sent.left -= piece.len();
-        if sent.left > 0 {
-            self.sent = Some(sent);
-        } else if sent.hasher.finalize() != sent.name.0 {
-            return Err(malformed("has a chunk that is not what its name says"));
+        let most = usize::try_from(sent.left).unwrap_or(usize::MAX);
+        let piece = self.need(most).await?;
+        sent.left -= piece.len() as u64;
+        if let Some((name, hasher)) = &mut sent.proof {
+            hasher.update(&piece);
+            if sent.left == 0 && hasher.finalize() != name.0 {
+                return Err(malformed("has a chunk that is not what its name says"));
+            }
         }
+        self.sent = Some(sent).filter(|sent| sent.left > 0);
         Ok(piece)
     }
 

@@ -10,7 +10,7 @@ use axum::{body::Body, response::Response};
 use glimpse_registry::{image::Image, status::Status};
 use http::{HeaderValue, Request, header};
 
-use self::expansion::Expansion;
+pub(super) use self::expansion::Expansion;
 use crate::{
     api::{
         error::ApiError,
@@ -66,7 +66,7 @@ pub(super) async fn delta(
         Err(error) => return Err(image_data::unread(app, error, body, expects_continue)),
     };
     let size = accepted.declared.unwrap_or_default();
-    let expansion = Expansion::new(Arc::clone(app), Arc::clone(context), headers, body, size);
+    let expansion = Expansion::new(Arc::clone(app), Arc::clone(context), headers, body, 0..size);
     let (data, mut refusal) = expansion.into_body();
     let taken = image_data::take(app, id, accepted, data, expects_continue).await;
     // The upload knows no more than that its body broke.

@@ -67,6 +67,11 @@ impl Filter {
             && self.max_age.is_none_or(|most| age <= most)
     }
 
+    /// Whether it may take an image of which only the id is known.
+    pub(super) fn may_take(&self, id: &str) -> bool {
+        self.ids.is_empty() || self.ids.iter().any(|named| named.to_string() == id)
+    }
+
     /// The ids that were named and are not among these.
     pub(super) fn not_among(&self, images: &[Record]) -> impl Iterator<Item = &ImageId> {
         self.ids

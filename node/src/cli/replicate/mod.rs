@@ -3,16 +3,35 @@
 mod filter;
 mod run;
 
-use std::{num::NonZeroUsize, path::PathBuf, process::ExitCode, time::Duration};
+use std::{
+    io::{IsTerminal as _, Write as _, stderr},
+    num::NonZeroUsize,
+    path::PathBuf,
+    process::ExitCode,
+    time::Duration,
+};
 
 use clap::{Args, Subcommand};
 
 use self::filter::Filter;
-use super::{OutputFormat, client::block_on, output::Failure};
+use super::{
+    OutputFormat,
+    client::block_on,
+    output::{Failure, plain, say},
+};
 use crate::{
-    client::cloud::{self, Cloud},
+    client::{
+        cloud::{self, Cloud},
+        transfer::Broken,
+    },
     config::values::parse_size,
-    replicate::{copier::Manner, endpoint::Endpoint, plan::Choices},
+    replicate::{
+        copier::Bounds,
+        dump::Proof,
+        endpoint::Endpoint,
+        plan::Choices,
+        tries::{Manner, Tries},
+    },
 };
 
 /// A site is the name of a cloud in clouds.yaml, or the URL of an Image API that asks for no login.
@@ -34,12 +53,15 @@ pub(super) enum ReplicateCommand {
         #[command(flatten)]
         scope: Scope,
     },
-    /// Write the images of a site into a directory, or what is still missing there
+    /// Write the images of a site into a directory, or what is missing or damaged there
     Dump {
         /// A cloud of clouds.yaml, or the URL of an Image API that asks for no login
         source: String,
         /// It is made if it is not there
         directory: PathBuf,
+        /// Do not read the data that the directory has: it is taken as sound if it has its size
+        #[arg(long)]
+        size_only: bool,
         #[command(flatten)]
         pace: Pace,
         #[command(flatten)]
@@ -54,7 +76,7 @@ pub(super) enum ReplicateCommand {
         #[command(flatten)]
         form: Form,
         #[command(flatten)]
-        pace: Pace,
+        uploads: Uploads,
         #[command(flatten)]
         scope: Scope,
     },
@@ -65,7 +87,7 @@ pub(super) enum ReplicateCommand {
         #[command(flatten)]
         form: Form,
         #[command(flatten)]
-        pace: Pace,
+        uploads: Uploads,
         /// Chunks of the target that are remembered, so as not to send them; each takes about 100 bytes
         #[arg(long, value_name = "COUNT", default_value_t = 1 << 20)]
         known_chunks: usize,
@@ -78,7 +100,7 @@ pub(super) enum ReplicateCommand {
 pub(super) struct Sites {
     /// A cloud of clouds.yaml, or the URL of an Image API that asks for no login
     source: String,
-    /// The same
+    /// Likewise: the site that is to have the images
     target: String,
 }
 
@@ -91,7 +113,7 @@ pub(super) struct Scope {
     /// Images that are seen to at once
     #[arg(long, value_name = "COUNT", default_value = "4")]
     at_once: NonZeroUsize,
-    /// Try again for so many seconds what may pass, such as a cut or a busy server
+    /// Try again what may pass, such as a cut or a busy server, until it has got no further for so many seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 120)]
     retry_for: u64,
     /// Certificates to trust where a cloud names none, PEM [default: those of the system]
@@ -127,27 +149,80 @@ pub(super) struct Pace {
     dry_run: bool,
 }
 
+#[derive(Debug, Default, Args)]
+pub(super) struct Uploads {
+    #[command(flatten)]
+    pace: Pace,
+    /// An upload of so much or more to a Glimpse goes on where it was cut; the target writes it twice
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "128MiB")]
+    resumable_size: u64,
+}
+
+impl Uploads {
+    fn bounds(&self, known_chunks: usize) -> Bounds {
+        Bounds {
+            rate: self.pace.rate.unwrap_or_default(),
+            known_chunks,
+            resumable_size: self.resumable_size,
+        }
+    }
+}
+
+/// On standard error, in the place of the progress bar, which draws itself again.
+fn tell(text: &str) {
+    if stderr().is_terminal() {
+        drop(stderr().write_all(b"\r\x1b[2K"));
+    }
+    say(&plain(text));
+}
+
 impl Scope {
+    /// Logs in, and fails at once where no Image API answers.
     async fn connect(&self, site: &str) -> Result<Endpoint, Failure> {
         let url = site.contains("://").then_some(site);
         let mut cloud = match url {
             // The variables `OS_*` are of one cloud, and a token of it is not for the other.
             Some(_) => Cloud::default(),
-            None => cloud::find(Some(site), None, false, &cloud::environment())
-                .map_err(Failure::Usage)?,
+            None => {
+                cloud::find(Some(site), None, false, &cloud::environment()).map_err(|cause| {
+                    Failure::Usage(format!("{cause} (a URL begins with http:// or https://)"))
+                })?
+            }
         };
         if let Some(path) = &self.cafile
             && cloud.text(&["cacert"]).is_none()
         {
             cloud.set("cacert", path);
         }
-        Ok(Endpoint::connect(&cloud, url).await?)
+        let endpoint = Endpoint::connect(&cloud, url).await?;
+        // A URL may have secrets.
+        let subject = format!("site {}", site.rsplit('@').next().unwrap_or_default());
+        self.patiently(&subject, async || endpoint.answers().await)
+            .await?;
+        Ok(endpoint)
+    }
+
+    /// Asks until there is an answer, or no hope of one.
+    async fn patiently<T>(
+        &self,
+        subject: &str,
+        ask: impl AsyncFn() -> Result<T, Broken>,
+    ) -> Result<T, String> {
+        let mut tries = Tries::new(self.manner(&Pace::default()), subject.to_owned());
+        loop {
+            let again = match ask().await {
+                Ok(answer) => return Ok(answer),
+                Err(broken) => tries.again(broken).await,
+            };
+            again.map_err(|broken| format!("{subject}: {}", broken.cause()))?;
+        }
     }
 
     fn manner(&self, pace: &Pace) -> Manner {
         Manner {
             is_dry_run: pace.dry_run,
             retry_for: Duration::from_secs(self.retry_for),
+            tell,
         }
     }
 }
@@ -172,23 +247,27 @@ pub(super) fn run(command: &ReplicateCommand) -> ExitCode {
             ReplicateCommand::Dump {
                 source,
                 directory,
+                size_only,
                 pace,
                 scope,
-            } => run::dump(source, directory, pace, scope).await,
+            } => {
+                let proof = if *size_only { Proof::Size } else { Proof::Hash };
+                run::dump(source, directory, proof, pace, scope).await
+            }
             ReplicateCommand::Load {
                 directory,
                 target,
                 form,
-                pace,
+                uploads,
                 scope,
-            } => run::load(directory, target, form, pace, scope).await,
+            } => run::load(directory, target, form, uploads, scope).await,
             ReplicateCommand::Livecopy {
                 sites,
                 form,
-                pace,
+                uploads,
                 known_chunks,
                 scope,
-            } => run::livecopy(sites, form, pace, *known_chunks, scope).await,
+            } => run::livecopy(sites, form, uploads, *known_chunks, scope).await,
         }
     })
 }

@@ -8,16 +8,16 @@ use indicatif::BinaryBytes;
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::{Form, Pace, Scope, Sites};
+use super::{Form, Pace, Scope, Sites, Uploads};
 use crate::{
     cli::{
         output::{Failure, Output, columns, print, print_json, show},
         progress,
     },
-    client::transfer::{Attempts, Broken},
+    client::transfer::Broken,
     replicate::{
         copier::Copier,
-        dump::Dump,
+        dump::{Dump, Proof},
         endpoint::Endpoint,
         meter::Meter,
         record::Record,
@@ -43,11 +43,9 @@ pub(super) async fn compare(
     form: &Form,
     scope: &Scope,
 ) -> Result<ExitCode, Failure> {
-    let pace = Pace {
-        rate: None,
-        dry_run: true,
-    };
-    let (mut lines, _, others) = between(sites, form, &pace, 0, scope).await?;
+    let mut uploads = Uploads::default();
+    uploads.pace.dry_run = true;
+    let (mut lines, _, others) = between(sites, form, &uploads, 0, scope).await?;
     let extra = others.values().filter(|image| scope.filter.takes(image));
     lines.extend(extra.map(|image| Line::new(image, Outcome::Extra, "")));
     Ok(report(lines, 0, scope, |outcome| outcome != Outcome::Equal))
@@ -56,17 +54,18 @@ pub(super) async fn compare(
 pub(super) async fn livecopy(
     sites: &Sites,
     form: &Form,
-    pace: &Pace,
+    uploads: &Uploads,
     chunks: usize,
     scope: &Scope,
 ) -> Result<ExitCode, Failure> {
-    let (lines, moved, _) = between(sites, form, pace, chunks, scope).await?;
+    let (lines, moved, _) = between(sites, form, uploads, chunks, scope).await?;
     Ok(report(lines, moved, scope, is_failure))
 }
 
 pub(super) async fn dump(
     source: &str,
     directory: &Path,
+    proof: Proof,
     pace: &Pace,
     scope: &Scope,
 ) -> Result<ExitCode, Failure> {
@@ -78,7 +77,7 @@ pub(super) async fn dump(
         Meter::new(pace.rate.unwrap_or_default()),
         scope.manner(pace),
     );
-    let keep = async |image: Record| dump.keep(&source, &image, &meter, manner).await;
+    let keep = async |image: Record| dump.keep(&source, &image, &meter, manner, proof).await;
     let lines = each(images, Some(&source), &meter, scope, keep).await;
     Ok(report(lines, meter.moved(), scope, is_failure))
 }
@@ -87,19 +86,22 @@ pub(super) async fn load(
     directory: &Path,
     target: &str,
     form: &Form,
-    pace: &Pace,
+    uploads: &Uploads,
     scope: &Scope,
 ) -> Result<ExitCode, Failure> {
     let dump = Dump(directory.to_owned());
     let (mut images, mut lines) = dump.list().await.map_err(Broken::cause)?;
     images.retain(|image| scope.filter.takes(image));
+    lines.retain(|line| scope.filter.may_take(&line.id));
     let target = scope.connect(target).await?;
-    let there = patiently(scope, async || target.list().await).await?;
-    let copier = Copier::new(target, form.choices(), pace.rate.unwrap_or_default(), 0);
+    let there = listed(&target, "target", scope).await?;
+    let copier = Copier::new(target, form.choices(), &uploads.bounds(0));
     let keep = async |mut image: Record| {
         image.members = image.members.filter(|_| scope.members);
         let there = there.get(&image.id).cloned();
-        copier.keep(&dump, &image, there, scope.manner(pace)).await
+        copier
+            .keep(&dump, &image, there, scope.manner(&uploads.pace))
+            .await
     };
     lines.extend(each(images, None, &copier.meter, scope, keep).await);
     Ok(report(lines, copier.meter.moved(), scope, is_failure))
@@ -109,27 +111,22 @@ pub(super) async fn load(
 async fn between(
     sites: &Sites,
     form: &Form,
-    pace: &Pace,
+    uploads: &Uploads,
     chunks: usize,
     scope: &Scope,
 ) -> Result<(Vec<Line>, u64, BTreeMap<ImageId, Record>), Failure> {
     let source = scope.connect(&sites.source).await?;
     let target = scope.connect(&sites.target).await?;
-    let here = patiently(scope, async || source.list().await).await?;
-    let there = patiently(scope, async || target.list().await).await?;
+    let here = listed(&source, "source", scope).await?;
+    let there = listed(&target, "target", scope).await?;
     let (there, others): (BTreeMap<_, _>, _) =
         there.into_iter().partition(|(id, _)| here.contains_key(id));
     let images = Vec::from_iter(here.into_values().filter(|image| scope.filter.takes(image)));
-    let copier = Copier::new(
-        target,
-        form.choices(),
-        pace.rate.unwrap_or_default(),
-        chunks,
-    );
+    let copier = Copier::new(target, form.choices(), &uploads.bounds(chunks));
     let keep = async |image: Record| {
         let there = there.get(&image.id).cloned();
         copier
-            .keep(&source, &image, there, scope.manner(pace))
+            .keep(&source, &image, there, scope.manner(&uploads.pace))
             .await
     };
     let lines = each(images, Some(&source), &copier.meter, scope, keep).await;
@@ -137,24 +134,20 @@ async fn between(
 }
 
 async fn chosen(source: &Endpoint, scope: &Scope) -> Result<Vec<Record>, String> {
-    let all = patiently(scope, async || source.list().await).await?;
+    let all = listed(source, "source", scope).await?;
     Ok(all
         .into_values()
         .filter(|image| scope.filter.takes(image))
         .collect())
 }
 
-async fn patiently<T>(
+async fn listed(
+    site: &Endpoint,
+    role: &str,
     scope: &Scope,
-    ask: impl AsyncFn() -> Result<T, Broken>,
-) -> Result<T, String> {
-    let mut attempts = Attempts::within(Duration::from_secs(scope.retry_for));
-    loop {
-        match ask().await {
-            Ok(answer) => return Ok(answer),
-            Err(broken) => attempts.again(broken).await.map_err(Broken::cause)?,
-        }
-    }
+) -> Result<BTreeMap<ImageId, Record>, String> {
+    let list = async || site.list(usize::MAX).await;
+    scope.patiently(&format!("listing the {role}"), list).await
 }
 
 /// Sees to the images, the oldest first, with the members that a live source has where they are asked for.
@@ -179,7 +172,11 @@ async fn each(
             return Line::new(&image, Outcome::Skipped, detail);
         }
         if let Some(source) = source.filter(|_| scope.members) {
-            match patiently(scope, async || source.members(&image).await).await {
+            let subject = format!("the members of image {}", image.id);
+            match scope
+                .patiently(&subject, async || source.members(&image).await)
+                .await
+            {
                 Ok(members) => image.members = members,
                 Err(cause) => return Line::new(&image, Outcome::Failed, cause),
             }
@@ -216,6 +213,9 @@ fn report(mut lines: Vec<Line>, moved: u64, scope: &Scope, fails: fn(Outcome) ->
             &json!({"counts": counts, "bytes_moved": moved, "images": lines}),
             code,
         );
+    }
+    if counts.is_empty() {
+        return print(b"no images\n", code);
     }
     let word = |outcome: Outcome| format!("{outcome:?}").to_lowercase();
     let row = |line: Line| {

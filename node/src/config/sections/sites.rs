@@ -46,6 +46,9 @@ pub struct SiteReplicatorConfig {
     pub at_once: usize,
     /// Chunks of a site that are remembered, so as not to send them.
     pub known_chunks: usize,
+    /// An upload of so many bytes or more goes on where it was cut.
+    #[serde(with = "values::size")]
+    pub resumable_size: u64,
 }
 
 impl Default for SiteReplicatorConfig {
@@ -55,6 +58,7 @@ impl Default for SiteReplicatorConfig {
             recheck_interval: Duration::from_secs(86_400),
             at_once: 4,
             known_chunks: 1 << 20,
+            resumable_size: 128 << 20,
         }
     }
 }

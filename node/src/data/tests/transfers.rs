@@ -313,6 +313,7 @@ async fn an_image_changed_just_before_its_upload_begins_is_judged_by_what_it_is(
                 store: rig.app.stores.get("local").unwrap().clone(),
                 declared,
                 signature: None,
+                expected: None,
                 body: Body::from(data.clone()),
                 expects_continue: false,
                 in_parts: false,

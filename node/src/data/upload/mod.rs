@@ -17,12 +17,14 @@
 //! `resolve` ends an upload that nobody will.
 
 mod cleanup;
+mod expected;
 mod lease;
 pub mod resolve;
 pub mod resumable;
 pub(crate) mod settle;
 mod task;
 
+pub use expected::Expected;
 pub(crate) use task::rules;
 
 use std::sync::Arc;
@@ -52,6 +54,8 @@ pub struct Job {
     pub declared: Option<u64>,
     /// What the data must fit, if the image is signed.
     pub signature: Option<Arc<Signature>>,
+    /// What it must hash to, if the client has said so.
+    pub expected: Option<Expected>,
     /// The data.
     pub body: Body,
     /// Whether the client waits for `100 Continue`: then a refused body is not read.

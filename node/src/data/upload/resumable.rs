@@ -25,7 +25,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Job, UploadError, drain,
+    Expected, Job, UploadError, drain,
     lease::Lease,
     resolve::{Dead, Unresolved, resolve},
     task::Task,
@@ -56,6 +56,8 @@ pub struct Append {
     pub coming: Option<u64>,
     /// What the whole must fit, if the image is signed.
     pub signature: Option<Arc<Signature>>,
+    /// What it must hash to, if the client says so.
+    pub expected: Option<Expected>,
     /// How clients are told of errors: that is not known here.
     pub tell: fn(UploadError) -> Told,
 }
@@ -435,6 +437,7 @@ impl Work {
             store: named.clone(),
             declared: Some(state.offset),
             signature: self.request.signature.clone(),
+            expected: self.request.expected.clone(),
             body: Body::from_stream(data.map_err(Broken::from)?),
             expects_continue: true,
             in_parts: true,

@@ -212,6 +212,12 @@ impl Task {
             &self.lease.lost,
         )
         .await;
+        let received = received.and_then(|received| match &self.job.expected {
+            Some(told) if !told.is_met_by(&received.digests, config.api.hashing_algorithm) => {
+                Err(Broken::NotExpected)
+            }
+            Some(_) | None => Ok(received),
+        });
         let received = match received {
             Ok(received) => received,
             Err(broken) => {

@@ -16,18 +16,14 @@ use crate::{
     app::App,
     client::transfer::Broken,
     config::SiteConfig,
-    replicate::{
-        copier::{Copier, Manner},
-        plan::Obstacle,
-        record::Record,
-        report::Outcome,
-    },
+    replicate::{copier::Copier, plan::Obstacle, record::Record, report::Outcome, tries::Manner},
 };
 
 /// Tries are counted and put off by the worker.
 const ONCE: Manner = Manner {
     is_dry_run: false,
     retry_for: Duration::ZERO,
+    tell: |_| {},
 };
 
 /// Why an image is not in line.
@@ -130,7 +126,15 @@ impl Act<'_> {
 
     async fn delete(&self, id: ImageId, entry: Entry) -> Result<bool, Failed> {
         let (site, target) = (&self.site.name, &self.copier.target);
-        let there = target.show(id).await?.filter(|_| entry.is_ours);
+        let mut there = target.show(id).await?.filter(|_| entry.is_ours);
+        // An upload that was cut would wait for its rest for a day.
+        if there
+            .as_ref()
+            .is_some_and(|there| there.status() == "saving")
+            && target.cancel_parts(id).await?
+        {
+            there = target.show(id).await?;
+        }
         let is_deleted = match there {
             None => false,
             Some(there) if !there.is_settled() => {

@@ -27,9 +27,16 @@ use self::{
 use super::{Finding, Pace, Progress, Report, Retries, StepError, Work, Worker, duty::Duty, notes};
 use crate::{
     app::App,
-    client::cloud::{self, Cloud},
+    client::{
+        cloud::{self, Cloud},
+        transfer::Broken,
+    },
     config::SiteConfig,
-    replicate::{copier::Copier, endpoint::Endpoint, plan::Choices},
+    replicate::{
+        copier::{Bounds, Copier},
+        endpoint::Endpoint,
+        plan::Choices,
+    },
 };
 
 /// The worker of one site.
@@ -63,7 +70,7 @@ async fn connect(site: &SiteConfig) -> Result<Endpoint, String> {
     let (cloud, url) = (cloud_of(site)?, Some(site.endpoint.as_str()));
     let connected = Endpoint::connect(&cloud, url.filter(|url| !url.is_empty())).await;
     let endpoint = connected.map_err(|cause| cause.to_string())?;
-    endpoint.answers().await?;
+    endpoint.answers().await.map_err(Broken::cause)?;
     Ok(endpoint)
 }
 
@@ -138,6 +145,7 @@ impl SiteReplicator {
         let told = told.filter_map(|owed: &Owed| owed.finding(&self.site.name));
         self.report.findings = told.take(Report::MOST_FINDINGS).collect();
         (self.next_survey, self.is_in_pass) = (now + config.interval, true);
+        self.report.next_pass = Some(self.app.registry.clock().plus(config.interval));
         if let Some(copier) = &self.copier {
             copier.doubt_chunks();
         }
@@ -170,8 +178,13 @@ impl SiteReplicator {
             without_data: false,
             unchecked_signatures: site.unchecked_signatures,
         };
-        let chunks = self.app.config.workers.site_replicator.known_chunks;
-        Ok(Copier::new(target, choices, site.rate, chunks))
+        let config = &self.app.config.workers.site_replicator;
+        let bounds = Bounds {
+            rate: site.rate,
+            known_chunks: config.known_chunks,
+            resumable_size: config.resumable_size,
+        };
+        Ok(Copier::new(target, choices, &bounds))
     }
 
     /// Sees to the first images of the queue.
@@ -221,6 +234,7 @@ impl Worker for SiteReplicator {
         if !self.duty.take(&self.app.registry).await? {
             (self.queue, self.owed, self.copier, self.is_in_pass) = Default::default();
             self.retries.retain(|_| false);
+            self.report.next_pass = None;
             self.next_survey = Instant::now();
             self.date_backlog();
             return Ok(Progress::Idle);

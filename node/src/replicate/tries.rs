@@ -1,0 +1,88 @@
+//! What may pass is tried again, for as long as it gets further or has not failed for long; and somebody is told why.
+
+use std::time::Duration;
+
+use crate::client::transfer::{Attempts, Broken};
+
+/// How one image is seen to.
+#[derive(Clone, Copy)]
+pub(crate) struct Manner {
+    /// Nothing is changed.
+    pub(crate) is_dry_run: bool,
+    /// What may pass is tried again for so long after it first happened.
+    pub(crate) retry_for: Duration,
+    /// Hears what is tried again, and why.
+    pub(crate) tell: fn(&str),
+}
+
+/// The tries of one thing.
+pub(crate) struct Tries {
+    manner: Manner,
+    subject: String,
+    /// `None`: nothing has failed since it got further.
+    attempts: Option<Attempts>,
+    furthest: u64,
+    told: String,
+}
+
+impl Tries {
+    pub(crate) fn new(manner: Manner, subject: String) -> Self {
+        Self {
+            manner,
+            subject,
+            attempts: None,
+            furthest: 0,
+            told: String::new(),
+        }
+    }
+
+    /// It is at this byte. To get where it has been before is no progress: what is refused at its end and begun anew
+    /// would go on for ever.
+    pub(super) fn reached(&mut self, at: u64) {
+        if at > self.furthest {
+            (self.furthest, self.attempts) = (at, None);
+        }
+    }
+
+    /// Waits before the next try, or gives it back where there is none.
+    pub(crate) async fn again(&mut self, broken: Broken) -> Result<(), Broken> {
+        let Manner {
+            retry_for, tell, ..
+        } = self.manner;
+        let attempts = self
+            .attempts
+            .get_or_insert_with(|| Attempts::within(retry_for));
+        if let Broken::Cut(cause) = &broken
+            && !retry_for.is_zero()
+            && *cause != self.told
+        {
+            let (subject, seconds) = (&self.subject, retry_for.as_secs());
+            tell(&format!("{subject}: {cause}; trying again for {seconds} s"));
+            self.told.clone_from(cause);
+        }
+        attempts.again(broken).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_try_that_gets_further_than_all_before_it_renews_the_patience() {
+        let manner = Manner {
+            is_dry_run: false,
+            retry_for: Duration::from_secs(60),
+            tell: |_| {},
+        };
+        let mut tries = Tries::new(manner, String::new());
+        for (at, goes_on) in [(0, true), (10, true), (20, true), (20, false)] {
+            tries.reached(at);
+            sleep(Duration::from_secs(3600)).await;
+            let again = tries.again(Broken::Cut("cut".to_owned())).await;
+            assert_eq!(again.is_ok(), goes_on, "{at}");
+        }
+    }
+}

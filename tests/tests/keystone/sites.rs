@@ -1,0 +1,120 @@
+//! `glimpse replicate` and the worker `site-replicator` with logins of a real Keystone, over HTTPS.
+
+use std::fs;
+
+use glimpse_tests::{
+    Client, Fault, Line, PASSWORD, TestCertificate, command, eventually, random_bytes,
+    sites::{seen, settles, to_site},
+};
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use super::{shared, with_token};
+
+const MIB: usize = 1 << 20;
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Keystone: cargo xtask test --stage keystone"]
+async fn command_and_worker_log_in_to_each_site_by_itself_and_again_when_their_tokens_end() {
+    let keystone = shared().await;
+    let (reader, _) = keystone.user("fetcher", "sites", &["admin"]).await;
+    let (writer, _) = keystone.user("bringer", "sites", &["admin"]).await;
+    keystone.user("watcher", "sites", &["admin"]).await;
+    let path = format!("/users/{writer}/application_credentials");
+    let body = json!({"application_credential": {"name": "sites"}});
+    let token = keystone.token("bringer", "sites").await;
+    let (_, made) = keystone.call(&token, Method::POST, &path, &[], body).await;
+    let made = &made["application_credential"];
+
+    let setup = || keystone.setup().set("auth.keystone.token_cache_time", "1s");
+    let (far, certificate) = (setup(), TestCertificate::generate());
+    let (cert, key) = certificate.write(far.folder());
+    let far = far
+        .set("api.tls.cert", cert.to_str().unwrap())
+        .set("api.tls.key", key.to_str().unwrap())
+        .start()
+        .await;
+    let line = Line::start(far.address(), Fault::Cut, 0, 0).await;
+    let secure = line.url().replace("http:", "https:");
+    keystone.publish("public", "Far", &secure).await;
+    let clouds = far.folder().join("clouds.yaml");
+    let text = json!({"clouds": {
+        "near": {"region_name": "Near", "auth": {
+            "auth_url": keystone.url(), "username": "fetcher", "project_name": "sites", "password": PASSWORD,
+        }},
+        "far": {"region_name": "Far", "cacert": cert, "auth_type": "v3applicationcredential", "auth": {
+            "auth_url": keystone.url(),
+            "application_credential_id": made["id"],
+            "application_credential_secret": made["secret"],
+        }},
+    }});
+    fs::write(&clouds, text.to_string()).unwrap();
+    let near = to_site(setup(), "", &format!(", credentials = {clouds:?}"));
+    let near = near.start().await;
+    let plain = format!("http://{}", near.address());
+    keystone.publish("public", "Near", &plain).await;
+    let watcher = keystone.token("watcher", "sites").await;
+    let here = with_token(&near, &watcher);
+    let there = Client::secure(&format!("https://{}", far.address()), &certificate, None);
+    let (anybody, there) = (there.clone(), there.with("x-auth-token", &watcher));
+
+    let kept = here.active(json!({"os_distro": "debian"}), "data").await;
+    settles(&near, 0).await;
+    assert_eq!(seen(&there, &kept).await, seen(&here, &kept).await);
+
+    // The command is cut in the midst of an upload, and while it waits all tokens of both logins end.
+    let data = random_bytes(2 * MIB, 1);
+    let id = here.active(json!({}), data.clone()).await;
+    line.fail_after(Fault::Cut, MIB as u64);
+    let until = line.moved() + MIB as u64 / 2;
+    let words = [
+        "replicate",
+        "livecopy",
+        "near",
+        "far",
+        "--resumable-size",
+        "1MiB",
+    ];
+    let running = command(far.folder(), &words, &[]).spawn().unwrap();
+    eventually("data to cross", async || {
+        (line.moved() > until).then_some(())
+    })
+    .await;
+    let admin = keystone.admin().await;
+    for (user, name, site) in [
+        (reader, "fetcher", near.client()),
+        (writer, "bringer", anybody),
+    ] {
+        // The node has heard of this one later than of the command's.
+        let later = site.with("x-auth-token", &keystone.token(name, "sites").await);
+        later.list("").await.expect(200);
+        let (path, change) = (
+            format!("/users/{user}"),
+            json!({"user": {"password": PASSWORD}}),
+        );
+        keystone
+            .call(&admin, Method::PATCH, &path, &[], change)
+            .await;
+        eventually("tokens to end", async || {
+            (later.list("").await.status == 401).then_some(())
+        })
+        .await;
+        // Keystone counts in seconds, and ends those of the same one too.
+        eventually("a new token to hold", async || {
+            let new = site.with("x-auth-token", &keystone.token(name, "sites").await);
+            (new.list("").await.status == 200).then_some(())
+        })
+        .await;
+    }
+    line.mend();
+    let output = running.wait_with_output().await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert!(there.download(&id).await.body == data);
+
+    here.remove(&kept).await.expect(204);
+    settles(&near, 0).await;
+    there.show(&kept).await.expect(404);
+    let secret = made.get("secret").and_then(Value::as_str).unwrap();
+    let said = format!("{}{}", near.log(), String::from_utf8_lossy(&output.stderr));
+    assert!(!said.contains(secret) && !said.contains(PASSWORD) && !said.contains("gAAAA"));
+}
