@@ -3,7 +3,8 @@
 use std::{fs, os::unix::fs::PermissionsExt as _, time::Duration};
 
 use glimpse_tests::{
-    Client, Fault, Line, Node, Setup, TestCertificate, command, eventually, glimpse, random_bytes,
+    Client, Fault, Line, Node, Setup, TestCertificate, command, eventually, free_port, glimpse,
+    random_bytes,
     sites::{Mixed, replicate, seen},
 };
 use serde_json::{Value, json};
@@ -226,9 +227,15 @@ async fn has_more_than(node: &Node, id: &str, least: usize) -> usize {
 }
 
 #[tokio::test]
-async fn an_upload_that_was_cut_goes_on_at_its_byte_in_the_next_run_and_still_sends_only_what_is_missing()
+async fn an_upload_that_was_cut_goes_on_at_its_byte_in_the_next_run_through_any_node_and_sends_only_what_is_missing()
  {
-    let (a, b) = two().await;
+    let ports = [free_port(), free_port(), free_port()];
+    let member = |number| {
+        crate::cluster::patient(Setup::new())
+            .member(&ports, number)
+            .start()
+    };
+    let (a, b, other, _third) = tokio::join!(Node::start(), member(0), member(1), member(2));
     let (own, common) = (random_bytes(3 * MIB, 1), random_bytes(MIB + 5, 2));
     b.client().active(json!({}), common.clone()).await;
     let data = [&own[..], &vec![0; MIB], &common].concat();
@@ -240,7 +247,7 @@ async fn an_upload_that_was_cut_goes_on_at_its_byte_in_the_next_run_and_still_se
         .replace(&id, "name", json!("new"))
         .await
         .expect(200);
-    let report = replicate(&[&words[..], &[&url(&b)]].concat(), 0).await;
+    let report = replicate(&[&words[..], &[&url(&other)]].concat(), 0).await;
     assert_eq!(about(&report, &id), "copied: set /name, data");
     assert_eq!(report["bytes_moved"], own.len() - kept);
     assert!(b.client().download(&id).await.body == data);
