@@ -12,7 +12,12 @@ use crate::{
     auth::Auth,
     cluster::Cluster,
     config::{Live, Problem},
-    data::{DataState, places::Places, slots::Slots, staging::Staging},
+    data::{
+        DataState,
+        places::{Class, Place, Places, Reader},
+        slots::Slots,
+        staging::Staging,
+    },
     key_manager::KeyManager,
     keystone,
     metrics::Metrics,
@@ -143,6 +148,15 @@ impl NamedStore {
     /// This node's part.
     pub fn own(&self) -> &Arc<dyn Store> {
         self.elsewhere.as_ref().map_or(&self.store, |all| all.own())
+    }
+
+    /// A place among its reads, behind all clients who wait for one.
+    pub(crate) async fn turn_after_clients(&self) -> Place {
+        let reader = Reader {
+            class: Class::Prefetch,
+            ..Reader::default()
+        };
+        self.reads.take(&reader).await
     }
 
     /// The location of what this node has put there.

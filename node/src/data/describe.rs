@@ -19,7 +19,6 @@ use super::{
     hashes::{Algorithm, Hashers},
     locations::{Locations, Place},
     pass::{agrees, algorithm, keep_manifest, safety},
-    places::{Class, Reader},
 };
 use crate::{app::App, format::Inspector};
 
@@ -86,12 +85,8 @@ impl Describing {
 
     /// Reads about so many bytes more, after all who wait for that store. Says how many: fewer at the end.
     pub(crate) async fn read(&mut self, app: &App, slice: u64) -> Result<u64, Error> {
-        let reader = Reader {
-            class: Class::Prefetch,
-            ..Reader::default()
-        };
         let _place = match app.stores.get(&self.place.name) {
-            Some(named) => Some(named.reads.take(&reader).await),
+            Some(named) => Some(named.turn_after_clients().await),
             None => None,
         };
         let mut bytes = 0;

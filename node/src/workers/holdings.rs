@@ -23,10 +23,7 @@ use super::roster::{Member, Roster, Silence};
 use crate::{
     app::{NamedStore, Stores},
     config::{Placement, WorkersConfig},
-    data::{
-        Counters,
-        places::{Class, Place, Reader},
-    },
+    data::{Counters, places::Place},
     metrics::Metrics,
 };
 
@@ -133,10 +130,6 @@ impl Holdings {
 
     /// Waits behind all clients who read from the store of that copy.
     pub(super) async fn turn_at(&self, copy: &Location) -> Option<Place> {
-        let reader = Reader {
-            class: Class::Prefetch,
-            ..Reader::default()
-        };
-        Some(self.stores.get(&copy.store)?.reads.take(&reader).await)
+        Some(self.stores.get(&copy.store)?.turn_after_clients().await)
     }
 }
