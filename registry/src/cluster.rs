@@ -9,13 +9,16 @@ use crate::image::Timestamp;
 ///
 /// Nodes of a cluster are updated one by one, so something new may be proposed only once [`Cluster::features`] says that
 /// all of them know it.
-pub const FEATURES: u32 = UPKEEP;
+pub const FEATURES: u32 = MENDING;
 
 /// From these [`FEATURES`] on there is [`ClusterCommand::PutNote`].
 pub(crate) const NOTES: u32 = 2;
 
 /// From these on there are [`crate::command::Command::Upkeep`] and [`crate::command::Command::Copies`].
 pub(crate) const UPKEEP: u32 = 3;
+
+/// From these on there is [`crate::upkeep::UpkeepCommand::Mend`].
+pub(crate) const MENDING: u32 = 4;
 
 /// A node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

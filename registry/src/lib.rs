@@ -24,6 +24,7 @@ mod layers;
 mod list;
 pub mod machine;
 mod memory;
+mod mend;
 pub mod metadef;
 mod metadef_tables;
 pub mod outcome;

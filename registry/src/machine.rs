@@ -129,6 +129,8 @@ pub enum Change {
     PutNote(String, Option<String>),
     /// Indexes a row anew, and takes it out of the set under a key unless it belongs there.
     Reindex(u32, Option<Vec<u8>>),
+    /// Mends the row under a key in the table of that number.
+    Mend(usize, Vec<u8>),
     /// Frees the id of a deleted image.
     RemoveTombstone(ImageId),
     /// Sets the counters.

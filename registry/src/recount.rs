@@ -103,12 +103,17 @@ pub(crate) fn reindex(state: &mut State, row: u32, stale: Option<&[u8]>) -> Resu
     Ok(())
 }
 
+/// What its tombstone says.
+pub(crate) fn deleted_at(state: &State, id: ImageId) -> Result<Option<Timestamp>, Fault> {
+    let at = state.row(tables::TOMBSTONES, &id.0)?;
+    let at = at.and_then(|at| <[u8; 8]>::try_from(&*at).ok());
+    Ok(at.map(|at| Timestamp(u64::from_be_bytes(at))))
+}
+
 /// Whether the image was deleted before that time, and nothing is left that a new image of its id would inherit.
 pub(crate) fn may_purge(state: &State, id: ImageId, before: Timestamp) -> Result<bool, Fault> {
-    let deleted = state.row(tables::TOMBSTONES, &id.0)?;
-    let deleted = deleted.and_then(|at| <[u8; 8]>::try_from(&*at).ok());
     let tasks = [&[tables::TASK_BY_IMAGE], &id.0[..]].concat();
-    Ok(deleted.is_some_and(|at| u64::from_be_bytes(at) < before.0)
+    Ok(deleted_at(state, id)?.is_some_and(|at| at < before)
         && tables::deletes_of(state, id)?.is_empty()
         && state.row(tables::UPLOADS, &id.0)?.is_none()
         && state

@@ -195,6 +195,11 @@ pub(crate) fn member_key(row: u32, member: &str) -> Vec<u8> {
     [&row_key(row), member.as_bytes()].concat()
 }
 
+/// The row in a key of [`MEMBERS`].
+pub(crate) fn member_row(key: &[u8]) -> Result<u32, Fault> {
+    decode_row(key.get(..size_of::<u32>()).unwrap_or(key))
+}
+
 /// An owner that is none differs from every owner that is one, also from the empty one.
 pub(crate) fn owner_key(owner: Option<&str>) -> Vec<u8> {
     owner.map_or_else(Vec::new, |owner| [&[1], owner.as_bytes()].concat())

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Registry, Result, View,
-    cluster::{Duty, UPKEEP},
+    cluster::{Duty, MENDING, UPKEEP},
     command::Command,
     encoding::{decode, fault},
     image::{ImageId, Timestamp},
@@ -46,6 +46,13 @@ pub enum UpkeepCommand {
         /// Only those that were deleted before.
         before: Timestamp,
     },
+    /// Enters a record, task or pending delete where it is looked up; removes an entry or a member that is dead.
+    Mend {
+        /// The number of its table.
+        table: usize,
+        /// Its key there.
+        key: Vec<u8>,
+    },
     /// Makes an owner's count of bytes wrong. It is in no real log, and so stays the last variant.
     #[cfg(any(test, feature = "testing"))]
     Miscount {
@@ -59,7 +66,8 @@ pub enum UpkeepCommand {
 impl Registry {
     /// Proposes it. `NodeTooOld` while a node of the cluster could not read the command.
     pub async fn upkeep(&self, command: UpkeepCommand) -> Result<()> {
-        self.require(UPKEEP).await?;
+        let is_mend = matches!(command, UpkeepCommand::Mend { .. });
+        self.require(if is_mend { MENDING } else { UPKEEP }).await?;
         self.propose(Command::Upkeep(command)).await.map(drop)
     }
 
@@ -88,6 +96,11 @@ impl View {
                 Ok((id, recount::may_purge(state, id, before)?))
             })
             .collect()
+    }
+
+    /// When an image was deleted for good, as long as its id is taken.
+    pub fn deleted_at(&self, id: ImageId) -> Result<Option<Timestamp>> {
+        Ok(recount::deleted_at(self.state(), id)?)
     }
 
     /// Notes whose keys begin like that, with the rest of their keys, `limit` at most.

@@ -68,19 +68,24 @@ impl View {
 
     /// Images that wait for their deletion since before `until`, `limit` at most.
     pub fn pending_delete_images(&self, until: Timestamp, limit: usize) -> Result<Vec<Arc<Image>>> {
+        self.pending_delete_images_from(0, until, limit)
+    }
+
+    /// The same from a row on, in creation order.
+    pub fn pending_delete_images_from(
+        &self,
+        first: u32,
+        until: Timestamp,
+        limit: usize,
+    ) -> Result<Vec<Arc<Image>>> {
         let posting = Posting::status(Status::PendingDelete);
-        let mut due = Vec::new();
-        let chunks = self.0.chunks(&posting, 0..=u16::MAX, Direction::Ascending);
-        for chunk in chunks? {
-            let (_, set) = chunk?;
-            for row in set.rows()? {
-                let image = self.record(row)?;
-                if image.updated_at < until {
-                    due.push(image);
-                }
+        let (chunks, mut due) = (postings::chunk_of(first)..=u16::MAX, Vec::new());
+        for chunk in self.0.chunks(&posting, chunks, Direction::Ascending)? {
+            for row in chunk?.1.rows()?.into_iter().filter(|row| *row >= first) {
                 if due.len() >= limit {
                     return Ok(due);
                 }
+                due.extend(Some(self.record(row)?).filter(|image| image.updated_at < until));
             }
         }
         Ok(due)

@@ -11,6 +11,7 @@ use crate::{
     image::{Image, ImageId, Member, PendingDelete, Timestamp},
     machine::{Change, MetadefView, StateView},
     memory::Memory,
+    mend,
     outcome::Remembered,
     postings::Posting,
     recount,
@@ -101,6 +102,7 @@ pub(crate) fn carry_out(
             state.put(tables::META, &tables::note_key(&key), note);
         }
         Change::Reindex(row, stale) => recount::reindex(state, row, stale.as_deref())?,
+        Change::Mend(table, key) => mend::mend(state, table, &key)?,
         Change::RemoveTombstone(id) => state.put(tables::TOMBSTONES, &id.0, None),
         Change::PutCounters(counters) => state.meta_mut().counters = counters,
         Change::Remember(id, remembered) => {

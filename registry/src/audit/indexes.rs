@@ -11,9 +11,12 @@ use roaring::RoaringBitmap;
 use super::{Audit, Remedy};
 use crate::{
     changes::Key,
+    encoding::decode,
+    image::{Image, Member},
+    indexing,
     postings::{Posting, chunk_of},
     query::Direction,
-    recount,
+    recount, tables,
     upkeep::UpkeepCommand,
 };
 
@@ -41,7 +44,7 @@ impl Indexes {
         }
     }
 
-    pub(super) fn expect_in(&mut self, posting: Posting, row: u32) {
+    fn expect_in(&mut self, posting: Posting, row: u32) {
         let rows = self.expected.entry((posting, chunk_of(row))).or_default();
         // Two long values may share a set.
         if rows.last() != Some(&row) {
@@ -62,6 +65,21 @@ impl Indexes {
 }
 
 impl Audit {
+    pub(super) fn expect_image(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
+        let image: Image = decode(tables::RECORDS.reading(), value)?;
+        for posting in indexing::all_postings(&image) {
+            self.indexes.expect_in(posting, image.row);
+        }
+        Ok(())
+    }
+
+    pub(super) fn expect_member(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+        let member: Member = decode(tables::MEMBERS.reading(), value)?;
+        let posting = Posting::member(&member.member_id, member.status);
+        self.indexes.expect_in(posting, tables::member_row(key)?);
+        Ok(())
+    }
+
     pub(super) fn look_up_expected(&mut self) {
         for ((posting, chunk), rows) in std::mem::take(&mut self.indexes.expected) {
             // One that cannot be read is told when its turn comes.

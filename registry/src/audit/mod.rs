@@ -1,19 +1,25 @@
 //! The registry against itself: one look at one view, in slices, in memory that does not grow with the tables.
 //!
-//! Every command leaves the tables in agreement, so whatever is written meanwhile, a flaw in a view is a flaw.
+//! Every command leaves the tables in agreement, so whatever is written meanwhile, a flaw in a view is a flaw. So a
+//! look that has lost its view goes on at another one, from its [`Bookmark`].
 
+mod bookmark;
+mod entries;
 mod indexes;
 mod owners;
 mod records;
 
 use std::{
+    borrow::Cow,
     collections::{BTreeSet, HashMap},
     mem::{Discriminant, discriminant},
     ops::Bound,
 };
 
 use glimpse_replication::Fault;
+use serde::{Deserialize, Serialize};
 
+pub use self::bookmark::Bookmark;
 use self::{indexes::Indexes, owners::Owners};
 use crate::{
     Result, View,
@@ -42,7 +48,7 @@ pub struct Terms {
 }
 
 /// Something that is not as it should be.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flaw {
     /// Of what.
     pub subject: String,
@@ -60,7 +66,7 @@ impl Flaw {
 }
 
 /// What helps against a flaw.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Remedy {
     /// This command.
     Command(UpkeepCommand),
@@ -71,7 +77,11 @@ pub enum Remedy {
     /// Other tables. The machine decides by what is damaged, so this node may have gone another way than the others.
     OtherTables,
     /// What an operator can do.
-    ByHand(&'static str),
+    ByHand(Cow<'static, str>),
+}
+
+const fn by_hand(words: &'static str) -> Remedy {
+    Remedy::ByHand(Cow::Borrowed(words))
 }
 
 /// Looks at the key and the value of a row.
@@ -79,32 +89,43 @@ type Check = fn(&mut Audit, &[u8], &[u8]) -> Result<(), Fault>;
 
 enum Stage {
     Rows(Definition, Check),
+    /// An index, with the table that it is of and the entries that each row of that has.
+    Entries(Definition, Definition, u64, Check),
     CountSets,
     FindStaleEntries,
     Totals,
     NextOwners,
 }
 
-/// Flaws are told in this order, which is that of their repairs: owners are counted by the indexes.
-const PLAN: [Stage; 14] = [
-    Stage::Rows(tables::RECORDS, Audit::image),
-    Stage::Rows(tables::MEMBERS, Audit::member),
-    Stage::Rows(tables::UPLOADS, Audit::upload),
-    Stage::Rows(tables::TASKS, Audit::task),
-    Stage::Rows(tables::PENDING_DELETES, Audit::pending_delete),
-    Stage::Rows(tables::META, Audit::lease_or_note),
-    Stage::CountSets,
-    Stage::FindStaleEntries,
-    Stage::Totals,
-    Stage::Rows(tables::RECORDS, Audit::charge_image),
-    Stage::Rows(tables::UPLOADS, Audit::charge_upload),
-    Stage::Rows(tables::TASKS, Audit::charge_task),
-    Stage::Rows(tables::USAGE, Audit::counted_usage),
-    Stage::NextOwners,
+/// Flaws are told in this order, which is that of their repairs: owners are counted by the indexes. Stages of one name are
+/// a part: they sum up together, and so need one view.
+#[rustfmt::skip]
+const PLAN: [(&str, Stage); 19] = [
+    ("records", Stage::Rows(tables::RECORDS, Audit::image)),
+    ("members", Stage::Rows(tables::MEMBERS, Audit::member)),
+    ("uploads", Stage::Rows(tables::UPLOADS, Audit::upload)),
+    ("tasks", Stage::Rows(tables::TASKS, Audit::task)),
+    ("deletes", Stage::Rows(tables::PENDING_DELETES, Audit::pending_delete)),
+    ("notes", Stage::Rows(tables::META, Audit::lease_or_note)),
+    ("ids", Stage::Entries(tables::IDS, tables::RECORDS, 1, Audit::id_entry)),
+    ("task index", Stage::Entries(tables::TASK_INDEX, tables::TASKS, 3, Audit::task_entry)),
+    ("delete index", Stage::Entries(tables::DELETES_BY_IMAGE, tables::PENDING_DELETES, 1, Audit::delete_entry)),
+    ("indexes", Stage::Rows(tables::RECORDS, Audit::expect_image)),
+    ("indexes", Stage::Rows(tables::MEMBERS, Audit::expect_member)),
+    ("indexes", Stage::CountSets),
+    ("indexes", Stage::FindStaleEntries),
+    ("counters", Stage::Totals),
+    ("usage", Stage::Rows(tables::RECORDS, Audit::charge_image)),
+    ("usage", Stage::Rows(tables::UPLOADS, Audit::charge_upload)),
+    ("usage", Stage::Rows(tables::TASKS, Audit::charge_task)),
+    ("usage", Stage::Rows(tables::USAGE, Audit::counted_usage)),
+    ("usage", Stage::NextOwners),
 ];
 
-/// The stages before [`Stage::NextOwners`] that sum up what owners have.
-const CHARGING: usize = 4;
+/// The first stage of a part.
+fn first_of(part: &str) -> Option<usize> {
+    PLAN.iter().position(|(name, _)| *name == part)
+}
 
 /// A look that is under way. It holds its view, and with it the pages of the tables as they were.
 pub struct Audit {
@@ -140,20 +161,29 @@ impl Audit {
         while left > 0 {
             let (after, mut next) = (self.after.take(), self.stage + 1);
             let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-            self.after = match PLAN.get(self.stage) {
-                None => return Ok(Some(std::mem::take(&mut self.flaws))),
-                Some(Stage::Rows(table, check)) => self.rows(*table, *check, from, &mut left)?,
-                Some(Stage::CountSets) => self.sets(Self::count_set, from, &mut left)?,
-                Some(Stage::FindStaleEntries) if self.indexes.add_up() => None,
-                Some(Stage::FindStaleEntries) => self.sets(Self::find_stale, from, &mut left)?,
-                Some(Stage::Totals) => {
+            let Some((part, stage)) = PLAN.get(self.stage) else {
+                return Ok(Some(self.conclusion()));
+            };
+            self.after = match *stage {
+                Stage::Entries(index, table, each, _)
+                    if after.is_none() && self.has_no_surplus(index, table, each)? =>
+                {
+                    None
+                }
+                Stage::Rows(table, check) | Stage::Entries(table, _, _, check) => {
+                    self.rows(table, check, from, &mut left)?
+                }
+                Stage::CountSets => self.sets(Self::count_set, from, &mut left)?,
+                Stage::FindStaleEntries if self.indexes.add_up() => None,
+                Stage::FindStaleEntries => self.sets(Self::find_stale, from, &mut left)?,
+                Stage::Totals => {
                     self.totals()
                         .unwrap_or_else(|fault| self.damaged("the counters", fault.to_string()));
                     None
                 }
-                Some(Stage::NextOwners) => {
+                Stage::NextOwners => {
                     if self.compare_owners() {
-                        next = self.stage - CHARGING;
+                        next = first_of(part).unwrap_or(next);
                     }
                     None
                 }
@@ -189,19 +219,7 @@ impl Audit {
         Ok(stopped)
     }
 
-    /// All that belongs in these indexes was looked up: if they have no more than that, they have nothing else.
     fn totals(&mut self) -> Result<(), Fault> {
-        for (index, table, each) in [
-            (tables::IDS, tables::RECORDS, 1),
-            (tables::TASK_INDEX, tables::TASKS, 3),
-            (tables::DELETES_BY_IMAGE, tables::PENDING_DELETES, 1),
-        ] {
-            let (has, wanted) = (self.state.count(index)?, self.state.count(table)? * each);
-            if has != wanted {
-                let wrong = format!("{has} entries instead of {wanted}");
-                self.damaged(&format!("table {}", index.name()), wrong);
-            }
-        }
         let (has, wanted) = (self.state.meta().counters, recount::totals(&self.state)?);
         if has != wanted {
             let remedy = Remedy::Command(UpkeepCommand::RecountTotals);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use glimpse_replication::Fault;
 
-use super::{Audit, Remedy};
+use super::{Audit, Remedy, by_hand};
 use crate::{
     encoding::decode,
     image::Image,
@@ -18,7 +18,7 @@ type Owner = Option<String>;
 /// The first owners from one on, as many as may be held.
 #[derive(Default)]
 pub(super) struct Owners {
-    from: Owner,
+    pub(super) from: Owner,
     /// The first one that there was no room for.
     until: Option<Owner>,
     sums: BTreeMap<Owner, Sums>,
@@ -80,7 +80,7 @@ impl Audit {
             let subject = format!("usage of {}", owner.as_deref().unwrap_or("no owner"));
             let remedy = match has.images <= most {
                 true => Remedy::Command(UpkeepCommand::RecountUsage { owner, most }),
-                false => Remedy::ByHand("raise max_recount above the number of its images"),
+                false => by_hand("raise max_recount above the number of its images"),
             };
             self.tell(&subject, format!("{counted:?}, not {has:?}"), remedy);
         }

@@ -2,21 +2,19 @@
 
 use glimpse_replication::Fault;
 
-use super::{Audit, Remedy};
+use super::{Audit, Remedy, by_hand, entries::mending};
 use crate::{
     cluster::Cluster,
     encoding::{decode, fault},
     image::{Image, ImageId, Location, Member, PendingDelete},
-    indexing,
-    postings::Posting,
-    recount,
+    mend, recount,
     status::Status,
     tables::{self, UploadState},
     task::{Task, TaskId},
     upkeep::UpkeepCommand,
 };
 
-const MAKE_ANEW: Remedy = Remedy::ByHand("save its data if it has any, and delete the image");
+const MAKE_ANEW: Remedy = by_hand("save its data if it has any, and delete the image");
 
 fn lock(image: &Image) -> Option<TaskId> {
     image.import.as_ref()?.task
@@ -55,10 +53,9 @@ impl Audit {
     pub(super) fn image(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let image: Image = decode(tables::RECORDS.reading(), value)?;
         let (id, subject) = (image.id, format!("image {}", image.id));
-        for posting in indexing::all_postings(&image) {
-            self.indexes.expect_in(posting, image.row);
-        }
-        if self.row_of(id)? != Some(image.row) || key != tables::row_key(image.row) {
+        if mend::lacking_id(&self.state, key, &image)?.is_some() {
+            self.lacks_entry(&subject, tables::RECORDS, key)?;
+        } else if self.row_of(id)? != Some(image.row) || key != tables::row_key(image.row) {
             self.damaged(&subject, "its id does not lead to its record");
         }
         if self.was_deleted(id)? {
@@ -88,7 +85,7 @@ impl Audit {
                 let wrong = format!("it is not configured, but image {id} has a location there");
                 let remedy =
                     "configure a store that its URLs lead into, and the updater renames them";
-                self.tell(&format!("store {store:?}"), wrong, Remedy::ByHand(remedy));
+                self.tell(&format!("store {store:?}"), wrong, by_hand(remedy));
             }
             if let Some(named) = location.metadata.get("store").filter(|it| *it != store) {
                 let wrong = format!("the metadata of its location in {store:?} say {named:?}");
@@ -96,7 +93,7 @@ impl Audit {
             }
             if locations.iter().take(place).any(|other| other == location) {
                 let wrong = format!("it has one location in {store:?} twice");
-                let remedy = Remedy::ByHand("remove one of them from its locations");
+                let remedy = by_hand("remove one of them from its locations");
                 self.tell(subject, wrong, remedy);
             }
         }
@@ -104,13 +101,16 @@ impl Audit {
 
     pub(super) fn member(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let member: Member = decode(tables::MEMBERS.reading(), value)?;
-        let row = tables::decode_row(key.get(..size_of::<u32>()).unwrap_or(key))?;
-        let posting = Posting::member(&member.member_id, member.status);
-        self.indexes.expect_in(posting, row);
-        if self.row_of(member.image_id)? != Some(row) {
-            let subject = format!("image {}", member.image_id);
-            self.damaged(&subject, "it has a member but no record");
-        }
+        let remedy = if mend::is_dead(&self.state, tables::MEMBERS, key, value)? {
+            // In a cluster too: the machine never comes upon a member of a deleted image.
+            mending(tables::MEMBERS, key)
+        } else if self.row_of(member.image_id)? != Some(tables::member_row(key)?) {
+            Remedy::OtherTables
+        } else {
+            return Ok(());
+        };
+        let subject = format!("image {}", member.image_id);
+        self.tell(&subject, "it has a member but no record", remedy);
         Ok(())
     }
 
@@ -120,30 +120,27 @@ impl Audit {
         self.was_known(ImageId(key.try_into().map_err(fault(what))?), "an upload")
     }
 
-    pub(super) fn task(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
+    pub(super) fn task(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let task: Task = decode(tables::TASKS.reading(), value)?;
         let subject = format!("task {}", task.id);
-        for key in tables::task_keys(&task) {
-            if self.state.get(tables::TASK_INDEX, &key)? != Some(task.sequence) {
-                self.damaged(&subject, "an index lacks it");
-            }
+        if !mend::lacking(&self.state, tables::TASKS, key, value)?.is_empty() {
+            self.lacks_entry(&subject, tables::TASKS, key)?;
         }
         if task.is_open()
             && let Some(row) = self.row_of(task.image)?
             && recount::record(&self.state, row)?.is_some_and(|it| lock(&it) != Some(task.id))
         {
             let wrong = "it is open without the lock of its image";
-            self.tell(&subject, wrong, Remedy::ByHand("cancel the task"));
+            self.tell(&subject, wrong, by_hand("cancel the task"));
         }
         self.was_known(task.image, "a task")
     }
 
-    pub(super) fn pending_delete(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
+    pub(super) fn pending_delete(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let pending: PendingDelete = decode(tables::PENDING_DELETES.reading(), value)?;
-        let (id, index) = (pending.image_id, tables::DELETES_BY_IMAGE);
-        let key = tables::delete_key(id, pending.sequence);
-        if self.state.row(index, &key)?.is_none() {
-            self.damaged(&format!("image {id}"), "an index lacks its pending delete");
+        let (id, table) = (pending.image_id, tables::PENDING_DELETES);
+        if !mend::lacking(&self.state, table, key, value)?.is_empty() {
+            self.lacks_entry(&format!("pending delete of image {id}"), table, key)?;
         }
         self.was_known(id, "a pending delete")
     }

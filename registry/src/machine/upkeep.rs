@@ -28,6 +28,9 @@ impl<V: StateView> Draft<'_, V> {
             UpkeepCommand::Reindex { row, stale } => {
                 self.changes.push(Change::Reindex(*row, stale.clone()));
             }
+            UpkeepCommand::Mend { table, key } => {
+                self.changes.push(Change::Mend(*table, key.clone()));
+            }
             UpkeepCommand::DropDuty(duty) => {
                 let mut cluster = self.view.cluster()?;
                 if cluster.duties.contains(duty) {

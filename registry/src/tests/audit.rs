@@ -5,14 +5,15 @@ use glimpse_replication::StateMachine as _;
 use super::fixture::{Node, SECOND, assert_same_state, attributes, image_id, state};
 use crate::{
     audit::Remedy,
-    cluster::{ClusterCommand, Duty},
+    cluster::{self, ClusterCommand, Duty},
     command::Command,
-    encoding::encode,
-    image::{Attributes, Image, Timestamp},
+    encoding::{encode, sealed},
+    image::{Attributes, Image, Member, Timestamp},
     postings::{Kind, Posting},
     state::State,
     status::Status,
     tables::{self, Usage},
+    task::{NewTask, Plan, Source, TaskCommand, TaskId, TaskKind},
     upkeep::UpkeepCommand,
 };
 
@@ -113,16 +114,150 @@ fn repairs_mend_the_one_node_that_is_damaged_and_leave_the_others_as_they_are() 
     }
 }
 
+fn id_entry(row: u32) -> Option<Vec<u8>> {
+    Some(sealed(tables::row_key(row).to_vec()))
+}
+
+const TASK: TaskId = TaskId([1; 16]);
+
+/// [`filled`], and image 0 is being copied; in a cluster of so many.
+fn busy(nodes: u64) -> Node {
+    let mut node = filled();
+    let task = NewTask {
+        kind: TaskKind::ApiImageImport,
+        owner: None,
+        user: None,
+        request: None,
+        input: "{}".to_owned(),
+        plan: Plan {
+            source: Source::Store,
+            stores: vec!["other".to_owned()],
+            must_succeed: true,
+            inject: false,
+            keep: SECOND,
+        },
+    };
+    let command = TaskCommand::Begin {
+        image: image_id(0),
+        task: Box::new(task),
+        quota: None,
+        steal_after: SECOND,
+        most: 1,
+    };
+    node.run(Command::Task { id: TASK, command });
+    for raft_id in 1..=nodes {
+        let member = cluster::Node {
+            raft_id,
+            name: raft_id.to_string(),
+            address: String::new(),
+            disk: String::new(),
+            version: String::new(),
+            removed: false,
+            features: cluster::FEATURES,
+        };
+        node.run(Command::Cluster(ClusterCommand::PutNode {
+            node: member,
+            replaces: false,
+        }));
+    }
+    node
+}
+
+fn lose_task_keys(state: &mut State) {
+    for key in tables::task_keys(&tables::task(state, TASK).unwrap().unwrap()) {
+        state.put(tables::TASK_INDEX, &key, None);
+    }
+}
+
+fn leave_member_of_deleted_image(state: &mut State) {
+    let member = Member {
+        image_id: image_id(4),
+        ..tables::members(state, 0).unwrap().remove(0)
+    };
+    let posting = Posting::member("m", member.status);
+    state.changes_mut().post(&posting, 4, true);
+    let key = tables::member_key(4, "m");
+    state.put(tables::MEMBERS, &key, Some(encode(&member).unwrap()));
+}
+
+#[test]
+fn entries_are_made_and_dead_ones_removed_unless_the_node_may_have_gone_its_own_way() {
+    fn key(sequence: u64) -> Vec<u8> {
+        tables::delete_key(image_id(4), sequence)
+    }
+    let damages: [Damage; 8] = [
+        leave_member_of_deleted_image,
+        |s| s.put(tables::IDS, &image_id(0).0, None),
+        |s| s.put(tables::IDS, &image_id(3).0, None),
+        |s| s.put(tables::IDS, &image_id(4).0, id_entry(4)),
+        lose_task_keys,
+        |s| s.put(tables::TASK_INDEX, b"x", Some(encode(&9u64).unwrap())),
+        |s| s.put(tables::DELETES_BY_IMAGE, &key(1), None),
+        |s| s.put(tables::DELETES_BY_IMAGE, &key(9), Some(Vec::new())),
+    ];
+    for (case, damage) in damages.into_iter().enumerate() {
+        let [mut damaged, mut sound, mut member] = [busy(1), busy(1), busy(3)];
+        for node in [&mut damaged, &mut member] {
+            node.store.checkpoint().unwrap();
+            node.store.damage(damage);
+            node.store.checkpoint().unwrap();
+        }
+        let is_lost = |flaw: &crate::audit::Flaw| flaw.remedy == Remedy::OtherTables;
+        assert_eq!(member.flaws().iter().any(is_lost), case > 0, "{case}");
+        let flaws = damaged.flaws();
+        assert!(!flaws.is_empty(), "{case}");
+        for flaw in flaws {
+            let Remedy::Command(repair) = flaw.remedy else {
+                panic!("{case}: {flaw:?}");
+            };
+            damaged.run(Command::Upkeep(repair.clone()));
+            sound.run(Command::Upkeep(repair));
+        }
+        assert_eq!((damaged.flaws(), sound.flaws()), (vec![], vec![]), "{case}");
+        assert_same_state(&state(&mut damaged.store), &state(&mut sound.store));
+    }
+}
+
+#[test]
+fn a_look_that_is_broken_off_anywhere_goes_on_after_writes_and_finds_the_same() {
+    let mut node = busy(1);
+    node.store.damage(|state| {
+        rewrite(state, 1, |it| it.locations[0].store = "old".to_owned());
+        leave_member_of_deleted_image(state);
+        state.put(tables::IDS, &image_id(4).0, id_entry(4));
+        state.changes_mut().post(&Posting::tag("t"), 1, true);
+        for owner in ["a", "c"] {
+            state.put(tables::USAGE, &tables::owner_key(Some(owner)), None);
+        }
+    });
+    let (whole, mut places) = (node.flaws(), Vec::new());
+    assert_eq!(whole.len(), 6, "{whole:?}");
+    let mut first = node.audit();
+    while first.advance(1).unwrap().is_none() {
+        let id = 100 + places.len() as u128;
+        node.create(id, of("b"));
+        delete(&mut node, id);
+        let mut next = node.audit();
+        next.go_on_at(first.bookmark());
+        assert_eq!(next.bookmark(), first.bookmark());
+        assert_eq!(next.advance(usize::MAX).unwrap().as_ref(), Some(&whole));
+        places.push(first.bookmark().to_string());
+    }
+    for place in ["records after 00000002", "indexes", "usage from c"] {
+        assert!(places.iter().any(|it| it == place), "{place}: {places:?}");
+    }
+}
+
 #[test]
 fn what_no_command_repairs_is_told() {
     let cases: [(Damage, &str); 12] = [
         (
-            |s| s.put(tables::IDS, &image_id(1).0, None),
+            |s| s.put(tables::IDS, &image_id(1).0, id_entry(2)),
             "does not lead",
         ),
         (
             |s| s.put(tables::RECORDS, &tables::row_key(1), None),
-            "4 entries instead of 3",
+            "its record is lost",
         ),
         (
             |s| s.put(tables::RECORDS, &tables::row_key(1), Some(vec![0; 9])),
@@ -144,8 +279,11 @@ fn what_no_command_repairs_is_told() {
             "a pending delete but neither",
         ),
         (
-            |s| s.put(tables::TASK_INDEX, b"x", Some(Vec::new())),
-            "1 entries instead of 0",
+            |s| {
+                s.put(tables::IDS, &image_id(1).0, None);
+                s.put(tables::TOMBSTONES, &image_id(1).0, Some(vec![0; 8]));
+            },
+            "does not lead",
         ),
         (
             |s| rewrite(s, 1, |it| it.status = Status::Importing),

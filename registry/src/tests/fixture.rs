@@ -157,8 +157,8 @@ impl Node {
         self.store.reader().view()
     }
 
-    /// What an audit finds, in small slices and with room for few owners.
-    pub(super) fn flaws(&self) -> Vec<Flaw> {
+    /// A new audit, with room for few owners.
+    pub(super) fn audit(&self) -> Audit {
         let terms = Terms {
             node: 1,
             stores: ["local".to_owned()].into(),
@@ -166,7 +166,12 @@ impl Node {
             max_owners: 2,
             max_recount: 100,
         };
-        let mut audit = Audit::new(&self.view(), terms);
+        Audit::new(&self.view(), terms)
+    }
+
+    /// What it finds, in small slices.
+    pub(super) fn flaws(&self) -> Vec<Flaw> {
+        let mut audit = self.audit();
         let mut slices = std::iter::repeat_with(|| audit.advance(7).unwrap());
         slices.find_map(|flaws| flaws).unwrap()
     }

@@ -745,6 +745,10 @@ fn what_logs_and_tables_hold_is_encoded_as_ever() {
         incarnation: 92,
         sequences: vec![93],
     }));
+    golden.command(Command::Upkeep(UpkeepCommand::Mend {
+        table: 94,
+        key: vec![95],
+    }));
     if std::env::var("GLIMPSE_GOLDEN").as_deref() == Ok("write") {
         std::fs::write(FILE, &golden.0).unwrap();
     }

@@ -26,9 +26,12 @@ pub struct RegistryAuditorConfig {
     pub slice: usize,
     /// and in a second at most; 0: any number.
     pub rows_per_second: u32,
-    /// A look that is held up for so long begins anew.
+    /// A look that is held up for so long lets go of its moment of the registry, and goes on at a later one.
     #[serde(with = "values::duration")]
     pub max_hold: Duration,
+    /// So often it is kept how far a look is.
+    #[serde(with = "values::duration")]
+    pub checkpoint_interval: Duration,
     /// Flaws that are remembered, for each kind of remedy; later looks find the rest.
     pub max_findings: usize,
     /// Owners whose usage is summed up at once.
@@ -45,6 +48,7 @@ impl Default for RegistryAuditorConfig {
             slice: 1024,
             rows_per_second: 50_000,
             max_hold: Duration::from_secs(600),
+            checkpoint_interval: Duration::from_secs(10),
             max_findings: 256,
             max_owners: 64 << 10,
             max_recount: 10_000,
@@ -118,10 +122,11 @@ pub struct PurgerConfig {
     /// An encryption key stays for good if its image is still there so long after its delete was asked for.
     #[serde(with = "values::duration")]
     pub delete_patience: Duration,
-    /// One that cannot be deleted is given up after so long.
+    /// One that cannot be deleted is given up so long after its image has gone for good.
     #[serde(with = "values::duration")]
     pub secret_patience: Duration,
-    /// Such keys that are remembered at most; for further ones there is one attempt.
+    /// Such keys that are remembered at most, those of images that can be restored included. For further ones there is one
+    /// attempt, and none while the image can be restored.
     pub max_secrets: usize,
 }
 

@@ -129,6 +129,36 @@ async fn wrong_usage_metadata_dead_leases_and_notes_of_removed_nodes_are_repaire
 }
 
 #[tokio::test]
+async fn the_next_process_goes_on_with_a_look_and_knows_what_it_has_found() {
+    let rig = Rig::with(|config| {
+        config.workers.registry_auditor.slice = 1;
+        config.workers.registry_auditor.checkpoint_interval = Duration::ZERO;
+    });
+    stored(&rig, b"data", |data| {
+        data.locations[0].store = "old".to_owned()
+    })
+    .await;
+    rig.image().await;
+    let process = || RegistryAuditor::new(Arc::clone(&rig.app));
+    for row in 0..2 {
+        let mut auditor = process();
+        auditor.hurry();
+        auditor.step().await.unwrap();
+        let cursor = format!("records after 0000000{row}");
+        assert_eq!(auditor.report().cursor, Some(cursor));
+    }
+    let report = run(&mut process()).await;
+    let told = format!("{:?}", report.findings);
+    assert!(told.contains("not configured"), "{told}");
+    let notes = rig
+        .app
+        .registry
+        .read_local()
+        .notes_under(RegistryAuditor::NAME, 1);
+    assert_eq!((report.cursor, notes.unwrap()), (None, vec![]));
+}
+
+#[tokio::test]
 async fn looks_that_follow_each_other_at_once_repair_nothing() {
     let rig = Rig::new();
     miscount(&rig, rig.image().await).await;

@@ -1,5 +1,5 @@
 //! The auditor of the registry: each node compares its own tables with themselves (`glimpse_registry::audit`), and has
-//! what two looks agree on repaired for all.
+//! what two looks agree on repaired for all. How far a long look is stands in a note, for the next process.
 
 mod suspects;
 
@@ -7,12 +7,12 @@ use std::{sync::Arc, time::Duration};
 
 use glimpse_registry::{
     Error, View,
-    audit::{Audit, Flaw, Terms},
+    audit::{Audit, Bookmark, Flaw, Terms},
 };
 use tokio::{
     sync::oneshot,
     task::{JoinHandle, spawn_blocking},
-    time::{sleep_until, timeout},
+    time::{Instant, sleep_until, timeout},
 };
 
 pub use self::suspects::Suspects;
@@ -24,8 +24,16 @@ pub struct RegistryAuditor {
     app: Arc<App>,
     suspects: Suspects,
     look: Option<Parked>,
-    /// Of the look that is under way.
-    rows: u64,
+    /// Of the look that is under way,
+    bookmark: Option<Bookmark>,
+    /// and when that was last noted.
+    noted_at: Instant,
+}
+
+/// What a step goes on with.
+enum Look {
+    Held(Box<Audit>),
+    At(View, Option<Bookmark>),
 }
 
 /// A look between two steps. It is let go when the next one does not come, as in a pause: while its view is held, the
@@ -52,8 +60,59 @@ impl RegistryAuditor {
             suspects: Suspects::new(&app.config.workers),
             app,
             look: None,
-            rows: 0,
+            bookmark: None,
+            noted_at: Instant::now(),
         }
+    }
+
+    fn key(&self) -> String {
+        format!("{}/{}", Self::NAME, self.app.registry.node())
+    }
+
+    /// The look that is under way, in this process or the one before, or else a new one if that is due.
+    async fn pick(&mut self) -> Result<Option<Look>, Error> {
+        if let Some(parked) = self.look.take()
+            && let Some(audit) = parked.take().await
+        {
+            return Ok(Some(Look::Held(Box::new(audit))));
+        }
+        let registry = &self.app.registry;
+        let view = match self.bookmark {
+            Some(_) => registry.read().await?,
+            None if self.suspects.is_due() => {
+                let view = self.suspects.begin(registry).await?;
+                (self.bookmark, self.noted_at) =
+                    (notes::read(registry, &self.key()), Instant::now());
+                view
+            }
+            None => return Ok(None),
+        };
+        Ok(Some(Look::At(view, self.bookmark.clone())))
+    }
+
+    async fn park(&mut self, audit: Audit) {
+        let config = &self.app.config.workers.registry_auditor;
+        self.bookmark = Some(audit.bookmark());
+        self.look = Some(Parked::new(audit, config.max_hold));
+        if self.noted_at.elapsed() >= config.checkpoint_interval {
+            let noted = notes::checkpoint(&self.app.registry, &self.key(), &self.bookmark).await;
+            if let Err(error) = noted {
+                tracing::warn!(%error, "how far the audit of the registry is, is not noted");
+            }
+            self.noted_at = Instant::now();
+        }
+    }
+
+    async fn conclude(&mut self, flaws: Vec<Flaw>) -> Result<(), Error> {
+        let registry = &self.app.registry;
+        // First: the next look must not take this one's flaws for its own.
+        if registry.has_note(&self.key())? {
+            registry.put_note(&self.key(), None).await?;
+        }
+        self.bookmark = None;
+        let dry_run = notes::settings(registry, Self::NAME).dry_run;
+        self.suspects.conclude(registry, flaws, dry_run).await;
+        Ok(())
     }
 }
 
@@ -63,11 +122,20 @@ fn terms(app: &App) -> Terms {
     config.terms(app.registry.node(), stores)
 }
 
-/// Begins a look, unless one is given, and looks at a slice. Gives the flaws, or else the look.
-async fn advance(app: &App, look: Result<Audit, View>) -> Result<Result<Vec<Flaw>, Audit>, Error> {
+/// Looks at a slice. Gives the flaws, or else the look.
+async fn advance(app: &App, look: Look) -> Result<Result<Vec<Flaw>, Audit>, Error> {
     let (terms, rows) = (terms(app), app.config.workers.registry_auditor.slice);
     let advanced = spawn_blocking(move || {
-        let mut audit = look.unwrap_or_else(|view| Audit::new(&view, terms));
+        let mut audit = match look {
+            Look::Held(audit) => *audit,
+            Look::At(view, bookmark) => {
+                let mut audit = Audit::new(&view, terms);
+                if let Some(bookmark) = bookmark {
+                    audit.go_on_at(bookmark);
+                }
+                audit
+            }
+        };
         Ok(audit.advance(rows)?.ok_or(audit))
     });
     advanced.await.unwrap_or_else(|died| {
@@ -78,14 +146,14 @@ async fn advance(app: &App, look: Result<Audit, View>) -> Result<Result<Vec<Flaw
 
 /// What one look finds now, at full speed. Changes nothing.
 pub async fn examine(app: &App) -> Result<Vec<Finding>, Error> {
-    let mut look = Err(app.registry.read().await?);
+    let mut look = Look::At(app.registry.read().await?, None);
     loop {
         match advance(app, look).await? {
             Ok(flaws) => {
                 let ills = flaws.iter().filter(|flaw| !suspects::is_routine(flaw));
                 return Ok(ills.map(suspects::finding).collect());
             }
-            Err(audit) => look = Ok(audit),
+            Err(audit) => look = Look::Held(Box::new(audit)),
         }
     }
 }
@@ -97,29 +165,14 @@ impl Worker for RegistryAuditor {
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        let (registry, config) = (&self.app.registry, &self.app.config.workers);
-        let parked = match self.look.take() {
-            Some(parked) => parked.take().await,
-            None if self.suspects.is_due() => None,
-            None => return Ok(Progress::Idle),
+        let Some(look) = self.pick().await? else {
+            return Ok(Progress::Idle);
         };
-        let look = match parked {
-            Some(audit) => Ok(audit),
-            None => {
-                self.rows = 0;
-                Err(self.suspects.begin(registry).await?)
-            }
-        };
-        let advanced = advance(&self.app, look).await;
-        let items = config.registry_auditor.slice as u64;
-        self.rows += items;
-        match advanced? {
-            Ok(flaws) => {
-                let dry_run = notes::settings(registry, Self::NAME).dry_run;
-                self.suspects.conclude(registry, flaws, dry_run).await;
-            }
-            Err(audit) => self.look = Some(Parked::new(audit, config.registry_auditor.max_hold)),
+        match advance(&self.app, look).await? {
+            Ok(flaws) => self.conclude(flaws).await?,
+            Err(audit) => self.park(audit).await,
         }
+        let items = self.app.config.workers.registry_auditor.slice as u64;
         Ok(Progress::Did(Work { bytes: 0, items }))
     }
 
@@ -143,7 +196,7 @@ impl Worker for RegistryAuditor {
 
     fn report(&self) -> Report {
         Report {
-            cursor: self.look.as_ref().map(|_| format!("{} rows", self.rows)),
+            cursor: self.bookmark.as_ref().map(Bookmark::to_string),
             ..self.suspects.report(self.app.registry.clock())
         }
     }

@@ -210,7 +210,7 @@ async fn name_stores(registry: &Registry, id: ImageId) -> Result<(), Error> {
 }
 
 pub(super) fn finding(flaw: &Flaw) -> Finding {
-    let remedy = match flaw.remedy {
+    let remedy = match &flaw.remedy {
         Remedy::Command(_) | Remedy::DropNote(_) | Remedy::NameStores(_) => {
             "repaired by registry-auditor after a second look, unless the tables are damaged"
         }
