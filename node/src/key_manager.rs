@@ -1,5 +1,5 @@
 //! The key manager (Barbican, API v1), asked with the token of whom a request comes from: it decides who may
-//! have what. Nothing of its answers is in a log or an error.
+//! have what. Only keys of deleted images may be deleted as this service. Nothing of its answers is in a log or an error.
 
 use std::sync::{Arc, OnceLock};
 
@@ -84,6 +84,32 @@ impl KeyManager {
         self.call(Method::DELETE, &path, token).await.map(drop)
     }
 
+    /// Fails unless the caller manages the secret. Barbican shows who may read one to those who may delete it, and not
+    /// to those who may only read it.
+    pub async fn is_managed_by(&self, id: Uuid, token: Option<&HeaderValue>) -> Result<(), Error> {
+        let path = format!("/secrets/{id}/acl");
+        self.call(Method::GET, &path, token).await.map(drop)
+    }
+
+    /// The id of the user who has made a secret.
+    pub async fn creator(&self, id: Uuid, token: &HeaderValue) -> Result<Option<String>, Error> {
+        let path = format!("/secrets/{id}");
+        let answer = self.call(Method::GET, &path, Some(token)).await?;
+        let secret: serde_json::Value = serde_json::from_slice(&answer.body)
+            .map_err(|_| Error::Unavailable("it answers nonsense".to_owned()))?;
+        Ok(secret["creator_id"].as_str().map(str::to_owned))
+    }
+
+    /// That of this service's account; `None` without `use_service_account`.
+    pub(crate) async fn own_token(&self) -> Result<Option<HeaderValue>, Error> {
+        match &self.keystone {
+            Some(keystone) if self.config.use_service_account => {
+                Ok(Some(keystone.own_token().await?))
+            }
+            Some(_) | None => Ok(None),
+        }
+    }
+
     async fn call(
         &self,
         method: Method,
@@ -93,10 +119,14 @@ impl KeyManager {
         let asked = async {
             let path = format!("{}{path}", self.endpoint(token).await?);
             let transport = self.transport()?;
+            let accept = match path.ends_with("/payload") {
+                true => "application/octet-stream",
+                false => "application/json",
+            };
             let answer = transport.call(|| {
                 let request = transport
                     .request(method.clone(), &path)
-                    .header(header::ACCEPT, "application/octet-stream");
+                    .header(header::ACCEPT, accept);
                 match token {
                     Some(token) => request.header(AUTH_TOKEN, token.clone()),
                     None => request,

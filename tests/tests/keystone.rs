@@ -551,6 +551,62 @@ async fn signed_images_and_encryption_keys_with_a_real_key_manager() {
     barbican.secret(&token, &key).await.expect(404);
     // Nothing else went.
     barbican.secret(&token, &certificate).await.expect(200);
+    drop(node);
+    the_service_stands_in_only_for_who_could_have_deleted_a_key(&keystone, &barbican).await;
+}
+
+/// Images are deleted while the key manager is there and while it is away, and each time a kill takes the tokens.
+async fn the_service_stands_in_only_for_who_could_have_deleted_a_key(
+    keystone: &Keystone,
+    barbican: &Barbican,
+) {
+    keystone.user("glance", "service", &["admin"]).await;
+    keystone
+        .user("fellow", "demo", &["member", "creator"])
+        .await;
+    keystone
+        .user("stranger", "far", &["member", "creator"])
+        .await;
+    let owner = keystone.token("demo", "demo").await;
+    let fellow = keystone.token("fellow", "demo").await;
+    let stranger = keystone.token("stranger", "far").await;
+    let mut node = keystone
+        .setup()
+        .set("key_manager.use_service_account", true)
+        .set("key_manager.http_request_max_retries", 0)
+        .set("workers.reaper.keep_deleted", "1h")
+        .set("workers.reaper.interval", "50ms")
+        .start()
+        .await;
+    let mut keys = Vec::new();
+    for (entitled, next_endpoint) in [(&fellow, "http://127.0.0.1:1"), (&owner, "")] {
+        for (token, status) in [(entitled, 404), (&stranger, 200)] {
+            let key = barbican.keep(&owner, "passphrase", "a key").await;
+            let properties = json!({
+                "cinder_encryption_key_id": key,
+                "cinder_encryption_key_deletion_policy": "on_image_deletion",
+            });
+            let client = with_token(&node, token);
+            let image = client.active(properties, "data").await;
+            client.remove(&image).await.expect(204);
+            barbican.secret(&owner, &key).await.expect(200);
+            keys.push((key, status));
+        }
+        node.kill();
+        node.configure("key_manager.endpoint", next_endpoint);
+        if next_endpoint.is_empty() {
+            node.configure("workers.reaper.keep_deleted", "1ms");
+        }
+        node.restart().await;
+    }
+    let refused = |status: &Value| status["report"].to_string().matches("refuses").count();
+    node.worker("purger", |it| {
+        it["report"]["healed"] == 2 && refused(it) == 2
+    })
+    .await;
+    for (key, status) in keys {
+        barbican.secret(&owner, &key).await.expect(status);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

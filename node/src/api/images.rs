@@ -408,7 +408,7 @@ pub(super) async fn delete(
         if !image.attributes.protected {
             crate::data::objects::refuse_cloned(app, &image.locations).await?;
         }
-        let key = Box::pin(secrets::owe(app, &image, auth::token(headers))).await?;
+        let key = Box::pin(secrets::owe(app, &image, context, auth::token(headers))).await?;
         let deleted = match app.config.workers.reaper.keep_deleted.is_zero() {
             true => app.registry.delete_image(image.id, expected).await,
             false => app.registry.delay_delete(image.id, expected).await,

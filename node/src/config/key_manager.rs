@@ -35,6 +35,9 @@ pub struct KeyManagerConfig {
     /// Bytes of an answer, which is a certificate, at most.
     #[serde(with = "values::size")]
     pub answer_size: usize,
+    /// Delete the key of a deleted image as the account of `[auth.keystone]` where the caller's token is lost or has
+    /// expired, and only if the caller could have.
+    pub use_service_account: bool,
 }
 
 impl Default for KeyManagerConfig {
@@ -50,6 +53,7 @@ impl Default for KeyManagerConfig {
             http_request_max_retries: 2,
             concurrent_calls: 16,
             answer_size: 64 << 10,
+            use_service_account: false,
         }
     }
 }
@@ -82,6 +86,10 @@ impl Config {
         {
             let message = format!("{}: {cause}", path.display());
             found.push(Problem::new("key_manager.cafile", message));
+        }
+        if manager.use_service_account && self.auth.mode != AuthMode::Keystone {
+            let key = "key_manager.use_service_account";
+            found.push(Problem::new(key, "needs auth.mode = \"keystone\""));
         }
         if manager.concurrent_calls == 0 {
             let key = "key_manager.concurrent_calls";

@@ -163,6 +163,12 @@ impl Keystone {
         }
     }
 
+    /// This node's own token, for another service.
+    pub(crate) async fn own_token(&self) -> Result<HeaderValue, Error> {
+        let own = tokio::time::timeout(self.timeout, self.own.get(&self.transport, None)).await;
+        Ok(own.map_err(|_| Error::Late)??.value.clone())
+    }
+
     /// Calls `path` below `/v3` as this node, within the time that a call may take.
     async fn call(
         &self,

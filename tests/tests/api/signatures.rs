@@ -497,6 +497,40 @@ async fn an_encryption_key_goes_with_its_image_where_cinder_says_so() {
 }
 
 #[tokio::test]
+async fn a_key_stays_for_as_long_as_its_image_can_be_restored() {
+    let manager = StandIn::start().await;
+    let setup = |keep: &str| {
+        let setup = manager.setup().set("workers.reaper.interval", "20ms");
+        setup.set("workers.reaper.keep_deleted", keep)
+    };
+    let deleted = async |node: &Node| {
+        let key = manager.keep(Some((204, Vec::new())));
+        let properties = json!({
+            "cinder_encryption_key_id": key,
+            "cinder_encryption_key_deletion_policy": "on_image_deletion",
+        });
+        let image = caller(node).active(properties, "data").await;
+        caller(node).remove(&image).await.expect(204);
+        (image, key)
+    };
+    let (keeping, brief) = tokio::join!(setup("1h").start(), setup("300ms").start());
+    let (kept, _) = deleted(&keeping).await;
+    let (_, key) = deleted(&brief).await;
+    brief
+        .worker("purger", |it| it["report"]["healed"] == 1)
+        .await;
+    let status = keeping.worker("purger", |_| true).await;
+    assert_eq!(status["report"]["findings"], json!([]));
+    caller(&keeping).act(&kept, "restore").await.expect(204);
+    keeping
+        .worker("purger", |it| {
+            it["report"].to_string().contains("not deleted yet")
+        })
+        .await;
+    assert_eq!(manager.asked(), [format!("DELETE /v1/secrets/{key}")]);
+}
+
+#[tokio::test]
 async fn a_key_is_deleted_after_an_outage_and_told_of_where_a_kill_took_its_token() {
     let manager = StandIn::start().await;
     let setup = manager.setup().set("workers.reaper.interval", "20ms");

@@ -5,7 +5,12 @@ pub(crate) mod secrets;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use glimpse_registry::{Error, image::ImageId, outcome::Rejection, upkeep::UpkeepCommand};
+use glimpse_registry::{
+    Error, View,
+    image::{ImageId, Timestamp},
+    outcome::Rejection,
+    upkeep::UpkeepCommand,
+};
 use tokio::time::{Instant, sleep};
 
 use self::secrets::Debt;
@@ -15,7 +20,7 @@ use crate::{app::App, config::PurgerConfig};
 /// What becomes of the debt on a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fate {
-    /// The delete of its image may be on its way.
+    /// The delete of its image may be on its way, or be undone.
     Wait,
     /// That has failed, or the image was restored.
     Void,
@@ -23,12 +28,34 @@ enum Fate {
     GiveUp,
 }
 
-fn fate(is_deleted: bool, age: Duration, config: &PurgerConfig) -> Fate {
-    match is_deleted {
-        false if age < config.delete_patience => Fate::Wait,
-        false => Fate::Void,
-        true if age < config.secret_patience => Fate::Pay,
-        true => Fate::GiveUp,
+/// What has become of the image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    /// It is there, so long after its delete was asked for.
+    Alive(Duration),
+    /// It can be restored.
+    Kept,
+    /// For good, since so long.
+    Gone(Duration),
+}
+
+impl State {
+    fn of(view: &View, image: ImageId, debt: &Debt, now: Timestamp) -> Result<Self, Error> {
+        Ok(match view.image(image)? {
+            Some(image) if image.is_deleted() => Self::Kept,
+            Some(_) => Self::Alive(now.since(debt.since)),
+            None => Self::Gone(now.since(view.deleted_at(image)?.unwrap_or(debt.since))),
+        })
+    }
+}
+
+fn fate(state: State, config: &PurgerConfig) -> Fate {
+    match state {
+        State::Kept => Fate::Wait,
+        State::Alive(age) if age < config.delete_patience => Fate::Wait,
+        State::Alive(_) => Fate::Void,
+        State::Gone(age) if age < config.secret_patience => Fate::Pay,
+        State::Gone(_) => Fate::GiveUp,
     }
 }
 
@@ -69,7 +96,8 @@ impl Purger {
         notes::settings(&self.app.registry, Self::NAME).dry_run
     }
 
-    /// Takes up the debts of this node, and those of nodes that are no more.
+    /// Takes up the debts of this node, and those of nodes that are no more. That on the key of an image that can be
+    /// restored is not due, and no backlog.
     fn pick(&mut self) -> Result<(), Error> {
         let (registry, tokens) = (&self.app.registry, &self.app.key_manager.tokens);
         // A view for each: a token comes after its note.
@@ -79,6 +107,10 @@ impl Purger {
         let is_others =
             |node| node != registry.node() && cluster.live().any(|it| it.raft_id == node);
         debts.retain(|image, debt| !is_others(debt.node) && !tokens.is_in_use(*image));
+        debts.retain(|image, _| !matches!(view.image(*image), Ok(Some(it)) if it.is_deleted()));
+        for (image, debt) in &mut debts {
+            debt.since = view.deleted_at(*image)?.unwrap_or(debt.since);
+        }
         let new = debts.keys().filter(|it| !self.debts.contains_key(it));
         self.done.found += new.count() as u64;
         self.retries.retain(|image| debts.contains_key(image));
@@ -96,26 +128,24 @@ impl Purger {
         };
         let app = Arc::clone(&self.app);
         let (view, now) = (app.registry.read().await?, app.registry.clock());
-        let Some(Debt { secret, since, .. }) = secrets::debt(&view, image)? else {
+        let Some(debt) = secrets::debt(&view, image)? else {
             return Ok(true);
         };
         if app.key_manager.tokens.is_in_use(image) {
             return Ok(true);
         }
-        let is_deleted = view.image(image)?.is_none_or(|image| image.is_deleted());
+        let state = State::of(&view, image, &debt, now)?;
         drop(view);
-        let age = now.since(since);
-        let outcome = match fate(is_deleted, age, &self.config) {
+        let outcome = match fate(state, &self.config) {
             Fate::Wait => Err("its image is not deleted yet".to_owned()),
             Fate::Void => Ok(()),
             Fate::Pay => {
-                let token = app.key_manager.tokens.of(image);
-                let paid = secrets::delete(&app, image, &secret, token.as_ref()).await;
+                let paid = debt.pay(&app, image).await;
                 self.done.healed += u64::from(paid.is_ok());
                 paid.map_err(|error| error.to_string())
             }
             Fate::GiveUp => {
-                tracing::error!(image.id = %image, secret, "the encryption key of a deleted image is given up");
+                tracing::error!(image.id = %image, secret = debt.secret, "the encryption key of a deleted image is given up");
                 Ok(())
             }
         };
@@ -219,15 +249,16 @@ mod tests {
     #[test]
     fn a_key_goes_only_after_its_image_and_no_debt_stays_for_ever() {
         let config = PurgerConfig::default();
-        for (is_deleted, age, expected) in [
-            (false, Duration::ZERO, Fate::Wait),
-            (false, config.delete_patience, Fate::Void),
-            (false, config.secret_patience, Fate::Void),
-            (true, Duration::ZERO, Fate::Pay),
-            (true, config.delete_patience, Fate::Pay),
-            (true, config.secret_patience, Fate::GiveUp),
+        for (state, expected) in [
+            (State::Alive(Duration::ZERO), Fate::Wait),
+            (State::Alive(config.delete_patience), Fate::Void),
+            (State::Alive(config.secret_patience), Fate::Void),
+            (State::Kept, Fate::Wait),
+            (State::Gone(Duration::ZERO), Fate::Pay),
+            (State::Gone(config.delete_patience), Fate::Pay),
+            (State::Gone(config.secret_patience), Fate::GiveUp),
         ] {
-            assert_eq!(fate(is_deleted, age, &config), expected, "{age:?}");
+            assert_eq!(fate(state, &config), expected, "{state:?}");
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Encryption keys that go with their image, where Cinder has left that to this service (image-api 2.2).
 //!
-//! The debt is noted in the registry before the image is deleted, so that no outage and no crash hides it. It is paid with
-//! the token of who deleted the image, which is kept in memory only. Never with the service's own: anybody can name any
-//! key in an image of his.
+//! The debt is noted in the registry before the image is deleted, so that no outage and no crash hides it. It is paid once
+//! the image cannot be restored any more, with the token of who deleted it, which is kept in memory only. Anybody can name
+//! any key in an image of his, so the service's own account stands in only for a caller who could have deleted the key.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -14,8 +14,9 @@ use glimpse_registry::{
 use http::HeaderValue;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
-use crate::{app::App, key_manager, signatures, workers::notes};
+use crate::{app::App, auth::Context, key_manager, signatures, workers::notes};
 
 const NOTES: &str = "secret/";
 
@@ -26,6 +27,36 @@ pub(super) struct Debt {
     pub(super) since: Timestamp,
     /// Raft id of the node that has the token.
     pub(super) node: u64,
+    #[serde(default)]
+    right: Right,
+}
+
+/// What is known of the caller's right to delete the key.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+enum Right {
+    /// He has none, or nobody has asked.
+    #[default]
+    Unproven,
+    /// The key manager has said that he has it.
+    Proven,
+    /// It was away. This user has it if he has made the key.
+    IfCreator(String),
+}
+
+impl Right {
+    async fn ask(app: &App, secret: Uuid, caller: &Context, token: Option<&HeaderValue>) -> Self {
+        if !app.config.key_manager.use_service_account {
+            return Self::Unproven;
+        }
+        match (
+            app.key_manager.is_managed_by(secret, token).await,
+            &caller.user_id,
+        ) {
+            (Ok(()), _) => Self::Proven,
+            (Err(key_manager::Error::Unavailable(_)), Some(user)) => Self::IfCreator(user.clone()),
+            (Err(_), _) => Self::Unproven,
+        }
+    }
 }
 
 /// A caller's token. His request holds it too while it runs.
@@ -36,7 +67,7 @@ type Token = Arc<Option<HeaderValue>>;
 pub(crate) struct Tokens(Mutex<BTreeMap<ImageId, Token>>);
 
 impl Tokens {
-    pub(super) fn of(&self, image: ImageId) -> Option<HeaderValue> {
+    fn of(&self, image: ImageId) -> Option<HeaderValue> {
         self.0.lock().get(&image)?.as_ref().clone()
     }
 
@@ -54,7 +85,7 @@ impl Tokens {
 /// A key whose image is about to be deleted.
 pub(crate) struct Owed {
     image: ImageId,
-    secret: String,
+    secret: Uuid,
     token: Token,
 }
 
@@ -62,6 +93,7 @@ pub(crate) struct Owed {
 pub(crate) async fn owe(
     app: &App,
     image: &Image,
+    caller: &Context,
     token: Option<&HeaderValue>,
 ) -> Result<Option<Owed>, Error> {
     let property = |name: &str| image.attributes.properties.get(name)?.as_deref();
@@ -73,6 +105,7 @@ pub(crate) async fn owe(
     };
     let (registry, most) = (&app.registry, app.config.workers.purger.max_secrets);
     let debt = Debt {
+        right: Right::ask(app, secret, caller, token).await,
         secret: secret.to_string(),
         since: registry.clock(),
         node: registry.node(),
@@ -95,17 +128,25 @@ pub(crate) async fn owe(
     }
     Ok(Some(Owed {
         image: image.id,
-        secret: debt.secret,
+        secret,
         token,
     }))
 }
 
 impl Owed {
-    /// The image is deleted, whatever comes of this. Only what an outage has prevented is left to the purger.
+    /// The image is deleted, whatever comes of this. Left to the purger is the key of one that can be restored, and what an
+    /// outage has prevented.
     pub(crate) async fn pay(self, app: &App) {
-        let (image, secret) = (self.image, self.secret.as_str());
-        if let Err(error) = delete(app, image, secret, Option::as_ref(&self.token)).await {
-            tracing::warn!(image.id = %image, secret, %error, "the image's encryption key is not deleted");
+        let (image, secret) = (self.image, self.secret);
+        if !matches!(app.registry.image_local(image), Ok(None)) {
+            if !matches!(app.registry.has_note(&key(image)), Ok(true)) {
+                tracing::warn!(image.id = %image, %secret, "the image's encryption key cannot be remembered, and will stay");
+            }
+            return;
+        }
+        let token = Option::as_ref(&self.token);
+        if let Err(error) = settled(image, app.key_manager.delete(secret, token).await) {
+            tracing::warn!(image.id = %image, %secret, %error, "the image's encryption key is not deleted");
             if matches!(error, key_manager::Error::Unavailable(_)) {
                 return;
             }
@@ -116,17 +157,47 @@ impl Owed {
     }
 }
 
+impl Debt {
+    /// Deletes the key as who has deleted the image, or else in his place.
+    pub(super) async fn pay(&self, app: &App, image: ImageId) -> Result<(), key_manager::Error> {
+        let (manager, Some(secret)) = (&app.key_manager, signatures::secret_id(&self.secret))
+        else {
+            return Ok(());
+        };
+        let deleted = async {
+            // A token that is lost or has expired has no catalog either.
+            let refusal = match manager
+                .delete(secret, manager.tokens.of(image).as_ref())
+                .await
+            {
+                Err(error @ (key_manager::Error::Refused | key_manager::Error::Nowhere)) => error,
+                other => return other,
+            };
+            let Some(own) = manager.own_token().await? else {
+                return Err(refusal);
+            };
+            let has_right = match &self.right {
+                Right::Unproven => false,
+                Right::Proven => true,
+                Right::IfCreator(user) => {
+                    manager.creator(secret, &own).await?.as_ref() == Some(user)
+                }
+            };
+            match has_right {
+                true => manager.delete(secret, Some(&own)).await,
+                false => Err(key_manager::Error::Refused),
+            }
+        };
+        settled(image, deleted.await)
+    }
+}
+
 /// One that is gone already is deleted.
-pub(super) async fn delete(
-    app: &App,
+fn settled(
     image: ImageId,
-    secret: &str,
-    token: Option<&HeaderValue>,
+    deleted: Result<(), key_manager::Error>,
 ) -> Result<(), key_manager::Error> {
-    let Some(secret) = signatures::secret_id(secret) else {
-        return Ok(());
-    };
-    match app.key_manager.delete(secret, token).await {
+    match deleted {
         Ok(()) => tracing::info!(image.id = %image, "the image's encryption key is deleted"),
         Err(key_manager::Error::NotFound) => {}
         Err(error) => return Err(error),
