@@ -375,7 +375,7 @@ metrics! {
     cache_audit_walk: Gauge = "cache_audit_walk_seconds",
         "How long it takes to audit all that the cache has in memory: the last time, or this time if that is longer already; more than cache.audit_interval if cache.audit_rate is too low";
     cache_unsaved_reads_age: Gauge = "cache_unsaved_reads_age_seconds",
-        "How long the oldest hit or time of access has waited to be written; more than cache.accounts_interval if the prefetcher is paused or fails";
+        "How long the oldest hit or time of access has waited to be written; more than cache.accounts_interval if the data directory cannot be written";
     cache_corrupt_slots: Counter = "cache_corrupt_slots_total",
         "Slots whose bytes did not match their name; refilled, and not served once found";
     cache_stale_slots: Counter = "cache_stale_slots_total",

@@ -202,6 +202,11 @@ pub fn spawn_all(app: &Arc<App>, shutdown: &CancellationToken) -> WorkersHandle 
     handle.spawn(policy, app, shutdown);
     let prefetcher = prefetcher::Prefetcher::new(Arc::clone(app));
     handle.spawn(prefetcher, app, shutdown);
+    let saving = crate::data::cached::keep_saved(Arc::clone(app));
+    let saving = shutdown.clone().run_until_cancelled_owned(saving);
+    handle
+        .tasks
+        .spawn(async { saving.await.unwrap_or_default() });
     handle.spawn(cleaner::Cleaner::new(Arc::clone(app)), app, shutdown);
     if let Some(auditor) = cache_auditor::CacheAuditor::new(Arc::clone(app)) {
         handle.spawn(auditor, app, shutdown);

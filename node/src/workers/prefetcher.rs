@@ -1,5 +1,5 @@
 //! The prefetcher: fetches the images that wait in the cache's queue (`PUT /v2/cache/{id}`), one after
-//! the other, and writes down what is known of the cached ones now and then. It sees to it that pinned images stay.
+//! the other. It sees to it that pinned images stay.
 //!
 //! Chunks come by the way of every download: from each location of the image until one gives the
 //! right bytes, verified, shared with whoever reads them meanwhile. A step fetches a bounded number of
@@ -46,7 +46,7 @@ pub struct Prefetcher {
     job: Option<Job>,
     /// Of the image that is tried again and again.
     attempts: Vec<(ImageId, u32)>,
-    next_save: Instant,
+    next_pinning: Instant,
     /// When the pinned sets are looked up.
     timetable: Timetable,
     /// The images in the queue, and since when they are seen there.
@@ -90,7 +90,7 @@ impl Prefetcher {
             fetched: 0,
             job: None,
             attempts: Vec::new(),
-            next_save: Instant::now(),
+            next_pinning: Instant::now(),
         }
     }
 
@@ -247,12 +247,10 @@ impl Prefetcher {
         Ok(pinned?)
     }
 
-    async fn save(&mut self) -> Result<(), StepError> {
-        self.next_save = Instant::now() + self.app.config.cache.accounts_interval;
-        let app = Arc::clone(&self.app);
-        let saved = tokio::task::spawn_blocking(move || app.data.cached.save()).await;
-        let saved = saved.unwrap_or_else(|died| Err(died.to_string()));
-        saved.map_err(StepError::CachedImages)
+    async fn save(&self) -> Result<(), StepError> {
+        cached::save(&self.app)
+            .await
+            .map_err(StepError::CachedImages)
     }
 }
 
@@ -312,14 +310,9 @@ impl Worker for Prefetcher {
     const NAME: &'static str = "prefetcher";
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        if Instant::now() >= self.next_save {
-            self.save().await?;
-            let pinned = self.pin().await;
-            if pinned.is_err() {
-                // At the next step, not after the interval.
-                self.next_save = Instant::now();
-            }
-            pinned?;
+        if Instant::now() >= self.next_pinning {
+            self.pin().await?;
+            self.next_pinning = Instant::now() + self.app.config.cache.accounts_interval;
         }
         if self.timetable.is_due(self.app.registry.clock()) {
             sets::follow(&self.app).await?;
@@ -333,7 +326,7 @@ impl Worker for Prefetcher {
 
     async fn wait(&mut self) {
         let pass = Instant::now() + self.timetable.rest(self.app.registry.clock());
-        drop(tokio::time::timeout_at(self.next_save.min(pass), self.woken()).await);
+        drop(tokio::time::timeout_at(self.next_pinning.min(pass), self.woken()).await);
     }
 
     async fn woken(&mut self) {
@@ -341,7 +334,7 @@ impl Worker for Prefetcher {
     }
 
     fn hurry(&mut self) {
-        self.next_save = Instant::now();
+        self.next_pinning = Instant::now();
         self.timetable.hurry();
     }
 

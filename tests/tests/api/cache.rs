@@ -656,6 +656,35 @@ async fn row_12_hits_cost_no_write_and_survive_a_restart() {
 }
 
 #[tokio::test]
+async fn hits_are_written_while_the_prefetcher_is_paused_and_then_survive_a_kill() {
+    let mut node = Setup::new()
+        .set("cache.accounts_interval", "50ms")
+        .start()
+        .await;
+    node.command(&["worker", "pause", "prefetcher"]).await;
+    node.worker("prefetcher", |it| it["activity"] == "paused")
+        .await;
+    let client = node.client();
+    let (id, _) = image(&client, 1, 70).await;
+    for _ in 0..3 {
+        client.download(&id).await.expect(200);
+    }
+    eventually("the file has them", async || {
+        let file = std::fs::read_to_string(node.data().join("CACHED-IMAGES")).ok()?;
+        file.contains("\"hits\":2").then_some(())
+    })
+    .await;
+    node.kill();
+    node.restart().await;
+    client.download(&id).await.expect(200);
+    eventually("they count on", async || {
+        row(&state(&client).await, "cached_images", &id)
+            .filter(|row| row["hits"].as_u64() >= Some(2))
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn row_13_equal_chunks_are_kept_and_fetched_once() {
     let node = Node::start().await;
     let client = node.client();

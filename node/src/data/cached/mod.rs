@@ -10,6 +10,7 @@
 mod contents;
 mod near;
 mod pins;
+mod saving;
 #[cfg(test)]
 mod tests;
 
@@ -30,6 +31,7 @@ pub use self::{
     contents::{CachedImage, Survey, forget, gone, survey, with_data},
     near::whole_near,
     pins::apply_pins,
+    saving::{keep_saved, save},
 };
 use crate::{config::CacheConfig, data_dir::replace};
 
@@ -121,7 +123,7 @@ impl Cached {
             images,
             queue,
             pinned,
-of_sets,
+            of_sets,
         } = kept.unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
                 tracing::warn!(path = %path.display(), %error, "hits and the queue of the cache begin anew");
@@ -130,7 +132,7 @@ of_sets,
                 images: BTreeMap::new(),
                 queue: Vec::new(),
                 pinned: Vec::new(),
-of_sets: Vec::new(),
+                of_sets: Vec::new(),
             }
         });
         let ids = queue.iter().filter_map(|id| id.parse().ok());
