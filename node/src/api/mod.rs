@@ -14,6 +14,7 @@ mod caller;
 mod chunks;
 mod cors;
 pub mod create_rate;
+mod deleted;
 pub mod error;
 mod framing;
 pub(crate) mod healthcheck;

@@ -13,7 +13,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::{
     api::{
-        actions, body, cache, chunks, error::ApiError, image_data, images, import, info,
+        actions, body, cache, chunks, deleted, error::ApiError, image_data, images, import, info,
         layers::Api, locations, members, metadefs, resumable, tags, tasks,
     },
     auth::Context,
@@ -36,6 +36,7 @@ pub(super) enum Resource<'p> {
     Deactivate(&'p str),
     Reactivate(&'p str),
     Restore(&'p str),
+    DeletedImages,
     Tag(&'p str, &'p str),
     Members(&'p str),
     Member(&'p str, &'p str),
@@ -101,6 +102,7 @@ routes! { path;
     "images/{id}/actions/reactivate" => ["images", id, "actions", "reactivate"]
         => Resource::Reactivate(id),
     "images/{id}/actions/restore" => ["images", id, "actions", "restore"] => Resource::Restore(id),
+    "deleted_images" => ["deleted_images"] => Resource::DeletedImages,
     "images/{id}/tags/{tag}" => ["images", id, "tags", tag] => Resource::Tag(id, tag),
     "images/{id}/members" => ["images", id, "members"] => Resource::Members(id),
     "images/{id}/members/{member}" => ["images", id, "members", member]
@@ -183,6 +185,7 @@ impl<'p> Resource<'p> {
             Self::Deactivate(_) => "/v2/images/{id}/actions/deactivate",
             Self::Reactivate(_) => "/v2/images/{id}/actions/reactivate",
             Self::Restore(_) => "/v2/images/{id}/actions/restore",
+            Self::DeletedImages => "/v2/deleted_images",
             Self::Tag(..) => "/v2/images/{id}/tags/{tag}",
             Self::Members(_) => "/v2/images/{id}/members",
             Self::Member(..) => "/v2/images/{id}/members/{member}",
@@ -257,6 +260,7 @@ impl<'p> Resource<'p> {
             | Self::CachedImage(id)
             | Self::QueuedImage(id) => id.parse().ok(),
             Self::Images
+            | Self::DeletedImages
             | Self::Schema(_)
             | Self::InfoImport
             | Self::InfoStores
@@ -299,6 +303,7 @@ impl<'p> Resource<'p> {
             | Self::CachePrune => "POST",
             Self::ImageTasks(_)
             | Self::Manifest(_)
+            | Self::DeletedImages
             | Self::Schema(_)
             | Self::InfoImport
             | Self::InfoStores
@@ -357,6 +362,7 @@ impl<'p> Resource<'p> {
             | Self::Deactivate(_)
             | Self::Reactivate(_)
             | Self::Restore(_)
+            | Self::DeletedImages
             | Self::TaskCancel(_)
             | Self::Tag(..)
             | Self::StoreImage(..)
@@ -470,6 +476,7 @@ async fn answer(
         (R::Upload(id, upload), GET | HEAD | PATCH | DELETE) => {
             Box::pin(resumable::call(app, &context, id, upload, request)).await
         }
+        (R::DeletedImages, GET) => Box::pin(deleted::list(app, caller, query)).await,
         (R::Manifest(id), GET) => Box::pin(chunks::manifest(app, caller, id, query)).await,
         (R::Delta(id), PUT) => Box::pin(chunks::delta(app, &context, id, request)).await,
         (R::Stage(id), PUT) => Box::pin(image_data::stage(app, caller, id, request)).await,

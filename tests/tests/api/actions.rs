@@ -94,6 +94,10 @@ async fn an_admin_restores_a_deleted_image_while_its_data_is_kept() {
     let second = owner.active(json!({}), "other").await;
     owner.remove(&second).await.expect(204);
 
+    owner.get("/v2/deleted_images").await.expect(403);
+    let listed = admin.get("/v2/deleted_images").await.expect(200).json();
+    assert_eq!(listed["images"][1]["id"], second);
+
     // Searches for orphans and a restart leave its data alone.
     node.stop().await;
     node.restart().await;

@@ -621,3 +621,34 @@ async fn a_deleted_image_is_restored_by_its_id_while_its_data_is_kept() {
     assert_eq!(told, json!([{"asked": id, "result": "restored"}]));
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
 }
+
+#[tokio::test]
+async fn deleted_images_that_can_be_restored_are_listed_with_when_they_go_for_good() {
+    let setup = Setup::new().set("workers.reaper.keep_deleted", "24h");
+    let setup = setup.set("limits.limit_param_default", 2);
+    let desk = Desk::of(setup.set("limits.api_limit_max", 2)).await;
+    let (client, mut ids) = (desk.node.client(), Vec::new());
+    for _ in 0..4 {
+        let id = client.active(json!({"name": "old"}), "data").await;
+        client.remove(&id).await.expect(204);
+        ids.push(id);
+    }
+    client.act(&ids.remove(1), "restore").await.expect(204);
+    let told = desk.told(&["image", "deleted"]).await;
+    let column = |key: &str| {
+        let images = told.as_array().unwrap().iter();
+        Vec::from_iter(images.map(|image| image[key].as_str().unwrap().to_owned()))
+    };
+    assert_eq!(column("id"), ids);
+    let (deleted, until) = (&column("deleted_at")[0], &column("kept_until")[0]);
+    assert!(
+        deleted[..10] < until[..10] && deleted[10..] == until[10..],
+        "{told}"
+    );
+    let table = desk.run(&["image", "deleted"]).await.stdout;
+    let row = table.lines().nth(1).unwrap_or_default();
+    assert!(
+        row.starts_with(&ids[0]) && row.contains("old") && row.ends_with(until),
+        "{table}"
+    );
+}

@@ -22,6 +22,7 @@ async fn a_wrong_method_is_405_and_names_the_right_ones() {
         ("/v2/images/{id}/members/p", &["GET", "PUT", "DELETE"]),
         ("/v2/images/{id}/actions/deactivate", &["POST"]),
         ("/v2/images/{id}/actions/reactivate", &["POST"]),
+        ("/v2/deleted_images", &["GET"]),
         ("/v2/schemas/image", &["GET"]),
         ("/v2/schemas/images", &["GET"]),
         ("/v2/schemas/member", &["GET"]),

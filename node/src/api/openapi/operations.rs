@@ -262,6 +262,18 @@ const OPERATIONS: &[Operation] = &[
     .gives(204, Nothing)
     .fails(&[400, 404]),
     op(
+        GET,
+        "deleted_images",
+        "List deleted images that can be brought back",
+        "context_is_admin",
+    )
+    .with(&[
+        Integer("limit", "Images of the page at most"),
+        Integer("marker", "Where the page begins, as the link to it says"),
+    ])
+    .gives(200, Json("deleted_images"))
+    .fails(&[400, 403]),
+    op(
         PUT,
         "images/{id}/tags/{tag}",
         "Tag an image",

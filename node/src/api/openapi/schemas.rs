@@ -27,6 +27,18 @@ pub(super) fn components(schemas: &Schemas) -> Value {
     all.into()
 }
 
+fn deleted_images() -> Value {
+    let image = json!({
+        "type": "object",
+        "required": ["id", "name", "owner", "size", "deleted_at", "kept_until"],
+    });
+    json!({
+        "type": "object",
+        "required": ["images"],
+        "properties": {"images": {"type": "array", "items": image}, "next": {"type": "string"}},
+    })
+}
+
 fn others() -> Value {
     let reference = |name: &str| json!({"$ref": format!("#/components/schemas/{name}")});
     let ids = json!({"type": "array", "items": {"type": "string", "format": "uuid"}});
@@ -191,6 +203,7 @@ fn others() -> Value {
         },
         "nodes": list(json!({"type": "string"})),
         "explained": explained(),
+        "deleted_images": deleted_images(),
         "pruned": {
             "type": "object",
             "required": ["total_files_pruned", "total_bytes_pruned"],

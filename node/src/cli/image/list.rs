@@ -1,9 +1,10 @@
-//! `glimpse image list`
+//! `glimpse image list` and `glimpse image deleted`
 
 use std::process::ExitCode;
 
 use clap::Args;
 use indicatif::BinaryBytes;
+use serde_json::Value;
 
 use crate::cli::{
     client::{Client, escape},
@@ -94,25 +95,29 @@ pub(super) async fn run(
 ) -> Result<ExitCode, Failure> {
     let most = filter.limit.unwrap_or(usize::MAX);
     let images = client.list(&filter.path(), "images", most).await?;
+    let keys = ["id", "name", "status", "visibility", "size"];
+    Ok(show(&images, &keys, output))
+}
+
+pub(super) async fn deleted(client: &Client, output: Output) -> Result<ExitCode, Failure> {
+    let path = format!("/v2/deleted_images?limit={PAGE}");
+    let images = client.list(&path, "images", usize::MAX).await?;
+    let keys = ["id", "name", "owner", "size", "deleted_at", "kept_until"];
+    Ok(show(&images, &keys, output))
+}
+
+/// A table has a column for each of the keys.
+fn show(images: &[Value], keys: &[&str], output: Output) -> ExitCode {
     if output == Output::Json {
-        return Ok(print_json(&images, 0));
+        return print_json(&images, 0);
     }
-    let mut rows = vec![
-        ["ID", "NAME", "STATUS", "VISIBILITY", "SIZE"]
-            .map(str::to_owned)
-            .to_vec(),
-    ];
-    for image in &images {
-        let text = |key: &str| image[key].as_str().unwrap_or("-").to_owned();
-        let size = image["size"].as_u64();
-        let size = size.map_or("-".to_owned(), |size| BinaryBytes(size).to_string());
-        rows.push(vec![
-            text("id"),
-            text("name"),
-            text("status"),
-            text("visibility"),
-            size,
-        ]);
+    let mut rows = vec![Vec::from_iter(keys.iter().map(|key| key.to_uppercase()))];
+    for image in images {
+        let cell = |key: &&str| match image[*key].as_u64() {
+            Some(size) => BinaryBytes(size).to_string(),
+            None => image[*key].as_str().unwrap_or("-").to_owned(),
+        };
+        rows.push(keys.iter().map(cell).collect());
     }
-    Ok(print(columns(&rows).as_bytes(), 0))
+    print(columns(&rows).as_bytes(), 0)
 }

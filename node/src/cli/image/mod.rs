@@ -55,9 +55,11 @@ enum Task {
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<String>,
     },
+    /// List deleted images that `restore` can bring back, and until when; for admins
+    Deleted,
     /// Bring deleted images back while their data is kept (workers.reaper.keep_deleted); for admins
     Restore {
-        /// Their ids: a deleted image is not found by its name
+        /// Their ids, as `deleted` lists them
         #[arg(required = true, value_name = "ID")]
         images: Vec<String>,
     },
@@ -77,6 +79,7 @@ pub(super) fn run(command: &ImageCommand) -> ExitCode {
             client.change(Method::DELETE, &path, None).await.map(drop)
         })
         .await),
+        Task::Deleted => list::deleted(client, output).await,
         Task::Restore { images } => Ok(each(images, "restored", output, async |image| {
             let id: ImageId = image.parse().map_err(|_| "not an id".to_owned())?;
             let path = format!("/v2/images/{id}/actions/restore");
