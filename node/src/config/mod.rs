@@ -10,6 +10,7 @@ mod key_manager;
 mod keystone;
 mod listener;
 mod live;
+mod pinned_sets;
 mod remote;
 mod schedule;
 mod schema;

@@ -24,6 +24,7 @@ impl Config {
         self.check_keystone(&mut found);
         self.check_key_manager(&mut found);
         self.check_upkeep(&mut found);
+        self.check_pinned_sets(&mut found);
         self.check_unbuilt(&mut found);
         self.check_cluster(&mut found);
         self.check_stores(&mut found);

@@ -100,6 +100,7 @@ impl Config {
         self.warn_of_key_manager(&mut found);
         self.warn_of_no_effect(&mut found);
         self.warn_of_slips(&mut found);
+        self.warn_of_pinned_sets(&mut found);
         found
     }
 

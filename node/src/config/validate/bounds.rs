@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{
-    api::list_query,
-    config::{Config, Problem, values::show_size},
-};
+use crate::config::{Config, Problem, values::show_size};
 
 /// Nodes that work say so every 100 ms.
 const LEAST_PEER_TIMEOUT: Duration = Duration::from_millis(300);
@@ -139,12 +136,6 @@ impl Config {
             if size < least {
                 let least = show_size(least);
                 found.push(Problem::new(key, format!("must be at least {least}")));
-            }
-        }
-        for set in &self.workers.prefetcher.pinned_sets {
-            if let Err(error) = list_query::of_set(set, limits) {
-                let message = format!("{set:?}: {error}");
-                found.push(Problem::new("workers.prefetcher.pinned_sets", message));
             }
         }
         // Their places are made at the start.
