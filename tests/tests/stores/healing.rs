@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::{
     place::{Place, variable},
-    rig::{MIB, large, setup, small, to},
+    rig::{A_PART, MIB, begin, large, setup, small, to},
 };
 
 /// Whether a whole audit, begun now, finds each of so many copies sound.
@@ -62,6 +62,27 @@ async fn becomes_sound(nodes: &[Node], copies: u64) {
     .await;
 }
 
+/// Deletes an image and pauses the reaper. On each server its object comes back as an orphan, and a kill leaves half an
+/// upload. Gives the ids of those uploads.
+async fn leave_behind(node: &mut Node, places: &[Place], id: &str) -> Vec<String> {
+    join_all(places.iter().map(|place| place.copy(id, "aside"))).await;
+    node.client().remove(id).await.expect(204);
+    join_all(places.iter().map(|place| place.has(id, false))).await;
+    node.command(&["worker", "pause", "reaper"]).await;
+    let data = large();
+    let uploads = join_all(places.iter().map(async |place| {
+        let upload = begin(node, place.kind, &data, A_PART).await;
+        place.has(&upload.0, true).await;
+        place.copy("aside", id).await;
+        place.remove("aside").await;
+        upload
+    }))
+    .await;
+    node.kill();
+    node.restart().await;
+    uploads.into_iter().map(|(id, _)| id).collect()
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
@@ -72,6 +93,8 @@ async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
         setup(&places)
             .set("placement", toml::Value::try_from(&rules).unwrap())
             .set("registry.election_ticks", 30)
+            // What a killed node was receiving waits for it.
+            .set("limits.upload_lease", "15s")
             .set("workers.duty_lease", "4s")
             .set("workers.quarantine", "1s")
             .set("workers.reaper.sweep_interval", "2s")
@@ -97,10 +120,11 @@ async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
             data,
         ));
     }
-    let deleted = nodes[0].client().created(json!({})).await;
-    nodes[0].client().remove(&deleted).await.expect(204);
+    let deleted = nodes[0].client().active(json!({}), small()).await;
     kill_at_random(&mut nodes, 2).await;
-    becomes_sound(&nodes, 4 * 5).await;
+    becomes_sound(&nodes, 4 * 6).await;
+    let mut leftovers = leave_behind(&mut nodes[0], &places, &deleted).await;
+    leftovers.push(deleted.clone());
 
     // Each of four images keeps one copy, each in another store, and has a lost, a cut and a rotten one.
     let spoiled = |number: usize, store: usize| {
@@ -139,13 +163,18 @@ async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
     }
     assert_eq!(found, 4 * 3);
 
-    nodes[0].command(&["worker", "resume", "replicator"]).await;
+    for worker in ["replicator", "reaper"] {
+        nodes[0].command(&["worker", "resume", worker]).await;
+    }
     kill_at_random(&mut nodes, 4).await;
     becomes_sound(&nodes, 4 * 5).await;
     eventually("the orphan is gone", async || {
         (!orphan.exists()).then_some(())
     })
     .await;
+    for id in &leftovers {
+        join_all(places.iter().map(|place| place.has(id, false))).await;
+    }
     for (id, data) in &images {
         assert!(nodes[2].client().download(id).await.expect(200).body == *data);
         nodes[2].client().remove(id).await.expect(204);

@@ -6,11 +6,8 @@ use serde_json::json;
 
 use crate::{
     place::Place,
-    rig::{MIB, begin, chill, finish, large, serves, setup, small, to},
+    rig::{A_PART, begin, chill, finish, large, serves, setup, small, to},
 };
-
-/// Bytes after which each store has been sent a part.
-const A_PART: usize = 8 * MIB;
 
 /// A node that searches its stores all the time, and spares no orphan.
 async fn sweeping(places: &[Place]) -> Node {

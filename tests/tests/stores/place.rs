@@ -199,6 +199,25 @@ impl Place {
         }
     }
 
+    /// Copies an object of one part with its metadata, and so with the mark of who has put it.
+    pub async fn copy(&self, from: &str, to: &str) {
+        let [source, path] = [from, to].map(|object| format!("{}/{object}", self.name));
+        match &self.server {
+            Server::Rbd => {
+                tool(&format!("rbd cp {source} {path}")).await;
+                self.seal(to).await;
+            }
+            Server::S3 => {
+                ask_s3(&format!("-X PUT -H x-amz-copy-source:{source}"), &path).await;
+            }
+            Server::Swift(account) => {
+                let from = account.with("x-copy-from", &source);
+                let put = from.call("PUT", &format!("/{path}"));
+                put.header("content-length", "0").send().await.expect(201);
+            }
+        }
+    }
+
     /// Removes an object of one part as an operator would.
     pub async fn remove(&self, object: &str) {
         let path = format!("{}/{object}", self.name);

@@ -8,6 +8,9 @@ use crate::place::Place;
 
 pub const MIB: usize = 1 << 20;
 
+/// Bytes after which each store has been sent a part.
+pub const A_PART: usize = 8 * MIB;
+
 /// Data that is one object everywhere, and that no cache has seen.
 pub fn small() -> Bytes {
     random_bytes(70_001, rand::random())
