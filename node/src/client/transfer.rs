@@ -68,7 +68,8 @@ impl Broken {
 /// The attempts of one transfer.
 pub(crate) struct Attempts {
     patience: Duration,
-    moved: Instant,
+    /// The first failure since something came through. A request may run for hours before it is cut.
+    failing_since: Option<Instant>,
     pause: Duration,
 }
 
@@ -77,20 +78,21 @@ impl Attempts {
     pub(crate) fn within(patience: Duration) -> Self {
         Self {
             patience,
-            moved: Instant::now(),
+            failing_since: None,
             pause: FIRST_PAUSE,
         }
     }
 
     /// Something came through.
     pub(crate) fn moved(&mut self) {
-        self.moved = Instant::now();
+        self.failing_since = None;
         self.pause = FIRST_PAUSE;
     }
 
     /// Waits before the next attempt, or gives it back where there is none.
     pub(crate) async fn again(&mut self, broken: Broken) -> Result<(), Broken> {
-        let goes_on = self.moved.elapsed() + self.pause < self.patience;
+        let since = self.failing_since.get_or_insert_with(Instant::now);
+        let goes_on = since.elapsed() + self.pause < self.patience;
         if matches!(broken, Broken::Refused(_)) || !goes_on {
             return Err(broken);
         }

@@ -19,8 +19,7 @@ pub(crate) struct Manner {
 pub(crate) struct Tries {
     manner: Manner,
     subject: String,
-    /// `None`: nothing has failed since it got further.
-    attempts: Option<Attempts>,
+    attempts: Attempts,
     furthest: u64,
     told: String,
 }
@@ -30,7 +29,7 @@ impl Tries {
         Self {
             manner,
             subject,
-            attempts: None,
+            attempts: Attempts::within(manner.retry_for),
             furthest: 0,
             told: String::new(),
         }
@@ -40,7 +39,8 @@ impl Tries {
     /// would go on for ever.
     pub(super) fn reached(&mut self, at: u64) {
         if at > self.furthest {
-            (self.furthest, self.attempts) = (at, None);
+            self.furthest = at;
+            self.attempts.moved();
         }
     }
 
@@ -49,9 +49,6 @@ impl Tries {
         let Manner {
             retry_for, tell, ..
         } = self.manner;
-        let attempts = self
-            .attempts
-            .get_or_insert_with(|| Attempts::within(retry_for));
         if let Broken::Cut(cause) = &broken
             && !retry_for.is_zero()
             && *cause != self.told
@@ -60,7 +57,7 @@ impl Tries {
             tell(&format!("{subject}: {cause}; trying again for {seconds} s"));
             self.told.clone_from(cause);
         }
-        attempts.again(broken).await
+        self.attempts.again(broken).await
     }
 }
 
