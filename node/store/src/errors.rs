@@ -106,6 +106,12 @@ impl StoreError {
     }
 }
 
+/// Whether a read of a file that is open has failed for a bad sector, or for a checksum of the file system.
+pub(crate) fn is_of_the_medium(error: &io::Error) -> bool {
+    let errno = Errno::from_io_error(error);
+    matches!(errno, Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

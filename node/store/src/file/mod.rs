@@ -204,7 +204,13 @@ impl Store for FileStore {
                 }
                 let len = usize::try_from(left).unwrap_or(PIECE).min(PIECE);
                 let start = rest.start;
-                let piece = calls.run(move || file.read_at(start, len)).await?;
+                let read = move || match file.read_at(start, len) {
+                    Err(error) if crate::errors::is_of_the_medium(&error) => Ok(Err(error)),
+                    read => read.map(Ok),
+                };
+                let piece = calls.run(read).await?.map_err(|error| {
+                    StoreError::Damaged(format!("the disk does not give byte {start} on: {error}"))
+                })?;
                 if piece.len() < len {
                     let end = start.saturating_add(piece.len() as u64);
                     return Err(StoreError::short(end, rest.end));

@@ -529,6 +529,19 @@ fn a_directory_that_may_not_be_written_denies() {
     assert!(matches!(denied, Err(StoreError::Denied(_))), "{denied:?}");
 }
 
+#[tokio::test]
+async fn a_bad_sector_is_damage_of_that_object_and_no_outage() {
+    let disk = SimDisk::new();
+    let store = FileStore::with_disk(Config::new("/images"), Arc::new(disk.clone()));
+    let mut writer = store.put("key", None).await.unwrap();
+    writer.write(vec![1; 100].into()).await.unwrap();
+    let url = writer.finish().await.unwrap().url;
+    disk.spoil_sector(50);
+    let read = async |range| store.get(&url, range).await.unwrap().next().await.unwrap();
+    assert_eq!(read(0..50).await.unwrap().len(), 50);
+    assert!(matches!(read(0..100).await, Err(StoreError::Damaged(_))));
+}
+
 /// Cuts the power at random changes of a run of puts and deletes. Afterwards an object is absent
 /// or whole, present if its put was acknowledged, absent if its delete was.
 #[tokio::test]

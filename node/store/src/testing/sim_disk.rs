@@ -33,6 +33,8 @@ struct State {
     /// Bytes that fit.
     room: Option<u64>,
     without_locks: bool,
+    /// The byte of each file that cannot be read.
+    bad_sector: Option<usize>,
     /// Files that are locked by somebody else as soon as they are made.
     snatched: u32,
     /// Changes so far, and the one at which the power is cut.
@@ -79,6 +81,11 @@ impl SimDisk {
     /// Makes it a file system without locks.
     pub fn remove_locks(&self) {
         self.lock().without_locks = true;
+    }
+
+    /// Lets each read fail that includes the byte at that offset.
+    pub fn spoil_sector(&self, offset: usize) {
+        self.lock().bad_sector = Some(offset);
     }
 
     /// Lets a cleaner take the next `files` between their making and their lock.
@@ -335,6 +342,9 @@ impl File for SimFile {
         let data = &state.files[self.file].data;
         let from = to_size(offset)?.min(data.len());
         let to = from.saturating_add(len).min(data.len());
+        if state.bad_sector.is_some_and(|at| (from..to).contains(&at)) {
+            return Err(Errno::IO.into());
+        }
         Ok(Bytes::copy_from_slice(&data[from..to]))
     }
 
