@@ -78,7 +78,11 @@ pub(super) struct SoleData {
 
 impl fmt::Display for SoleData {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} images, such as {}", self.count, self.example)
+        match self.count {
+            1 => write!(f, "image {}", self.example),
+            // Two of each kind are asked for.
+            count => write!(f, "up to {count} images, such as {}", self.example),
+        }
     }
 }
 
@@ -115,7 +119,7 @@ fn held(view: &View, holders: &Holders) -> Result<Vec<Held>> {
             let locations = Vec::from_iter(image.copies());
             let may_be_here = locations.iter().any(|one| holders.may_be_here(one));
             let is_elsewhere = locations.iter().any(|one| holders.is_elsewhere(one));
-            if !may_be_here || is_elsewhere || image.is_deleted() {
+            if !may_be_here || is_elsewhere {
                 continue;
             }
             let place = |one: &Location| (one.store.clone(), one.holder().map(str::to_owned));

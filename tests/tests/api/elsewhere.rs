@@ -100,7 +100,7 @@ async fn a_node_is_not_removed_while_only_it_has_the_data_of_images() {
     let id = nodes[2].client().active(json!({}), "data").await;
     // Also where that node itself is asked.
     for asked in [&nodes[0], &nodes[2]] {
-        let told = format!("the data of 1 images, such as {id}");
+        let told = format!("the data of image {id}");
         // At first it may not reach the others.
         eventually("a refusal that says why", async || {
             let refused = asked.command(&["cluster", "remove", "node-2"]).await;
@@ -136,7 +136,7 @@ async fn who_replaces_a_node_is_told_what_only_that_one_had() {
     let join = ["cluster", "join", &member, "--replace"];
     let joined = another.prepare().command(&join).await;
     assert_eq!(joined.code, Some(0), "{}", joined.stderr);
-    let told = format!("the data of 1 images, such as {id}");
+    let told = format!("the data of image {id}");
     assert!(joined.stdout.contains(&told), "{}", joined.stdout);
 }
 
@@ -152,7 +152,7 @@ async fn what_a_node_has_from_the_time_when_it_was_alone_counts_as_its_own() {
     let second = join(second, &format!("one@{address}"), &[]).await;
     let refused = second.command(&["cluster", "remove", "one"]).await;
     assert_eq!(refused.code, Some(1));
-    let told = format!("only one has the data of 1 images, such as {id}");
+    let told = format!("only one has the data of image {id}");
     assert!(refused.stderr.contains(&told), "{}", refused.stderr);
     // The other one has nothing of it.
     let removed = first.command(&["cluster", "remove", "two"]).await;
