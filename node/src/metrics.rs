@@ -351,6 +351,10 @@ metrics! {
         "Stored copies that were defective at one look, and wait for the second";
     audit_defective: Gauge = "audit_defective_copies",
         "Stored copies that were missing, of the wrong size, corrupt or unreadable at two looks";
+    images_lost: Gauge = "images_lost",
+        "Images of which every copy is defective";
+    images_short: Gauge = "images_short_of_copies",
+        "Other images that have fewer sound copies than they are to have";
     audit_unchecked: Gauge = "audit_unchecked_copies",
         "Copies that the last pass left out: their store stayed away, or is not configured";
     audit_last_pass: Gauge = "audit_last_pass_timestamp_seconds",

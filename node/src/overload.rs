@@ -38,6 +38,8 @@ pub(crate) struct Overload {
     served: AtomicU64,
     /// Thousandths of requests and transfers that were in progress at once, lately.
     clients: AtomicU64,
+    /// Thousandths of their time for which the serving threads have worked, lately.
+    busy: AtomicU64,
 }
 
 impl Default for Overload {
@@ -49,6 +51,7 @@ impl Default for Overload {
             over: AtomicBool::new(false),
             served: AtomicU64::new(0),
             clients: AtomicU64::new(0),
+            busy: AtomicU64::new(0),
         }
     }
 }
@@ -88,6 +91,20 @@ impl Overload {
         clients / (clients + 1.0)
     }
 
+    /// The part of the serving threads' time that clients use, from 0 to 1. A slow download uses next to none.
+    pub(crate) fn crowding(&self) -> f64 {
+        let busy = self.busy.load(Ordering::Relaxed) as f64 / 1000.0;
+        // Workers and other nodes use these threads too. With its socket a request takes about twice its handler's time.
+        busy.min(2.0 * self.load())
+    }
+
+    /// Once for each look: the serving threads have worked for so much of their time. It is forgotten as clients are.
+    fn count_busy(&self, part: f64) {
+        let before = self.busy.load(Ordering::Relaxed);
+        let busy = (part.min(1.0) * 1000.0) as u64;
+        self.busy.store(busy.max(before * 2 / 3), Ordering::Relaxed);
+    }
+
     /// Once for each look. It rises at once, and is forgotten within a second or two.
     fn count_clients(&self, transfers: usize) {
         let requests = self.served.swap(0, Ordering::Relaxed) / LOOK_EVERY.as_millis() as u64;
@@ -118,7 +135,14 @@ impl Overload {
 /// Looks until `stopping`; what runs on after that is not refused.
 pub(crate) async fn watch(app: Arc<App>, stopping: CancellationToken) {
     let (overload, mut said) = (&app.overload, Sparse::new(SAY_EVERY));
+    let mut last = (Instant::now(), worked());
     loop {
+        let (then, before) = std::mem::replace(&mut last, (Instant::now(), worked()));
+        overload.count_busy(
+            last.1
+                .saturating_sub(before)
+                .div_duration_f64(then.elapsed().max(LOOK_EVERY)),
+        );
         let most = app.config.limits.max_lateness;
         let due = overload.begin + overload.look(overload.begin.elapsed(), most);
         overload.count_clients(app.upload_slots.running() + app.download_slots.running());
@@ -142,6 +166,14 @@ pub(crate) async fn watch(app: Arc<App>, stopping: CancellationToken) {
     }
 }
 
+/// How long a serving thread has worked so far, on the average.
+fn worked() -> Duration {
+    let runtime = tokio::runtime::Handle::current().metrics();
+    let threads = runtime.num_workers();
+    let all = (0..threads).map(|thread| runtime.worker_total_busy_duration(thread));
+    all.sum::<Duration>().div_f64(threads as f64)
+}
+
 /// Waits as long as a request whose first byte has just come. What was woken last runs next in tokio, and pushes the
 /// one before it to the end of the queue.
 async fn queue() {
@@ -159,6 +191,16 @@ mod tests {
 
     fn after(millis: u64) -> Duration {
         Duration::from_millis(millis)
+    }
+
+    #[test]
+    fn only_clients_who_use_the_threads_crowd_workers_out() {
+        for (transfers, busy, crowding) in [(0, 0.9, 0.0), (50, 0.01, 0.01), (1, 0.4, 0.4)] {
+            let overload = Overload::default();
+            overload.count_clients(transfers);
+            overload.count_busy(busy);
+            assert_eq!(overload.crowding(), crowding, "{transfers} {busy}");
+        }
     }
 
     #[test]

@@ -11,6 +11,7 @@ use crate::{
     cluster::UPKEEP,
     command::{Command, CopyCommand},
     image::{Image, Location},
+    status::Status,
 };
 
 /// What the keys begin with that are the service's own.
@@ -140,6 +141,12 @@ impl Image {
         }
         locations.extend(Location::of_copies(new.as_slice()));
         locations
+    }
+
+    /// Whether workers may touch its copies: it has its data, is not deleted, and no task works on it.
+    pub fn is_at_rest(&self) -> bool {
+        matches!(self.status, Status::Active | Status::Deactivated)
+            && self.import.as_ref().is_none_or(|it| it.task.is_none())
     }
 
     /// Whether it has copies, and each is known to be defective.

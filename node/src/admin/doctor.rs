@@ -17,7 +17,8 @@ use crate::{
     config::Problem,
     readiness::Found,
     workers::{
-        self, Finding, Report, StepError, Worker as _, notes, purger::Purger, updater::Updater,
+        self, Finding, Report, StepError, Worker as _, notes, purger::Purger,
+        store_auditor::StoreAuditor, updater::Updater,
     },
 };
 
@@ -40,6 +41,9 @@ const CHECKS: &[(&str, Examine)] = &[
     }),
     ("registry", |admin| {
         Box::pin(async { Ok(workers::registry_auditor::examine(&admin.app).await?) })
+    }),
+    ("audit", |admin| {
+        Box::pin(async { Ok(found_by(admin, &[StoreAuditor::NAME])) })
     }),
     ("upkeep", |admin| Box::pin(async { Ok(upkeep(admin)) })),
     ("objects", |admin| {
@@ -129,8 +133,14 @@ async fn node(admin: &Admin) -> Examined {
 
 /// Records and keys that the updater and the purger have not been able to see to yet.
 fn upkeep(admin: &Admin) -> Vec<Finding> {
-    let workers = admin.workers.iter();
-    let those = workers.filter(|worker| [Updater::NAME, Purger::NAME].contains(&worker.name));
+    found_by(admin, &[Updater::NAME, Purger::NAME])
+}
+
+fn found_by(admin: &Admin, names: &[&str]) -> Vec<Finding> {
+    let those = admin
+        .workers
+        .iter()
+        .filter(|worker| names.contains(&worker.name));
     those.flat_map(|it| it.status().report.findings).collect()
 }
 

@@ -2,12 +2,15 @@
 
 use std::sync::Arc;
 
-use glimpse_registry::{Error, image::Location};
+use glimpse_registry::{
+    Error,
+    image::{Image, Location},
+};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     app::App,
-    workers::{Worker as _, holdings::Holdings, notes, replicator::Replicator},
+    workers::{Worker as _, holdings::Holdings, notes, replicator::Replicator, roster::spooled_at},
 };
 
 /// Images that are read at a time.
@@ -45,7 +48,19 @@ async fn count(holdings: &Holdings, node: &str) -> Result<Left, Error> {
     let is_held_back = notes::is_paused(registry, Replicator::NAME)
         || notes::settings(registry, Replicator::NAME).dry_run;
     for page in view.pages(PAGE) {
-        for image in page?.iter().filter(|image| !image.is_deleted()) {
+        // Copies of deleted images are not moved. One that can be restored must not leave with its only one.
+        let stays = |node: &str| {
+            roster
+                .member(node)
+                .is_some_and(|it| !it.is_absent && !it.is_draining)
+        };
+        let is_elsewhere = |copy: Location| {
+            let is_reached = !roster.has_parts(&copy.store) || copy.holder().is_some_and(stays);
+            is_reached && !may_be_here(&copy) && copy.defect().is_none()
+        };
+        let matters =
+            |image: &&Arc<Image>| !image.is_deleted() || !image.copies().any(is_elsewhere);
+        for image in page?.iter().filter(matters) {
             let Some(Location { store, .. }) = image.copies().find(may_be_here) else {
                 continue;
             };
@@ -69,16 +84,25 @@ async fn count(holdings: &Holdings, node: &str) -> Result<Left, Error> {
                 left.obstacle = Some(format!(
                     "it has not said that its directory of store {store} is there"
                 ));
+            } else if image.is_deleted() {
+                left.obstacle = Some(format!(
+                    "image {id} is deleted and kept here only: `glimpse image restore` has it moved, or its time ends"
+                ));
             } else if image.is_lost() {
                 left.obstacle = Some(format!("image {id} has no sound copy"));
             } else if takers < wanted {
                 let why = format!(
-                    "image {id} needs {wanted} nodes in store {store}, and {takers} are left"
+                    "image {id} needs {wanted} nodes in store {store}, and {takers} are left: add a node, or lower `copies`"
                 );
                 left.obstacle = Some(why);
             }
         }
         tokio::task::yield_now().await;
+    }
+    if let Some(member) = roster.member(node).filter(|_| left.images == 0) {
+        left.images = spooled_at(&view, member.raft_id)? as u64;
+        left.obstacle = Some("they are in its spool (workers.replicator.keep_spooled)".to_owned())
+            .filter(|_| left.images > 0);
     }
     Ok(left)
 }

@@ -20,6 +20,8 @@ use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
+use crate::workers::Unbroken;
+
 /// One place in so many goes to another class than the first that waits.
 const OTHERS: usize = 8;
 
@@ -112,8 +114,8 @@ type Clients = Turns<Option<IpAddr>, Waiting>;
 type Waiting = VecDeque<oneshot::Sender<Place>>;
 
 /// One place, given back when dropped.
-#[derive(Debug)]
-pub struct Place(Option<Arc<Places>>);
+#[derive(Debug, Default)]
+pub struct Place(Option<Arc<Places>>, Unbroken);
 
 impl Places {
     /// So many at most.
@@ -138,11 +140,12 @@ impl Places {
 
     /// Waits for one.
     pub async fn take(self: &Arc<Self>, reader: &Reader) -> Place {
+        let unbroken = Unbroken::new();
         let place = {
             let mut state = self.state.lock();
             if state.taken < state.pace.places && state.is_idle() {
                 state.taken += 1;
-                return Place(Some(Arc::clone(self)));
+                return Place(Some(Arc::clone(self)), unbroken);
             }
             let (sender, place) = oneshot::channel();
             let projects = &mut state.waiting[reader.class as usize];
@@ -151,7 +154,9 @@ impl Places {
             place
         };
         // Who waits stands there until he gets one.
-        place.await.unwrap_or(Place(None))
+        let mut place = place.await.unwrap_or_default();
+        place.1 = unbroken;
+        place
     }
 
     /// Notes how long a read took; `None`: the store could not be reached, or took too long.
@@ -202,7 +207,7 @@ impl Places {
                 state.taken += 1;
                 next
             };
-            if let Err(mut place) = next.send(Place(Some(Arc::clone(self)))) {
+            if let Err(mut place) = next.send(Place(Some(Arc::clone(self)), Unbroken::default())) {
                 // He waits no more. Not by dropping it, which would come back here.
                 place.0 = None;
                 self.state.lock().taken -= 1;

@@ -31,7 +31,7 @@ use super::{
     outages::{Asked, Outages},
     places::{Class, Reader},
 };
-use crate::{app::App, cluster::Peer, outbound::shown};
+use crate::{app::App, cluster::Peer, outbound::shown, workers::holdings::Doubt};
 
 /// One chunk at its offset.
 pub struct ChunkSource {
@@ -247,6 +247,9 @@ impl ChunkSource {
         if let Some((outages, asked)) = outages.filter(|_| !is_strained) {
             outages.note(&asked, read.as_ref().err());
         }
+        if matches!(read, Err(StoreError::NotFound | StoreError::Damaged(_))) {
+            self.doubt(place);
+        }
         let bytes = read.map_err(|error| {
             if self.to_say("reading failed") {
                 tracing::warn!(
@@ -308,10 +311,22 @@ impl ChunkSource {
             return;
         }
         damaged.push(last);
+        self.last().into_iter().for_each(|place| self.doubt(place));
         if let Some((outages, asked)) = self.last().and_then(|place| self.outages(place)) {
             let error = StoreError::Damaged("it is not the image's data".to_owned());
             outages.note(&asked, Some(&error));
         }
+    }
+
+    /// Tells the auditor, which else comes by in weeks.
+    fn doubt(&self, place: &Place) {
+        let doubt = Doubt {
+            image: self.locations.image,
+            store: place.name.clone(),
+            holder: None,
+        };
+        let most = self.app.config.workers.store_auditor.max_findings;
+        self.app.data.tidings.doubt(doubt, most);
     }
 
     fn to_say(&self, what: &'static str) -> bool {

@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 use glimpse_registry::image::Timestamp;
 use tokio::time::Instant;
 
-use super::{Pace, Progress, Report, StepError, Work, Worker};
+use super::{Pace, Progress, Report, StepError, Work, Worker, breaks};
 use crate::{app::App, config::CacheConfig};
 
 /// The shortest pause; what is due after it is audited in one go.
@@ -54,7 +54,7 @@ impl CacheAuditor {
         let cache = Arc::clone(&self.app.cache);
         let first = self.walk.next;
         let most = self.rate as f64 * PAUSE.as_secs_f64();
-        let audited = tokio::task::spawn_blocking(move || {
+        let audited = breaks::compute(move || {
             let (mut done, mut bytes) = (0, 0);
             while done < due.min(PLACES) && (bytes as f64) < most {
                 bytes += u64::from(cache.audit(first + done));

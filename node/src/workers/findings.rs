@@ -20,6 +20,11 @@ pub struct Finding {
 }
 
 impl Finding {
+    /// The subject of one that is about an image's copies in a store.
+    pub(super) fn of_copy(image: impl std::fmt::Display, store: &str) -> String {
+        format!("image {image} in store {store}")
+    }
+
     /// From its three parts.
     pub fn new(
         subject: impl Into<String>,

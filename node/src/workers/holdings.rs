@@ -51,6 +51,8 @@ pub(crate) trait Machine: Send + Sync {
     fn name(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>>;
     /// The image's manifest, from wherever it can be had; where its record names none yet, it does afterwards.
     async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, String>;
+    /// The same if this node has it.
+    async fn held_manifest(&self, image: &Image) -> Option<Manifest>;
     /// A chunk from the cache of this node or of one of these; not verified.
     async fn cached(&self, name: ChunkName, length: u32, nodes: &[u64]) -> Option<Vec<Bytes>>;
     /// What tells this node's directories of a store from all others; nothing while one of them is not there.
@@ -66,11 +68,34 @@ pub(crate) struct Tidings {
     pub(super) silences: Mutex<BTreeMap<u64, Silence>>,
     /// Objects on this node's disks that are no copy which their image's record names: URLs by image and store.
     pub(super) strays: Mutex<BTreeMap<(ImageId, String), String>>,
+    /// The auditor looks at them out of turn.
+    pub(super) doubts: Mutex<BTreeSet<Doubt>>,
+    /// Images that may be in this node's spool, and when each last needed that.
+    pub(super) spooled: Mutex<BTreeMap<ImageId, Instant>>,
+    /// Stores that had no room for a copy, and when.
+    pub(super) full: Mutex<BTreeMap<String, Instant>>,
     /// Stores in which too much looks orphaned, and when an operator has confirmed that it is.
     pub(super) alarms: Mutex<BTreeMap<String, Option<Instant>>>,
 }
 
+/// A copy in which a reader has met a defect.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Doubt {
+    pub(crate) image: ImageId,
+    pub(crate) store: String,
+    /// `None`: it is not known which node has given it; this one, if it has a copy.
+    pub(crate) holder: Option<String>,
+}
+
 impl Tidings {
+    /// Where there are `most` already, that copy waits for a pass.
+    pub(crate) fn doubt(&self, doubt: Doubt, most: usize) {
+        let mut doubts = self.doubts.lock();
+        if doubts.len() < most {
+            doubts.insert(doubt);
+        }
+    }
+
     /// Lets the reaper remove what looks orphaned now, though it is too much. `false`: nothing is.
     pub(crate) fn confirm_orphans(&self) -> bool {
         let mut alarms = self.alarms.lock();

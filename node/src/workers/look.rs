@@ -9,7 +9,7 @@ use glimpse_registry::image::{Image, Location};
 use glimpse_store::{Pieces, Stat, Store, StoreError};
 use serde::{Deserialize, Serialize};
 
-use super::holdings::Holdings;
+use super::{breaks, holdings::Holdings};
 use crate::data::hashes::{Algorithm, Hashers};
 
 /// Chunks that are being named while the next one is read.
@@ -92,7 +92,10 @@ impl Look {
     /// Reads about so many bytes more; `None`: there are more still.
     pub(super) async fn advance(&mut self, holdings: &Holdings, slice: u64) -> Option<Seen> {
         let _turn = holdings.turn_at(&self.copy).await;
-        let read = self.read(holdings, slice.next_multiple_of(CHUNK_SIZE.into()));
+        let read = self.read(
+            holdings,
+            breaks::slice(slice).next_multiple_of(CHUNK_SIZE.into()),
+        );
         read.await.unwrap_or_else(|error| Some(failed(&error)))
     }
 
@@ -135,13 +138,9 @@ impl Look {
             self.reading = Some((stat, proof));
             return Ok(None);
         }
-        let wrong = proof.judge(&self.image).await?;
-        Ok(Some(wrong.map_or(Seen::Sound, |what| {
-            Seen::Defect(
-                Defect::Corrupt,
-                format!("its bytes do not agree with the image's {what}"),
-            )
-        })))
+        let wrong = proof.judge(holdings, &self.image).await?;
+        let corrupt = |words| Seen::Defect(Defect::Corrupt, words);
+        Ok(Some(wrong.map_or(Seen::Sound, corrupt)))
     }
 }
 
@@ -207,18 +206,38 @@ impl Proof {
     }
 
     /// What of all the bytes is otherwise than the record says.
-    async fn judge(self, image: &Image) -> Result<Option<&'static str>, StoreError> {
-        Ok(match self {
-            Self::Chunks(manifest) => {
-                let name = image.manifest.map(|reference| reference.name);
-                (name != Some(manifest.encode().0.0)).then_some("manifest")
+    async fn judge(self, holdings: &Holdings, image: &Image) -> Result<Option<String>, StoreError> {
+        let what = match self {
+            Self::Chunks(found) => {
+                if image.manifest.map(|reference| reference.name) == Some(found.encode().0.0) {
+                    return Ok(None);
+                }
+                let right = holdings.machine.held_manifest(image).await;
+                let chunks = right.and_then(|right| wrong_chunks(&found, &right));
+                chunks.unwrap_or_else(|| "manifest".to_owned())
             }
             Self::Hash(hashers, hash) => {
                 let digests = hashers.finish().await.map_err(StoreError::unavailable)?;
-                (!hash.eq_ignore_ascii_case(&digests.hash)).then_some("hash")
+                if hash.eq_ignore_ascii_case(&digests.hash) {
+                    return Ok(None);
+                }
+                "hash".to_owned()
             }
-        })
+        };
+        Ok(Some(format!(
+            "its bytes do not agree with the image's {what}"
+        )))
     }
+}
+
+fn wrong_chunks(found: &Manifest, right: &Manifest) -> Option<String> {
+    let count = found.chunk_count().min(right.chunk_count());
+    let mut wrong = (0..count).filter(|index| found.chunk(*index) != right.chunk(*index));
+    let offset = u64::from(wrong.next()?) * u64::from(CHUNK_SIZE);
+    let wrong = wrong.count() + 1;
+    Some(format!(
+        "manifest in {wrong} of {count} chunks, the first at byte {offset}"
+    ))
 }
 
 /// Pieces of any length, cut where chunks end.

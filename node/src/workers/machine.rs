@@ -13,7 +13,10 @@ use glimpse_store::{
 };
 use tokio::{task::spawn_blocking, time::timeout};
 
-use super::holdings::{Holdings, Machine};
+use super::{
+    breaks,
+    holdings::{Holdings, Machine},
+};
 use crate::{app::App, data::once};
 
 /// The spool's directory, below `node.data_dir`.
@@ -49,13 +52,21 @@ pub(crate) fn name_of(chunk: &[Bytes]) -> ChunkRef {
 #[async_trait]
 impl Machine for Arc<App> {
     fn name(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {
-        let naming = spawn_blocking(move || name_of(&chunk));
+        let naming = breaks::compute(move || name_of(&chunk));
         Box::pin(async { naming.await.map_err(StoreError::unavailable) })
     }
 
     async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, String> {
         let known = self.data.manifests.of(image, self).await;
         Ok(known.map_err(|error| error.to_string())?.manifest.clone())
+    }
+
+    async fn held_manifest(&self, image: &Image) -> Option<Manifest> {
+        let known = self
+            .data
+            .manifests
+            .get(image.manifest.as_ref()?, &self.manifests);
+        Some(known.await.ok()?.manifest.clone())
     }
 
     async fn cached(&self, name: ChunkName, length: u32, nodes: &[u64]) -> Option<Vec<Bytes>> {

@@ -5,6 +5,7 @@
 //! where its worker says that it may be. What would cost data if it were decided wrongly is decided by pure
 //! functions of facts (`decide.rs`).
 
+mod breaks;
 pub mod cache_auditor;
 pub mod cleaner;
 pub(crate) mod duty;
@@ -36,7 +37,11 @@ use std::{future::Future, sync::Arc};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use self::runner::{Conditions, backoff};
+pub(crate) use self::breaks::Unbroken;
+use self::{
+    breaks::Breaks,
+    runner::{Conditions, backoff},
+};
 pub use self::{
     findings::{Finding, Report},
     notes::Settings,
@@ -143,6 +148,7 @@ impl StepError {
 pub struct WorkersHandle {
     tasks: JoinSet<()>,
     controls: Vec<Arc<Control>>,
+    breaks: Arc<Breaks>,
 }
 
 impl WorkersHandle {
@@ -164,6 +170,10 @@ impl WorkersHandle {
         let control = Arc::new(Control::of(&worker));
         self.controls.push(Arc::clone(&control));
         let (app, shutdown) = (Arc::clone(app), shutdown.clone());
+        let breaks = match W::CAN_PAUSE {
+            true => Arc::clone(&self.breaks),
+            false => Arc::new(Breaks::none()),
+        };
         self.tasks.spawn(async move {
             let conditions = || Conditions {
                 is_paused: notes::is_paused(&app.registry, W::NAME),
@@ -171,7 +181,8 @@ impl WorkersHandle {
                 now: app.registry.clock(),
                 load: app.overload.load(),
             };
-            runner::run(worker, &app.config.workers, &control, conditions, &shutdown).await;
+            let config = &app.config.workers;
+            runner::run(worker, config, &control, conditions, &breaks, &shutdown).await;
         });
     }
 }
@@ -185,15 +196,19 @@ pub(crate) async fn simulate<W: Worker>(worker: W, holdings: Arc<holdings::Holdi
         ..Conditions::default()
     };
     let span = tracing::info_span!("node", raft_id = holdings.registry.node());
-    let running = runner::run(worker, &holdings.config, &control, conditions, &shutdown);
+    let (config, breaks) = (&holdings.config, Breaks::none());
+    let running = runner::run(worker, config, &control, conditions, &breaks, &shutdown);
     tracing::Instrument::instrument(running, span).await;
 }
 
 /// Starts every worker of the node; they end when `shutdown` is cancelled.
 pub fn spawn_all(app: &Arc<App>, shutdown: &CancellationToken) -> WorkersHandle {
+    let loaded = Arc::clone(app);
+    let crowding = move || loaded.overload.crowding();
     let mut handle = WorkersHandle {
         tasks: JoinSet::new(),
         controls: Vec::new(),
+        breaks: Arc::new(Breaks::new(&app.config.workers, crowding)),
     };
     for reaper in reaper::Reaper::all(app) {
         handle.spawn(reaper, app, shutdown);

@@ -33,6 +33,10 @@ struct Beat {
     time: Timestamp,
     /// By store of files, the ids of its directories.
     disks: BTreeMap<String, BTreeSet<String>>,
+    /// Those of them that have lately had no room for a copy.
+    full: BTreeSet<String>,
+    /// Images in its spool.
+    spooled: usize,
 }
 
 /// What another node said last, and how often this one has spoken since.
@@ -51,6 +55,8 @@ pub(crate) struct Member {
     pub(crate) is_draining: bool,
     /// By store of files, the ids of its directories, as far as it has told them.
     pub(crate) disks: BTreeMap<String, BTreeSet<String>>,
+    /// The stores in which it has no room.
+    pub(crate) full: BTreeSet<String>,
 }
 
 /// All of them. A node that is alone has none.
@@ -81,6 +87,11 @@ fn beat_of(view: &View, raft_id: u64) -> Result<Beat, Error> {
     Ok(beat.unwrap_or_default())
 }
 
+/// How many images that node had in its spool when it spoke last.
+pub(crate) fn spooled_at(view: &View, raft_id: u64) -> Result<usize, Error> {
+    Ok(beat_of(view, raft_id)?.spooled)
+}
+
 /// The share of the images that this one is in.
 pub(crate) fn share_of(image: ImageId) -> u8 {
     blake3::hash(&image.0).as_bytes()[0] % SHARES
@@ -105,7 +116,9 @@ impl Roster {
     ) -> Result<Self, Error> {
         let mut members = Vec::new();
         for node in view.cluster()?.live().filter(|_| me.is_some()) {
-            let Beat { time, disks } = beat_of(view, node.raft_id)?;
+            let Beat {
+                time, disks, full, ..
+            } = beat_of(view, node.raft_id)?;
             let silence = silences.get(&node.raft_id);
             members.push(Member {
                 raft_id: node.raft_id,
@@ -113,6 +126,7 @@ impl Roster {
                 is_absent: silence.is_some_and(|was| was.last == time && was.beats >= BEATS),
                 is_draining: view.note(&draining_key(node.raft_id))?.is_some(),
                 disks,
+                full,
             });
         }
         let me = me.map(str::to_owned);
@@ -193,11 +207,21 @@ impl Presence {
             }
         }
         disks.retain(|_, ids| !ids.is_empty());
-        let time = registry.time();
+        let full = {
+            let mut full = self.holdings.tidings.full.lock();
+            full.retain(|_, at| at.elapsed() < self.holdings.config.quarantine);
+            full.keys().cloned().collect()
+        };
+        let (time, spooled) = (registry.time(), self.holdings.tidings.spooled.lock().len());
         notes::write(
             registry,
             &presence_key(registry.node()),
-            &Beat { time, disks },
+            &Beat {
+                time,
+                disks,
+                full,
+                spooled,
+            },
         )
         .await
     }
@@ -257,10 +281,10 @@ impl Worker for Presence {
 pub(super) mod tests {
     use super::*;
 
-    /// As `me` sees nodes with a disk each. After a name: `?` absent, `<` draining, `=` on the shared disk, `!` without.
+    /// As `me` sees nodes with a disk each. After a name: `?` absent, `<` draining, `=` on the shared disk, `!` without, `#` full.
     pub(in crate::workers) fn roster(me: &str, nodes: &str) -> Roster {
         let member = |word: &str| {
-            let name = word.trim_end_matches(['?', '<', '=', '!']);
+            let name = word.trim_end_matches(['?', '<', '=', '!', '#']);
             let disk = if word.contains('=') { "shared" } else { name };
             let disks = ("local".to_owned(), [disk.to_owned()].into());
             Member {
@@ -269,6 +293,7 @@ pub(super) mod tests {
                 is_absent: word.contains('?'),
                 is_draining: word.contains('<'),
                 disks: BTreeMap::from_iter((!word.contains('!')).then_some(disks)),
+                full: BTreeSet::from_iter(word.contains('#').then(|| "local".to_owned())),
             }
         };
         Roster {

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Activity, Control, Progress, Settings, Status, StepError, Work, Worker, pace,
+    Activity, Control, Progress, Settings, Status, StepError, Work, Worker, breaks::Breaks, pace,
     retries::jittered, status::report_of,
 };
 use crate::config::WorkersConfig;
@@ -31,6 +31,7 @@ pub(super) async fn run<W: Worker>(
     config: &WorkersConfig,
     control: &Control,
     conditions: impl Fn() -> Conditions,
+    breaks: &Breaks,
     shutdown: &CancellationToken,
 ) {
     let mut hurried = control.hurried.subscribe();
@@ -45,7 +46,7 @@ pub(super) async fn run<W: Worker>(
             (pace, paid_at) = (wanted, Instant::now());
         }
         is_on_order |= *control.hurried.borrow();
-        let held = match W::CAN_PAUSE {
+        let hindrance = match W::CAN_PAUSE {
             true if found.is_paused => Some(Activity::Paused),
             true if !is_on_order && !pace.window.is_open(found.now) => {
                 Some(Activity::OutsideWindow)
@@ -53,7 +54,7 @@ pub(super) async fn run<W: Worker>(
             _ => None,
         };
         let look_again = Instant::now() + LOOK_EVERY;
-        if let Some(activity) = held {
+        if let Some(activity) = hindrance {
             control.status.lock().activity = activity;
             shutdown.run_until_cancelled(sleep_until(look_again)).await;
             continue;
@@ -69,9 +70,9 @@ pub(super) async fn run<W: Worker>(
         }
         control.status.lock().activity = Activity::Working;
         let begun = Instant::now();
-        let result = tokio::select! {
+        let (result, held) = tokio::select! {
             biased;
-            result = worker.step() => result,
+            stepped = breaks.between(worker.step()) => stepped,
             () = shutdown.cancelled(), if W::CAN_BE_BROKEN_OFF => break,
         };
         let work = match result {
@@ -83,7 +84,7 @@ pub(super) async fn run<W: Worker>(
         is_on_order &= matches!(result, Ok(Progress::Busy | Progress::Did(_)));
         // What must not be paused does not give way either.
         let load = if W::CAN_PAUSE { found.load } else { 0.0 };
-        let rest = pace::rest(begun.elapsed(), load, config);
+        let rest = pace::rest(begun.elapsed().saturating_sub(held), load, config);
         control.status.lock().report = report_of(&worker);
         let pause = note(&mut control.status.lock(), &result, rest, config);
         if let Err(error) = &result {
@@ -245,8 +246,8 @@ mod tests {
     ) -> Status {
         let (control, config) = (Control::of(&worker), WorkersConfig::default());
         control.hurried.send_replace(is_hurried);
-        let never = CancellationToken::new();
-        let running = run(worker, &config, &control, conditions, &never);
+        let (breaks, never) = (Breaks::none(), CancellationToken::new());
+        let running = run(worker, &config, &control, conditions, &breaks, &never);
         assert!(timeout(Duration::from_secs(20), running).await.is_err());
         control.status()
     }
@@ -293,8 +294,9 @@ mod tests {
                 sleep(Duration::from_millis(1)).await;
             }
         };
+        let breaks = Breaks::none();
         tokio::select! {
-            () = run(worker, &config, &control, loaded, &never) => {}
+            () = run(worker, &config, &control, loaded, &breaks, &never) => {}
             () = orders => {}
         }
         assert!(
@@ -382,7 +384,8 @@ mod tests {
         control.status.lock().failures_in_a_row = 31;
         let running = tokio::spawn({
             let (control, shutdown) = (Arc::clone(&control), shutdown.clone());
-            async move { run(worker, &config, &control, Conditions::default, &shutdown).await }
+            let (conditions, breaks) = (Conditions::default, Breaks::none());
+            async move { run(worker, &config, &control, conditions, &breaks, &shutdown).await }
         });
         for round in 1..=3u32 {
             tokio::time::timeout(Duration::from_secs(20), async {

@@ -21,6 +21,7 @@ pub(crate) fn brisk(setup: Setup) -> Setup {
         .set("workers.store_auditor.second_look", "50ms")
         .set("workers.store_auditor.checkpoint_interval", "50ms")
         .set("workers.replicator.poll", "50ms")
+        .set("workers.replicator.keep_spooled", "0s")
 }
 
 /// With `[[placement]]` rules.
@@ -45,6 +46,13 @@ async fn twice(node: &Node, data: &Bytes) -> (String, [PathBuf; 2]) {
 async fn shows(node: &Node, id: &str, field: &str, value: Value) {
     eventually(&format!("{field} of {id} is {value}"), async || {
         (node.client().show(id).await.expect(200).json()[field] == value).then_some(())
+    })
+    .await;
+}
+
+async fn counts(node: &Node, metric: &str, count: f64) {
+    eventually(&format!("{metric} is {count}"), async || {
+        (node.metric(metric).await == count).then_some(())
     })
     .await;
 }
@@ -112,6 +120,133 @@ async fn a_sole_copy_is_made_anew_from_the_cache() {
 }
 
 #[tokio::test]
+async fn a_download_that_meets_a_defect_has_it_healed_without_waiting_for_a_pass() {
+    let (node, data) = (two_stores().start().await, random_bytes(2 * MIB + 1, 4));
+    let (id, files) = twice(&node, &data).await;
+    rot(&files[0], MIB + 5);
+    assert!(node.client().download(&id).await.expect(200).body == data);
+    holds(&files[0], &data).await;
+    node.logs("in 1 of 3 chunks, the first at byte 1048576")
+        .await;
+    let audited = node.worker("store-auditor", |_| true).await;
+    assert_eq!(audited["report"]["passes"], 0);
+}
+
+#[tokio::test]
+async fn the_only_good_chunk_is_kept_though_it_lay_in_no_copy_and_nothing_was_marked() {
+    let node = two_stores().start().await;
+    order(&node, "worker pause replicator").await;
+    order(&node, "worker pause store-auditor").await;
+    let data = random_bytes(MIB + 1, 5);
+    let id = node.client().active(json!({}), data.clone()).await;
+    let files = [node.images(), node.folder().join("second")].map(|folder| folder.join(&id));
+    fs::write(&files[1], &data).unwrap();
+    rot(&files[0], 0);
+    rot(&files[1], MIB);
+    order(&node, "worker resume replicator").await;
+    holds(&files[1], &data).await;
+    order(&node, "worker resume store-auditor").await;
+    holds(&files[0], &data).await;
+}
+
+#[tokio::test]
+async fn a_delete_that_comes_late_and_takes_the_new_copy_loses_nothing_also_after_a_restart() {
+    let setup = brisk(Setup::new()).set("workers.replicator.keep_spooled", "1h");
+    let (mut node, data) = (setup.start().await, random_bytes(MIB + 1, 6));
+    let id = node.client().active(json!({}), data.clone()).await;
+    node.client().download(&id).await.expect(200);
+    let file = node.images().join(&id);
+    rot(&file, 0);
+    order(&node, "worker run store-auditor").await;
+    holds(&file, &data).await;
+    shows(&node, &id, "os_glance_data_error", Value::Null).await;
+
+    node.kill();
+    fs::remove_dir_all(node.data().join("cache")).unwrap();
+    node.restart().await;
+    let spools = |count| move |status: &Value| status["report"]["details"]["spooled"] == count;
+    node.worker("replicator", spools(1)).await;
+    fs::remove_file(&file).unwrap();
+    order(&node, "worker run store-scanner").await;
+    holds(&file, &data).await;
+
+    node.client().remove(&id).await.expect(204);
+    node.worker("replicator", spools(0)).await;
+    assert!(!node.data().join("spool").join(&id).exists());
+}
+
+#[tokio::test]
+async fn a_spooled_image_stays_while_no_copy_is_found_sound_and_while_it_has_chunks_that_none_has()
+{
+    let setup = brisk(Setup::new()).set("workers.store_auditor.interval", "0s");
+    let (mut node, data) = (setup.start().await, random_bytes(MIB + 1, 7));
+    let id = node.client().active(json!({}), data.clone()).await;
+    order(&node, "worker pause store-auditor").await;
+    node.kill();
+    let (file, spool) = (node.images().join(&id), node.data().join("spool"));
+    fs::create_dir(&spool).unwrap();
+    fs::write(spool.join(".glimpse-store"), "").unwrap();
+    let spooled = spool.join(&id);
+    fs::write(&spooled, &data).unwrap();
+    rot(&file, 0);
+    rot(&spooled, MIB);
+    node.restart().await;
+    node.logs("is not found sound").await;
+
+    order(&node, "worker resume store-auditor").await;
+    node.logs("no copy and no cache gives the chunk at byte 0")
+        .await;
+    rot(&spooled, MIB);
+    holds(&file, &data).await;
+    eventually("an empty spool", async || (!spooled.exists()).then_some(())).await;
+}
+
+#[tokio::test]
+async fn what_a_dry_auditor_finds_is_not_marked_and_what_waits_for_a_window_is_not_copied() {
+    let node = two_stores().start().await;
+    let (id, files) = twice(&node, &"data".into()).await;
+    order(&node, "worker set store-scanner dry_run=true").await;
+    fs::remove_file(&files[0]).unwrap();
+    order(&node, "worker run store-scanner").await;
+    node.worker("store-scanner", |status| status["report"]["found"] == 1)
+        .await;
+    assert_eq!(node.command(&["doctor", "copies"]).await.code, Some(0));
+
+    let never = ["worker", "set", "replicator", "window=0 0 29 2 *"];
+    assert_eq!(node.command(&never).await.code, Some(0));
+    node.worker("replicator", |status| {
+        status["activity"] == "outside_window"
+    })
+    .await;
+    order(&node, "worker set store-scanner dry_run=").await;
+    eventually("the copy is marked", async || {
+        let told = node.command(&["doctor", "copies"]).await;
+        told.stdout.contains(&id).then_some(())
+    })
+    .await;
+    assert!(!files[0].exists());
+    order(&node, "worker set replicator window=").await;
+    holds(&files[0], &"data".into()).await;
+}
+
+#[tokio::test]
+async fn a_lost_image_is_counted_and_its_wait_is_measured_until_it_is_deleted() {
+    let node = brisk(Setup::new()).start().await;
+    let id = node.client().active(json!({}), "data").await;
+    fs::remove_file(node.images().join(&id)).unwrap();
+    order(&node, "worker run store-scanner").await;
+    counts(&node, "images_lost", 1.0).await;
+    eventually("the backlog has an age", async || {
+        let age = node.metric_of("worker_backlog_age_seconds", &["replicator"]);
+        (age.await > 0.0).then_some(())
+    })
+    .await;
+    node.client().remove(&id).await.expect(204);
+    order(&node, "worker run replicator").await;
+    counts(&node, "images_lost", 0.0).await;
+}
+
+#[tokio::test]
 async fn an_image_without_a_sound_copy_tells_its_owner_and_keeps_what_is_left_until_one_is_put_back()
  {
     let node = brisk(Setup::trusted()).start().await;
@@ -152,8 +287,11 @@ async fn an_image_without_a_sound_copy_tells_its_owner_and_keeps_what_is_left_un
         doctor.stdout
     );
 
+    counts(&node, "images_lost", 1.0).await;
+
     fs::write(&file, &data).unwrap();
     order(&node, "worker run replicator").await;
+    counts(&node, "images_lost", 0.0).await;
     eventually("the mark is gone", async || {
         (!owner.show(&id).await.text().contains("os_glance")).then_some(())
     })
@@ -174,11 +312,13 @@ async fn rules_place_the_images_that_they_select_and_a_dry_run_only_says_so() {
     })
     .await;
     assert!(node.files_of("second").is_empty());
+    counts(&node, "images_short_of_copies", 1.0).await;
 
     order(&node, "worker set replicator dry_run=").await;
     shows(&node, &gold, "stores", json!("local,second")).await;
     assert_eq!(node.client().show(&plain).await.field("stores"), "local");
     assert_eq!(node.files_of("second").len(), 1);
+    counts(&node, "images_short_of_copies", 0.0).await;
 }
 
 #[tokio::test]

@@ -84,6 +84,23 @@ async fn a_node_is_destroyed_with_its_disk_and_replaced_and_no_image_is_ever_mis
     let images = upload(&nodes, 18).await;
     settled(&nodes, &images, 2).await;
 
+    // Without a leader no node answers, whatever the disks have.
+    eventually("the first node leads", async || {
+        nodes[0].command(&["cluster", "transfer", "node-0"]).await;
+        (cluster::leader(&nodes).await == 0).then_some(())
+    })
+    .await;
+    let (clients, read) = ([nodes[0].client(), nodes[1].client()], images.clone());
+    let (stop, mut stopped) = tokio::sync::oneshot::channel::<()>();
+    let reader = tokio::spawn(async move {
+        while stopped.try_recv().is_err() {
+            for client in &clients {
+                for (id, data) in &read {
+                    assert!(client.download(id).await.expect(200).body == *data);
+                }
+            }
+        }
+    });
     let mut destroyed = nodes.pop().unwrap();
     destroyed.kill();
     assert!(!held_by(&destroyed).is_empty());
@@ -99,6 +116,8 @@ async fn a_node_is_destroyed_with_its_disk_and_replaced_and_no_image_is_ever_mis
     .await;
     are_served(&nodes, &images).await;
     settled(&nodes, &images, 2).await;
+    stop.send(()).expect("a download has failed");
+    reader.await.unwrap();
 
     for (id, _) in &images {
         nodes[1].client().remove(id).await.expect(204);
@@ -120,6 +139,46 @@ async fn a_copy_that_rots_on_one_node_is_made_anew_from_another() {
         holds(&file, data).await;
     }
     settled(&nodes, &images, 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_whose_disk_is_full_is_passed_over() {
+    let setup = || {
+        twice(Setup::new())
+            .set("workers.absence", "4s")
+            .set("workers.quarantine", "1h")
+    };
+    let mut nodes = start_each(3, setup).await;
+    nodes[2].stop().await;
+    nodes[2].configure("node.keep_free", "1024TiB");
+    nodes[2].restart().await;
+    cluster::leader(&nodes).await;
+    let images = upload(&nodes[..2], 16).await;
+    settled(&nodes, &images, 2).await;
+    assert!(held_by(&nodes[2]).is_empty());
+    nodes[2].logs("node.keep_free").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drain_waits_for_a_deleted_image_that_could_be_restored_only_from_that_node() {
+    let setup = || brisk(patient(Setup::new())).set("workers.reaper.keep_deleted", "1h");
+    let nodes = start_each(2, setup).await;
+    let images = upload(&nodes[1..], 1).await;
+    let id = images[0].0.as_str();
+    nodes[1].client().remove(id).await.expect(204);
+    eventually("the drain says why it waits", async || {
+        let told = nodes[0]
+            .command(&["cluster", "drain", "node-1", "--no-wait"])
+            .await;
+        told.stdout
+            .contains("is deleted and kept here only")
+            .then_some(())
+    })
+    .await;
+    let restored = nodes[0].command(&["image", "restore", id]).await;
+    assert_eq!(restored.code, Some(0), "{}", restored.stderr);
+    nodes[1].keeps(0).await;
+    settled(&nodes[..1], &images, 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -45,7 +45,7 @@ impl Default for RegistryAuditorConfig {
         Self {
             interval: DAY,
             second_look: Duration::from_secs(600),
-            slice: 1024,
+            slice: 128,
             rows_per_second: 50_000,
             max_hold: Duration::from_secs(600),
             checkpoint_interval: Duration::from_secs(10),

@@ -18,6 +18,11 @@ pub struct WorkersConfig {
     /// Longest rest.
     #[serde(with = "values::duration")]
     pub max_rest: Duration,
+    /// While clients use up the processors, all workers together wait up to so many times as long as they compute.
+    pub break_under_load: u32,
+    /// Longest such wait.
+    #[serde(with = "values::duration")]
+    pub max_break: Duration,
     /// Pause after a failed step; doubled for each failure in a row,
     #[serde(with = "values::duration")]
     pub first_backoff: Duration,
@@ -63,6 +68,8 @@ impl Default for WorkersConfig {
             rest: 0,
             rest_under_load: 20,
             max_rest: Duration::from_secs(5),
+            break_under_load: 1000,
+            max_break: Duration::from_millis(250),
             first_backoff: Duration::from_secs(1),
             max_backoff: Duration::from_secs(60),
             quarantine_after: 10,
@@ -263,6 +270,9 @@ pub struct ReplicatorConfig {
     /// Bytes that are moved in one go.
     #[serde(with = "values::size")]
     pub slice: u64,
+    /// An image that was saved in the spool stays there so long after its copies were put right.
+    #[serde(with = "values::duration_or_zero")]
+    pub keep_spooled: Duration,
     /// It works only then.
     pub window: Window,
     /// So often it is kept how far a pass is.
@@ -279,6 +289,7 @@ impl Default for ReplicatorConfig {
             patience: Duration::from_secs(120),
             min_rate: 1 << 20,
             copies_per_second: 50,
+            keep_spooled: Duration::from_secs(3600),
             slice: 8 << 20,
             window: Window::default(),
             checkpoint_interval: Duration::from_secs(10),

@@ -261,6 +261,10 @@ impl Machine for Node {
         Ok(self.estate.lock().truths[&image.id].manifest.clone())
     }
 
+    async fn held_manifest(&self, _: &Image) -> Option<Manifest> {
+        None
+    }
+
     async fn cached(&self, name: ChunkName, _: u32, _: &[u64]) -> Option<Vec<Bytes>> {
         Some(vec![self.estate.lock().cached.get(&name.0)?.clone()])
     }

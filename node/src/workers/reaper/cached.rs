@@ -6,7 +6,10 @@
 use std::sync::Arc;
 
 use super::Reaper;
-use crate::{data::cached, workers::StepError};
+use crate::{
+    data::cached,
+    workers::{StepError, breaks},
+};
 
 impl Reaper {
     /// Frees the chunks of deleted images that no other one needs.
@@ -14,7 +17,7 @@ impl Reaper {
         let app = &self.app;
         let looking = Arc::clone(app);
         // Hundreds of records each time: not for the threads that serve.
-        let missing = tokio::task::spawn_blocking(move || {
+        let missing = breaks::compute(move || {
             // Before the registry is looked at, which then has all that are not gone.
             let accounts = looking.data.cached.accounts().into_iter();
             cached::gone(&looking.registry.read_local(), accounts.map(|(id, _)| id))

@@ -261,10 +261,7 @@ impl Collector {
                 false if is_held_back => ("deleted", "the reaper would remove it"),
                 false => break,
             };
-            let subject = format!(
-                "image {} in store {}",
-                pending.image_id, pending.location.store
-            );
+            let subject = Finding::of_copy(pending.image_id, &pending.location.store);
             report.findings.push(Finding::new(subject, wrong, remedy));
         }
         Ok(())

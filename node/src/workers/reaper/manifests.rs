@@ -14,6 +14,9 @@ use tokio::time::Instant;
 use super::Reaper;
 use crate::workers::StepError;
 
+/// Records that are read in one go: few, since clients wait for the thread meanwhile.
+const PAGE: usize = 64;
+
 impl Reaper {
     /// Removes bodies that nothing names.
     pub(super) async fn sweep_manifests(&mut self) -> Result<(), StepError> {
@@ -41,7 +44,7 @@ impl Reaper {
         }
         // Asked after the listing: what it shows as old was named by then, if ever.
         let view = self.app.registry.read().await?;
-        for images in view.pages(self.config.batch) {
+        for images in view.pages(PAGE) {
             for manifest in images?.iter().filter_map(|image| image.manifest) {
                 unnamed.remove(&ManifestName(manifest.name));
             }

@@ -11,7 +11,7 @@ use glimpse_registry::{
 };
 use tokio::{
     sync::oneshot,
-    task::{JoinHandle, spawn_blocking},
+    task::JoinHandle,
     time::{Instant, sleep_until, timeout},
 };
 
@@ -125,7 +125,7 @@ fn terms(app: &App) -> Terms {
 /// Looks at a slice. Gives the flaws, or else the look.
 async fn advance(app: &App, look: Look) -> Result<Result<Vec<Flaw>, Audit>, Error> {
     let (terms, rows) = (terms(app), app.config.workers.registry_auditor.slice);
-    let advanced = spawn_blocking(move || {
+    let advanced = super::breaks::compute(move || {
         let mut audit = match look {
             Look::Held(audit) => *audit,
             Look::At(view, bookmark) => {

@@ -29,7 +29,7 @@ pub(super) enum Done {
     Healed,
     /// A step on the way is taken, or the record has changed: the image is to be looked at again.
     Again,
-    /// It was not this node's.
+    /// The copies are as they were.
     Nothing,
 }
 
@@ -40,10 +40,14 @@ pub(super) enum Failure {
     Registry(#[from] Error),
     #[error(transparent)]
     Store(#[from] StoreError),
+    #[error("the spool: {0}")]
+    Spool(StoreError),
     #[error("{0}")]
     Manifest(String),
     #[error("no copy and no cache gives the chunk at byte {0}")]
     NoSource(u64),
+    #[error("no copy that counts as sound can be reached")]
+    NoCopy,
     #[error("the copy {0} is not found sound: {1}")]
     Unsound(String, String),
     #[error(
@@ -71,6 +75,7 @@ impl Act {
         self.named.health.check()?;
         match errand {
             Errand::Forget(copy) => self.record(Some(&copy), None, None).await,
+            Errand::Unspool => self.unspool().await,
             Errand::Claim(copy) => match self.named.own().stat(&copy.url).await {
                 Ok(_) => self
                     .adopt(Some(&copy), &copy.url)

@@ -6,7 +6,7 @@
 use glimpse_registry::image::{ImageId, Location};
 use glimpse_replication::planted::is_planted;
 
-use crate::workers::roster::Roster;
+use crate::workers::roster::{Member, Roster};
 
 /// What is known.
 pub(super) struct Facts<'a> {
@@ -19,7 +19,7 @@ pub(super) struct Facts<'a> {
     pub(super) wanted: Option<usize>,
     /// An object on this node's disk that is not among the copies.
     pub(super) stray: Option<Location>,
-    /// This node has the image in its spool.
+    /// This node may have the image in its spool.
     pub(super) is_spooled: bool,
 }
 
@@ -34,6 +34,8 @@ pub(super) enum Errand {
     Drop { own: Location, kept: Vec<Location> },
     /// Strike a copy from the record that has left the cluster with its node, or was counted twice.
     Forget(Location),
+    /// Remove it from this node's spool, if a copy is found sound.
+    Unspool,
 }
 
 /// `None`: nothing, or nothing yet.
@@ -102,7 +104,7 @@ fn among_parts(facts: &Facts) -> Option<Errand> {
     let is_recorded_right = mine.map_or(facts.stray.is_none(), |own| own.defect().is_none());
     let is_needed = copies.iter().any(|copy| copy.defect().is_some())
         && !holders.iter().any(|node| sound_at(node).is_some());
-    if is_needed && (!is_recorded_right || facts.is_spooled) {
+    if is_needed && (!is_recorded_right || facts.is_spooled && mine.is_none()) {
         return Some(Errand::Make(mine.cloned()));
     }
     let own = mine.or(facts.stray.as_ref())?.clone().exact();
@@ -140,6 +142,12 @@ pub(super) fn holders<'a>(facts: &'a Facts) -> Vec<&'a str> {
         return staying;
     }
     let mut best = roster.candidates(facts.image, facts.store);
+    // Who has no room comes last, and keeps what it has.
+    best.sort_by_key(|node| {
+        let has_it = |copy: &Location| copy.holder() == Some(node) && copy.defect().is_none();
+        let is_full = |one: &Member| one.full.contains(facts.store);
+        roster.member(node).is_some_and(is_full) && !facts.copies.iter().any(has_it)
+    });
     best.truncate(facts.wanted.unwrap_or(1));
     best
 }
@@ -171,6 +179,7 @@ mod tests {
             Errand::Make(None) => "makes".to_owned(),
             Errand::Make(Some(copy)) => format!("mends {}", name(copy)),
             Errand::Claim(_) => "claims".to_owned(),
+            Errand::Unspool => "unspools".to_owned(),
             Errand::Drop { kept, .. } => {
                 format!("drops for {}", String::from_iter(kept.iter().map(name)))
             }
@@ -178,8 +187,16 @@ mod tests {
         }
     }
 
+    /// What each node has of the image beside the recorded copies.
+    #[derive(Clone, Copy, PartialEq)]
+    enum Has {
+        Nothing,
+        Stray,
+        Spooled,
+    }
+
     /// What all nodes do with an image for which they rank as the alphabet has them, and that is `a`'s.
-    fn all_do(nodes: &str, copies: &str, wanted: Option<usize>, stray: bool) -> String {
+    fn all_do(nodes: &str, copies: &str, wanted: Option<usize>, has: Has) -> String {
         let all = roster("a", "a b c d");
         let mut images = (0_u128..).map(|number| ImageId(number.to_be_bytes()));
         let is_it =
@@ -192,8 +209,8 @@ mod tests {
                 store: "local",
                 copies: copies.split_whitespace().map(copy).collect(),
                 wanted,
-                stray: stray.then(|| copy(me)),
-                is_spooled: false,
+                stray: (has == Has::Stray).then(|| copy(me)),
+                is_spooled: has == Has::Spooled,
             });
             Some(format!("{me} {}", told(&errand?)))
         };
@@ -227,6 +244,12 @@ mod tests {
             ("a< b c",   "a*",      None,    "a mends a, b makes"),
             ("a< b",     "a b",     Some(2), ""),
             ("a<",       "a",       None,    ""),
+            // Without room, and with room again.
+            ("a# b c",   "a b",     Some(2), ""),
+            ("a# b c",   "b",       Some(2), "c makes"),
+            ("a# b c",   "a* b c",  Some(2), "a drops for bc"),
+            ("a# b",     "b",       Some(2), "a makes"),
+            ("a b c",    "b c",     Some(2), "a makes"),
             // Without a rule nothing moves.
             ("a b c",    "c",       None,    ""),
             ("a b c?",   "c",       None,    ""),
@@ -247,17 +270,33 @@ mod tests {
             ("a! b!",    "-*",      None,    "a mends -"),
         ];
         for (nodes, copies, wanted, expected) in cases {
-            let done = all_do(nodes, copies, wanted, false);
+            let done = all_do(nodes, copies, wanted, Has::Nothing);
             assert_eq!(done, expected, "{nodes} with {copies}, {wanted:?}");
         }
     }
 
     #[test]
+    fn who_has_the_image_in_its_spool_makes_one_sound_copy_whoever_is_to_have_it() {
+        for (nodes, copies, wanted, expected) in [
+            ("a b", "a*", None, "a mends a, b makes"),
+            ("a b<", "a* b", None, "a mends a"),
+            ("a b", "a", None, ""),
+            ("a= b=", "b*", None, "a mends b, b mends b"),
+        ] {
+            let done = all_do(nodes, copies, wanted, Has::Spooled);
+            assert_eq!(done, expected, "{nodes} with {copies}");
+        }
+    }
+
+    #[test]
     fn a_stray_goes_only_where_the_recorded_copies_are_all_there() {
-        assert_eq!(all_do("a b c", "a b", Some(2), true), "c drops for ab");
-        assert_eq!(all_do("a b c", "a", Some(2), true), "b makes");
-        assert_eq!(all_do("a b", "a*", None, true), "a mends a, b makes");
-        assert_eq!(all_do("a b", "", None, true), "");
-        assert_eq!(all_do("a= b=", "a", None, true), "");
+        assert_eq!(
+            all_do("a b c", "a b", Some(2), Has::Stray),
+            "c drops for ab"
+        );
+        assert_eq!(all_do("a b c", "a", Some(2), Has::Stray), "b makes");
+        assert_eq!(all_do("a b", "a*", None, Has::Stray), "a mends a, b makes");
+        assert_eq!(all_do("a b", "", None, Has::Stray), "");
+        assert_eq!(all_do("a= b=", "a", None, Has::Stray), "");
     }
 }

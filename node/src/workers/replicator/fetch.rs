@@ -13,7 +13,7 @@ use glimpse_registry::image::Location;
 use glimpse_store::{Store, Write};
 
 use super::act::{Act, Failure};
-use crate::workers::look::Chunks;
+use crate::workers::{breaks, look::Chunks};
 
 /// Chunks that are on their way at once.
 const FETCHED_AT_ONCE: usize = 4;
@@ -54,23 +54,34 @@ impl Act {
         sources
     }
 
-    /// Puts the image into a store under its key, and says where.
-    pub(super) async fn fetch_into(&self, store: &dyn Store) -> Result<String, Failure> {
-        let machine = &self.holdings.machine;
-        let mut sources = Sources {
+    async fn without_spool(&self) -> Result<Sources<'_>, Failure> {
+        let manifest = self.holdings.machine.manifest(&self.image).await;
+        Ok(Sources {
             act: self,
-            manifest: machine
-                .manifest(&self.image)
-                .await
-                .map_err(Failure::Manifest)?,
+            manifest: manifest.map_err(Failure::Manifest)?,
             copies: self.sources(),
             last: AtomicUsize::new(0),
-        };
-        if let Ok(Some(spool)) = machine.spool(false).await {
-            let spooled = self.spooled(spool.as_ref())?.into_iter();
-            sources
-                .copies
-                .extend(spooled.map(|copy| (copy, Arc::clone(&spool))));
+        })
+    }
+
+    /// Makes sure that each chunk can be had without the spool.
+    pub(super) async fn prove_sources(&self) -> Result<(), Failure> {
+        let sources = self.without_spool().await?;
+        for index in 0..sources.manifest.chunk_count() {
+            sources.chunk(index).await?;
+            self.tally
+                .spend(sources.manifest.chunk_len(index).into())
+                .await;
+        }
+        Ok(())
+    }
+
+    /// Puts the image into a store under its key, and says where.
+    pub(super) async fn fetch_into(&self, store: &dyn Store) -> Result<String, Failure> {
+        let mut sources = self.without_spool().await?;
+        if let Ok(Some((spool, copies))) = self.holdings.spooled(self.image.id).await {
+            let copies = copies.into_iter().map(|copy| (copy, Arc::clone(&spool)));
+            sources.copies.extend(copies);
         }
         let (key, size) = (self.image.id.to_string(), sources.manifest.length());
         let mut writer = store.put(&key, Some(size)).await?;
@@ -87,16 +98,10 @@ impl Act {
 
 impl Sources<'_> {
     async fn write_to(&self, writer: &mut dyn Write) -> Result<(), Failure> {
-        let slice = self
-            .act
-            .holdings
-            .config
-            .replicator
-            .slice
-            .div_ceil(CHUNK_SIZE.into());
-        let slice = usize::try_from(slice).unwrap_or(usize::MAX);
         let mut left = 0..self.manifest.chunk_count();
         while !left.is_empty() {
+            let slice = breaks::slice(self.act.holdings.config.replicator.slice);
+            let slice = usize::try_from(slice.div_ceil(CHUNK_SIZE.into())).unwrap_or(usize::MAX);
             // No read is under way between two slices, where the errand may rest for long.
             let (mut asked, mut bytes) = (left.by_ref().take(slice), 0);
             let mut coming = FuturesOrdered::new();

@@ -8,17 +8,18 @@ mod act;
 mod decide;
 mod fetch;
 mod job;
+mod lacks;
 mod pick;
 mod proofs;
+mod spool;
 mod survey;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     sync::Arc,
     time::Duration,
 };
 
-use futures_util::TryStreamExt as _;
 use glimpse_registry::{
     Error, View,
     image::{Image, ImageId, Timestamp},
@@ -33,6 +34,7 @@ use self::{
     act::{Act, Done, Failure},
     decide::{Errand, Facts},
     job::Job,
+    lacks::Lacks,
     pick::Picker,
 };
 use super::{
@@ -42,17 +44,20 @@ use super::{
     notes,
     roster::{Roster, share_of},
 };
-use crate::data::objects;
 
 /// An image in a store.
 type Item = (ImageId, String);
 
+type Outcome = Result<Done, Failure>;
+
 /// An errand under way.
 struct Running {
     item: Item,
-    job: Job<Result<Done, Failure>>,
-    /// The share whose lease it needs.
-    share: Option<u8>,
+    /// When it was found.
+    since: Timestamp,
+    job: Job<Outcome>,
+    /// The one whose lease it needs.
+    duty: Option<String>,
     /// How long its next step may take. It earns time with each byte, so that a slow source cannot hold up all other images.
     patience: Duration,
 }
@@ -70,11 +75,12 @@ pub(crate) struct Replicator {
     /// When those are looked at again.
     next_poll: Instant,
     retries: Retries<Item>,
-    running: Option<(Running, Timestamp)>,
-    /// By share.
-    duties: BTreeMap<u8, Duty>,
-    /// The images in this node's spool.
-    spooled: BTreeSet<ImageId>,
+    running: Option<Running>,
+    /// By name.
+    duties: BTreeMap<String, Duty>,
+    /// It has looked what an earlier process has spooled.
+    knows_spool: bool,
+    lacks: Lacks,
     /// What a dry run would have done.
     announced: Option<BTreeMap<Item, Finding>>,
     /// Of an errand, with its image.
@@ -96,7 +102,8 @@ impl Replicator {
             next_poll: Instant::now(),
             running: None,
             duties: BTreeMap::new(),
-            spooled: BTreeSet::new(),
+            knows_spool: false,
+            lacks: Lacks::default(),
             announced: None,
             last_failure: None,
             found: 0,
@@ -104,20 +111,16 @@ impl Replicator {
         }
     }
 
-    fn errands(&self, image: &Image) -> Vec<(Item, Errand)> {
-        let decided = |facts: Facts| {
-            let is_spooled = self.spooled.contains(&image.id);
-            let item = (image.id, facts.store.to_owned());
-            Some((
-                item,
-                decide::errand(&Facts {
-                    is_spooled,
-                    ..facts
-                })?,
-            ))
-        };
-        let facts = survey::facts(&self.holdings, &self.roster, image);
-        facts.into_iter().filter_map(decided).collect()
+    /// What is to be done for the image, of which those are the facts.
+    fn errands(&self, image: &Image, facts: &[Facts]) -> Vec<(Item, Errand)> {
+        let item = |facts: &Facts| (image.id, facts.store.to_owned());
+        let decided = |facts| Some((item(facts), decide::errand(facts)?));
+        let mut errands = Vec::from_iter(facts.iter().filter_map(decided));
+        let is_whole = image.copies().all(|copy| copy.defect().is_none());
+        if errands.is_empty() && is_whole && self.holdings.is_spooled_too_long(image.id) {
+            errands.extend(facts.first().map(|facts| (item(facts), Errand::Unspool)));
+        }
+        errands
     }
 
     /// Fills the queue; says how many records it has read for that.
@@ -125,60 +128,76 @@ impl Replicator {
         self.picker.save().await?;
         if self.next_poll <= Instant::now() {
             self.next_poll = Instant::now() + self.holdings.config.replicator.poll;
-            // A spool that fails keeps no image waiting that does not need it.
-            if let Err(error) = self.tidy_spool().await {
-                tracing::warn!(%error, "the spool cannot be looked through");
-            }
-            let due = self
-                .waiting
-                .extract_if(.., |item, _| self.retries.is_due(item));
-            self.queue.extend(due);
-            let (strays, now) = (
-                self.holdings.tidings.strays.lock(),
-                self.holdings.registry.clock(),
-            );
-            let new = strays
-                .keys()
-                .filter(|item| !self.waiting.contains_key(item));
-            self.queue.extend(new.map(|item| (item.clone(), now)));
+            self.poll().await;
         }
         let images = self.picker.next(&self.holdings.registry.read_local())?;
-        for image in &images {
-            for (item, _) in self.errands(image) {
-                if !self.waiting.contains_key(&item)
-                    && self.queue.iter().all(|(one, _)| *one != item)
-                {
-                    self.found += 1;
-                    self.queue.push_back((item, self.holdings.registry.clock()));
-                }
-            }
+        images.iter().for_each(|image| self.look_at(image));
+        if let (pass, true) = self.picker.pass() {
+            self.lacks.forget_before(pass);
         }
+        self.lacks.observe(&self.holdings.metrics);
         Ok(images.len() as u64)
     }
 
-    /// Removes what was spooled for images that have no defective copy any more.
-    async fn tidy_spool(&mut self) -> Result<(), StepError> {
-        let failed = |error: StoreError| StepError::store("spool", error);
-        let Some(spool) = self.holdings.machine.spool(false).await.map_err(failed)? else {
+    /// Queues what no change of a record tells of.
+    async fn poll(&mut self) {
+        let due = self
+            .waiting
+            .extract_if(.., |item, _| self.retries.is_due(item));
+        self.queue.extend(due);
+        let strays = Vec::from_iter(self.holdings.tidings.strays.lock().keys().cloned());
+        for item in strays {
+            self.enqueue(item);
+        }
+        // A spool that fails keeps no image waiting that does not need it.
+        if let Err(error) = self.look_at_spool().await {
+            tracing::warn!(%error, "the spool cannot be looked through");
+        }
+    }
+
+    async fn look_at_spool(&mut self) -> Result<(), Failure> {
+        let holdings = Arc::clone(&self.holdings);
+        if !self.knows_spool {
+            holdings.list_spool().await?;
+            self.knows_spool = true;
+        }
+        let spooled = Vec::from_iter(holdings.tidings.spooled.lock().keys().copied());
+        if spooled.is_empty() {
             return Ok(());
-        };
-        spool.remove_unfinished().await.map_err(failed)?;
-        let (mut listing, mut spooled) = (spool.list().await.map_err(failed)?, BTreeSet::new());
-        while let Some(object) = listing.try_next().await.map_err(failed)? {
-            let Ok(id) = object.key.parse() else {
-                continue;
-            };
-            let image = self.holdings.registry.read().await?.image(id)?;
-            if image.is_some_and(|image| image.copies().any(|copy| copy.defect().is_some())) {
-                spooled.insert(id);
-            } else {
-                objects::remove(spool.as_ref(), &object.url)
-                    .await
-                    .map_err(failed)?;
+        }
+        let view = holdings.registry.read().await?;
+        for id in spooled {
+            match view.image(id)? {
+                None => holdings.unspool(id).await?,
+                Some(image)
+                    if image.copies().any(|copy| copy.defect().is_some())
+                        || !view.leaving(id)?.is_empty() =>
+                {
+                    holdings.needs_spool(id);
+                }
+                Some(image) if holdings.is_spooled_too_long(id) => self.look_at(&image),
+                Some(_) => {}
             }
         }
-        self.spooled = spooled;
         Ok(())
+    }
+
+    fn look_at(&mut self, image: &Image) {
+        let facts = survey::facts(&self.holdings, &self.roster, image);
+        self.lacks.note(image, &facts, self.picker.pass().0);
+        for (item, errand) in self.errands(image, &facts) {
+            self.found += u64::from(self.enqueue(item) && errand != Errand::Unspool);
+        }
+    }
+
+    /// Whether it is new.
+    fn enqueue(&mut self, item: Item) -> bool {
+        let is_new =
+            !self.waiting.contains_key(&item) && self.queue.iter().all(|(one, _)| *one != item);
+        if is_new {
+            self.queue.push_back((item, self.holdings.registry.clock()));
+        }
+        is_new
     }
 
     /// Decides anew what is to be done for an item, and begins it.
@@ -186,11 +205,11 @@ impl Replicator {
         let view = self.holdings.registry.read().await?;
         self.follow(&view)?;
         let image = view.image(item.0)?;
-        let errands = image
-            .as_ref()
-            .map(|image| self.errands(image))
-            .unwrap_or_default();
-        let errand = errands.into_iter().find(|(of, _)| *of == item);
+        let errand = image.as_ref().and_then(|image| {
+            let facts = survey::facts(&self.holdings, &self.roster, image);
+            let mut errands = self.errands(image, &facts).into_iter();
+            errands.find(|(of, _)| *of == item)
+        });
         let named = self.holdings.stores.get(&item.1).cloned();
         let (Some(image), Some((_, errand)), Some(named)) = (image, errand, named) else {
             self.settle(&item);
@@ -198,7 +217,7 @@ impl Replicator {
         };
         if let Some(announced) = &mut self.announced {
             if announced.len() < Report::MOST_FINDINGS {
-                let finding = survey::announce(survey::subject(item.0, &item.1), &errand);
+                let finding = survey::announce(Finding::of_copy(item.0, &item.1), &errand);
                 announced.insert(item.clone(), finding);
             }
             self.settle(&item);
@@ -215,92 +234,90 @@ impl Replicator {
             return Ok(());
         }
         let (holdings, roster) = (Arc::clone(&self.holdings), self.roster.clone());
-        let share = (!has_parts && holdings.node.is_some()).then(|| share_of(image.id));
-        let job = Job::new(|tally| {
-            Act {
-                holdings,
-                roster,
-                image,
-                named,
-                tally,
-                remains: None,
-            }
-            .run(errand)
-        });
-        self.running = Some((
-            Running {
-                item,
-                job,
-                share,
-                patience: self.holdings.config.replicator.patience,
-            },
+        let writes_for_all = !has_parts && holdings.node.is_some() && errand != Errand::Unspool;
+        let duty = writes_for_all.then(|| format!("{}/{}", Self::NAME, share_of(image.id)));
+        let act = |tally| Act {
+            holdings,
+            roster,
+            image,
+            named,
+            tally,
+            remains: None,
+        };
+        self.running = Some(Running {
+            item,
             since,
-        ));
+            job: Job::new(|tally| act(tally).run(errand)),
+            duty,
+            patience: self.holdings.config.replicator.patience,
+        });
         Ok(())
     }
 
     /// One step of the errand; says how many bytes it has moved.
-    async fn advance(&mut self, mut running: Running, since: Timestamp) -> u64 {
-        let (registry, name) = (&self.holdings.registry, |share| {
-            format!("{}/{share}", Self::NAME)
-        });
-        let (begun, too_slow) = (Instant::now(), (0, Some(Err(Failure::TooSlow))));
-        let step = timeout(running.patience, running.job.advance());
-        let step = async { step.await.unwrap_or(too_slow) };
-        let advanced = match running.share {
-            None => Some(step.await),
-            Some(share) => {
-                let duty = self.duties.entry(share);
-                let duty = duty.or_insert_with(|| Duty::new(name(share), self.holdings.lease()));
-                match duty.take(registry).await {
-                    Ok(true) => duty.during(registry, step).await,
-                    Ok(false) | Err(_) => {
-                        drop(step);
-                        None
-                    }
-                }
-            }
+    async fn advance(&mut self, mut running: Running) -> u64 {
+        let begun = Instant::now();
+        let Some((bytes, outcome)) = self.under_lease(&mut running).await else {
+            self.put_aside(running.item, running.since);
+            return 0;
         };
-        let (bytes, outcome) = match advanced {
-            Some((bytes, Some(outcome))) => (bytes, outcome),
-            Some((bytes, None)) => {
-                let earned = Duration::from_secs_f64(
-                    bytes as f64 / self.holdings.config.replicator.min_rate as f64,
-                );
-                running.patience = running
-                    .patience
-                    .saturating_add(earned)
-                    .saturating_sub(begun.elapsed());
-                self.running = Some((running, since));
-                return bytes;
-            }
-            None => {
-                self.put_aside(running.item, since);
-                return 0;
-            }
+        let Some(outcome) = outcome else {
+            let earned = bytes as f64 / self.holdings.config.replicator.min_rate as f64;
+            let patience = running
+                .patience
+                .saturating_add(Duration::from_secs_f64(earned));
+            running.patience = patience.saturating_sub(begun.elapsed());
+            self.running = Some(running);
+            return bytes;
         };
-        if let Some(share) = running.share {
-            self.duties.remove(&share);
+        if let Some(name) = &running.duty {
+            self.duties.remove(name);
             // Else it ends with its lease.
-            drop(registry.leave_duty(&name(share)).await);
+            drop(self.holdings.registry.leave_duty(name).await);
         }
-        self.conclude(running.item, since, outcome);
+        self.conclude(running.item, running.since, outcome);
         bytes
     }
 
-    fn conclude(&mut self, item: Item, since: Timestamp, outcome: Result<Done, Failure>) {
+    /// As [`Job::advance`]; `None`: the lease that it needs is another node's.
+    async fn under_lease(&mut self, running: &mut Running) -> Option<(u64, Option<Outcome>)> {
+        let too_slow = (0, Some(Err(Failure::TooSlow)));
+        let step = timeout(running.patience, running.job.advance());
+        let step = async { step.await.unwrap_or(too_slow) };
+        let Some(name) = &running.duty else {
+            return Some(step.await);
+        };
+        let (registry, duty) = (&self.holdings.registry, self.duties.entry(name.clone()));
+        let duty = duty.or_insert_with(|| Duty::new(name, self.holdings.lease()));
+        match duty.take(registry).await {
+            Ok(true) => duty.during(registry, step).await,
+            Ok(false) | Err(_) => None,
+        }
+    }
+
+    fn conclude(&mut self, item: Item, since: Timestamp, outcome: Outcome) {
         let (image, store) = (item.0, item.1.as_str());
         match outcome {
             Ok(Done::Healed) => {
                 tracing::info!(image.id = %image, store, "the copies of an image were put right");
                 self.healed += 1;
+                if self.holdings.is_spooled(image) {
+                    self.holdings.needs_spool(image);
+                }
                 self.settle(&item);
             }
             Ok(Done::Nothing) => self.settle(&item),
             Ok(Done::Again) => self.put_aside(item, since),
             Err(failure) => {
                 tracing::warn!(image.id = %image, store, %failure, "the copies of an image cannot be put right now");
-                self.last_failure = Some(format!("{}: {failure}", survey::subject(image, store)));
+                self.last_failure = Some(format!("{}: {failure}", Finding::of_copy(image, store)));
+                if matches!(
+                    failure,
+                    Failure::Store(StoreError::Full | StoreError::KeptFree)
+                ) {
+                    let mut full = self.holdings.tidings.full.lock();
+                    full.insert(store.to_owned(), Instant::now());
+                }
                 self.retries.failed(item.clone(), failure);
                 self.put_aside(item, since);
             }
@@ -348,8 +365,8 @@ impl Worker for Replicator {
             return Ok(Progress::Idle);
         }
         self.follow(&self.holdings.registry.read_local())?;
-        if let Some((running, since)) = self.running.take() {
-            let bytes = self.advance(running, since).await;
+        if let Some(running) = self.running.take() {
+            let bytes = self.advance(running).await;
             return Ok(Progress::Did(Work { bytes, items: 0 }));
         }
         if let Some((item, since)) = self.queue.pop_front() {
@@ -386,7 +403,7 @@ impl Worker for Replicator {
         let queued = self.queue.iter().map(|(_, since)| since);
         let all = queued
             .chain(self.waiting.values())
-            .chain(self.running.iter().map(|(_, since)| since));
+            .chain(self.running.iter().map(|running| &running.since));
         let announced = self.announced.iter().flat_map(BTreeMap::values);
         let mut report = Report {
             found: self.found,
@@ -394,11 +411,11 @@ impl Worker for Replicator {
             backlog: all.clone().count() as u64,
             backlog_since: all.min().copied(),
             findings: announced.cloned().collect(),
-            details: json!({"last_failure": self.last_failure}),
+            details: json!({"last_failure": self.last_failure, "spooled": self.holdings.tidings.spooled.lock().len()}),
             ..self.picker.report()
         };
         self.retries
-            .tell(&mut report, |(image, store)| survey::subject(image, store));
+            .tell(&mut report, |(image, store)| Finding::of_copy(image, store));
         report
     }
 }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::workers::{Report, holdings::Holdings, notes};
 
 /// Records that are read in one step, of either kind.
-const PAGE: usize = 128;
+const PAGE: usize = 32;
 
 /// What is kept across a restart.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +33,8 @@ pub(super) struct Picker {
     seen_until: Timestamp,
     /// When the next pass begins, if none is under way then.
     next_pass: Instant,
+    /// How many have begun, and ended.
+    begun: u64,
     passes: u64,
     last_pass: Option<Timestamp>,
 }
@@ -50,6 +52,7 @@ impl Picker {
             now,
             saved: (now, Instant::now()),
             next_pass: Instant::now(),
+            begun: 0,
             passes: 0,
             last_pass: None,
         }
@@ -67,7 +70,7 @@ impl Picker {
             .last()
             .map_or(self.seen_until, |last| last.updated_at);
         if self.now.cursor.is_none() && self.next_pass <= Instant::now() {
-            self.now.cursor = Some(0);
+            (self.now.cursor, self.begun) = (Some(0), self.begun + 1);
             self.next_pass = Instant::now() + self.holdings.config.replicator.interval;
         }
         if let Some(cursor) = self.now.cursor {
@@ -84,6 +87,11 @@ impl Picker {
             );
         }
         Ok(images)
+    }
+
+    /// The number of the last pass that has begun, and whether it has ended.
+    pub(super) fn pass(&self) -> (u64, bool) {
+        (self.begun, self.now.cursor.is_none())
     }
 
     /// Keeps how far a pass is that lasts long.

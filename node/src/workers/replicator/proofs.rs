@@ -3,13 +3,15 @@
 use std::sync::Arc;
 
 use glimpse_registry::image::{ImageId, Location};
-use glimpse_replication::planted::is_planted;
 use glimpse_store::{Store, StoreError};
 
 use super::act::{Act, Failure};
 use crate::{
     data::objects,
-    workers::look::{Defect, Look, Seen},
+    workers::{
+        holdings::Doubt,
+        look::{Defect, Look, Seen},
+    },
 };
 
 impl Act {
@@ -45,33 +47,15 @@ impl Act {
         is_seen
     }
 
-    /// Makes sure that all of the image is somewhere else than in its defective copies: in a sound one, or in the spool.
-    pub(super) async fn secure(&self) -> Result<(), Failure> {
-        if is_planted("a defective copy goes before its chunks are saved") {
-            return Ok(());
-        }
+    /// Reads copies that count as sound until one is.
+    pub(super) async fn prove_any(&self) -> Result<(), Failure> {
+        let mut outcome = Err(Failure::NoCopy);
         for (copy, store) in self.sources() {
-            if copy.defect().is_none() && self.prove(&copy, store).await.is_ok() {
-                return Ok(());
+            if outcome.is_err() && copy.defect().is_none() {
+                outcome = self.prove(&copy, store).await;
             }
         }
-        let spool = self.holdings.machine.spool(true).await?;
-        let spool = spool.ok_or(StoreError::Unsupported("there is no spool"))?;
-        for copy in self.spooled(spool.as_ref())? {
-            match self.is_sound(&copy, Arc::clone(&spool)).await? {
-                Some(true) => return Ok(()),
-                Some(false) => drop(objects::remove(spool.as_ref(), &copy.url).await?),
-                None => {}
-            }
-        }
-        let url = self.fetch_into(spool.as_ref()).await?;
-        self.prove(&in_spool(url), spool).await
-    }
-
-    /// Where the spool would have the image.
-    pub(super) fn spooled(&self, spool: &dyn Store) -> Result<Vec<Location>, StoreError> {
-        let urls = spool.urls(&self.image.id.to_string())?;
-        Ok(urls.into_iter().map(in_spool).collect())
+        outcome
     }
 
     async fn look(&self, copy: &Location, store: Arc<dyn Store>) -> Seen {
@@ -109,16 +93,18 @@ impl Act {
     ) -> Result<(), Failure> {
         match self.look(copy, store).await {
             Seen::Sound => Ok(()),
-            Seen::Defect(_, cause) => Err(unsound(copy, cause)),
+            Seen::Defect(Defect::Unreadable, cause) => Err(unsound(copy, cause)),
+            Seen::Defect(_, cause) => {
+                let doubt = Doubt {
+                    image: self.image.id,
+                    store: copy.store.clone(),
+                    holder: copy.holder().map(str::to_owned),
+                };
+                let most = self.holdings.config.store_auditor.max_findings;
+                self.holdings.tidings.doubt(doubt, most);
+                Err(unsound(copy, cause))
+            }
         }
-    }
-}
-
-fn in_spool(url: String) -> Location {
-    Location {
-        url,
-        store: "spool".to_owned(),
-        metadata: [].into(),
     }
 }
 

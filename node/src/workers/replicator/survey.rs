@@ -2,10 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use glimpse_registry::{
-    image::{Image, Location},
-    status::Status,
-};
+use glimpse_registry::image::{Image, Location};
 
 use super::decide::{self, Errand, Facts};
 use crate::{
@@ -23,18 +20,10 @@ pub(super) fn facts<'a>(
     roster: &'a Roster,
     image: &'a Image,
 ) -> Vec<Facts<'a>> {
-    let is_imported = image
-        .import
-        .as_ref()
-        .is_some_and(|import| import.task.is_some());
     // Its store may be one that is here under another name, and a second location would be the same object.
     let is_astray =
         |at: &Location| holdings.stores.get(&at.store).is_none() && !has_no_driver(&at.url);
-    if !matches!(image.status, Status::Active | Status::Deactivated)
-        || is_imported
-        || image.locations.is_empty()
-        || image.locations.iter().any(is_astray)
-    {
+    if !image.is_at_rest() || image.locations.is_empty() || image.locations.iter().any(is_astray) {
         return Vec::new();
     }
     let wanted = holdings.wanted(image);
@@ -59,14 +48,10 @@ pub(super) fn facts<'a>(
             copies: image.copies().filter(|copy| copy.store == store).collect(),
             wanted: wanted.get(store).copied(),
             stray: stray.map(|url| named.location(url)),
-            is_spooled: false,
+            is_spooled: holdings.is_spooled(image.id),
         })
     };
     stores.into_iter().filter_map(of_store).collect()
-}
-
-pub(super) fn subject(image: impl std::fmt::Display, store: &str) -> String {
-    format!("image {image} in store {store}")
 }
 
 /// What a dry run says in place of an errand.
@@ -82,6 +67,10 @@ pub(super) fn announce(subject: String, errand: &Errand) -> Finding {
             "this node's copy is not wanted",
             "it would go once the others are read and found sound",
         ),
+        Errand::Unspool => (
+            "it is in this node's spool",
+            "it would go from there once a copy is read and found sound",
+        ),
         Errand::Forget(_) => (
             "a holder has left, or shares its directory with another",
             "its copy would be struck from the record",
@@ -90,7 +79,8 @@ pub(super) fn announce(subject: String, errand: &Errand) -> Finding {
     Finding::new(subject, wrong, remedy)
 }
 
-fn shortfall(facts: &Facts) -> Option<(String, &'static str)> {
+/// What is wrong and what helps, where the store has fewer sound copies than it is to have.
+pub(super) fn shortfall(facts: &Facts) -> Option<(String, &'static str)> {
     let Facts { roster, copies, .. } = facts;
     let has_parts = roster.has_parts(facts.store);
     let is_there =
@@ -142,7 +132,7 @@ pub(crate) async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
             for facts in facts(&holdings, &roster, &image) {
                 let found = shortfall(&facts);
                 short.extend(found.map(|(wrong, remedy)| {
-                    Finding::new(subject(image.id, facts.store), wrong, remedy)
+                    Finding::new(Finding::of_copy(image.id, facts.store), wrong, remedy)
                 }));
             }
         }

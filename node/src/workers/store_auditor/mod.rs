@@ -154,11 +154,15 @@ impl<const READS: bool> Auditor<READS> {
         image.copies().filter(is_mine).collect()
     }
 
-    fn look_at(&self, image: &Arc<Image>, copy: Location) -> Option<Look> {
+    fn look_at(&self, roster: &Roster, image: &Arc<Image>, copy: Location) -> Option<Look> {
         let named = self.auditable(&copy.store)?;
         let store = match copy.holder() {
             Some(holder) if Some(holder) == self.holdings.node.as_deref() => {
                 Arc::clone(named.own())
+            }
+            // No other node's object may answer for it.
+            Some(holder) if roster.has_parts(&copy.store) && roster.member(holder).is_some() => {
+                named.of(&copy.clone().exact())
             }
             Some(_) | None => named.of(&copy),
         };
@@ -183,11 +187,17 @@ impl<const READS: bool> Auditor<READS> {
             });
         }
         let suspect = self.suspect(&view)?;
-        if suspect.is_none() || !self.is_of_pass {
+        let is_doubted = READS && !self.holdings.tidings.doubts.lock().is_empty();
+        if suspect.is_none() && !is_doubted || !self.is_of_pass {
             self.walk(&view, now)?;
         }
-        self.is_of_pass = suspect.is_none() || !self.looks.is_empty();
-        self.looks.extend(suspect.filter(|_| !self.is_of_pass));
+        self.is_of_pass = !self.looks.is_empty();
+        match suspect {
+            _ if self.is_of_pass => {}
+            None if is_doubted => self.looks.extend(self.doubted(&view)?),
+            suspect => self.looks.extend(suspect),
+        }
+        self.is_of_pass |= self.looks.is_empty();
         Ok(())
     }
 
@@ -201,7 +211,30 @@ impl<const READS: bool> Auditor<READS> {
                 && (finding.is_open(image.version)
                     || copy.defect().is_none() && self.can_mark(&image)?)
             {
-                return Ok(self.look_at(&image, copy));
+                return Ok(self.look_at(&self.holdings.roster(view)?, &image, copy));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Takes a copy that a reader has doubted, and of which nothing is known yet.
+    fn doubted(&self, view: &View) -> Result<Option<Look>, Error> {
+        let roster = self.holdings.roster(view)?;
+        let next = || self.holdings.tidings.doubts.lock().pop_first();
+        while let Some(doubt) = next() {
+            let holder = doubt.holder.as_deref().or(roster.me.as_deref());
+            let is_it = |copy: &Location| {
+                copy.store == doubt.store
+                    && (!roster.has_parts(&copy.store) || copy.holder() == holder)
+                    && copy.defect().is_none()
+                    && self.ledger.finding(doubt.image, copy).is_none()
+            };
+            if self.holdings.writable(&doubt.store).is_some()
+                && !self.is_full()
+                && let Some(image) = view.image(doubt.image)?
+                && let Some(copy) = image.copies().find(is_it)
+            {
+                return Ok(self.look_at(&roster, &image, copy));
             }
         }
         Ok(None)
@@ -254,7 +287,10 @@ impl<const READS: bool> Auditor<READS> {
             if mine.iter().any(|one| self.waits_for(&one.store)) {
                 break;
             }
-            let looks = Vec::from_iter(mine.into_iter().map(|one| self.look_at(image, one)));
+            let looks = Vec::from_iter(
+                mine.into_iter()
+                    .map(|one| self.look_at(&roster, image, one)),
+            );
             pass.unchecked += looks.iter().filter(|look| look.is_none()).count() as u64;
             self.looks.extend(looks.into_iter().flatten());
             if !self.looks.is_empty() {
@@ -466,11 +502,11 @@ pub(crate) async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
         row = last.row.saturating_add(1);
         for image in &images {
             for copy in scanner.mine(&roster, image) {
-                if let Some(look) = scanner.look_at(image, copy)
+                if let Some(look) = scanner.look_at(&roster, image, copy)
                     && let Seen::Defect(defect, cause) = look.glance().await
                 {
                     findings.push(Finding::new(
-                        format!("image {} in store {}", image.id, look.copy.store),
+                        Finding::of_copy(image.id, &look.copy.store),
                         format!("{}: {cause}", defect.as_str()),
                         "after a pass of store-scanner and a second look, the replicator makes it anew if it finds the data",
                     ));

@@ -8,7 +8,6 @@ use std::{collections::BTreeMap, sync::Arc};
 use glimpse_registry::{
     Error,
     image::{Image, ImageId, Timestamp, Version},
-    status::Status,
 };
 use glimpse_store::StoreError;
 use serde::{Deserialize, Serialize};
@@ -85,8 +84,7 @@ impl Updater {
         let lacks_hash = image.checksum.is_none() || image.os_hash_value.is_none();
         let mut places = image.locations.iter().map(|at| stores.get(&at.store));
         decide::errand(Facts {
-            is_settled: matches!(image.status, Status::Active | Status::Deactivated)
-                && image.import.as_ref().is_none_or(|it| it.task.is_none()),
+            is_settled: image.is_at_rest(),
             has_stale_location: healing::healed(stores, image).is_some(),
             is_undescribed: image.manifest.is_none()
                 || lacks_hash && self.app.config.locations.do_secure_hash,
@@ -155,7 +153,10 @@ impl Updater {
 
     /// Does the next piece of work.
     async fn advance(&mut self) -> Result<Work, Error> {
-        let (app, slice) = (Arc::clone(&self.app), self.config.slice);
+        let (app, slice) = (
+            Arc::clone(&self.app),
+            super::breaks::slice(self.config.slice),
+        );
         let reading = self.reading.take();
         let (image, errand) = match &reading {
             Some(reading) => (Arc::clone(&reading.image), Errand::Describe),
