@@ -1,9 +1,10 @@
 //! `quiet`: what clients feel of the workers. Requests come at half of the node's peak, whatever it does, while all
 //! workers are paused, and while each is told to run again and again: within its default bounds, and without any.
 //!
-//! The node is alone and sound: the workers read and compare, and have nothing to heal.
+//! The node is alone. The auditor reads a large image, and the replicator copies it to a second store, from which it is
+//! deleted whenever it is there.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use anyhow::{Result, anyhow, ensure};
 
@@ -12,7 +13,7 @@ use crate::{
     Options,
     glimpse::Glimpse,
     load::{self, Ask},
-    row::{Bar, Row},
+    row::{Bar, Row, median},
     rows::{IMAGES, fresh, object},
 };
 
@@ -20,6 +21,12 @@ const CONNECTIONS: usize = 32;
 const RANGE: u64 = 64 << 10;
 /// Of the object, from its start: what the memory tier holds.
 const READ: u64 = 128 << 20;
+const REPLICATOR: &str = "replicator";
+/// Of a run: short, so that some are calm.
+const SECONDS: f64 = 1.0;
+/// A run of which the host has taken more is tried again, so often at most.
+const CALM: f64 = 0.011;
+const TRIES: usize = 8;
 const RUN_EVERY: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, PartialEq)]
@@ -29,10 +36,71 @@ enum Workers {
     Unbounded,
 }
 
+struct Run {
+    p99: f64,
+    /// Audited, and copied.
+    bytes: [u64; 2],
+    /// The part of the processors' time that the machine's host has given to others.
+    stolen: f64,
+}
+
+/// The first run in which the machine had its processors, or else the one that came nearest. A host that takes one away
+/// for some milliseconds decides a 99th percentile, whatever the workers do.
+fn calmest(mut run: impl FnMut() -> Result<Run>) -> Result<Run> {
+    let mut best = run()?;
+    for _ in 1..TRIES {
+        if best.stolen <= CALM {
+            break;
+        }
+        best = std::cmp::min_by(best, run()?, |a, b| a.stolen.total_cmp(&b.stolen));
+    }
+    Ok(best)
+}
+
+/// Megabytes in a second that were audited, and copied.
+fn speeds(runs: &[Run]) -> [f64; 2] {
+    let bytes = |worker: usize| runs.iter().map(|run| run.bytes[worker]).sum::<u64>();
+    [0, 1].map(|worker| bytes(worker) as f64 / 1e6 / SECONDS / runs.len() as f64)
+}
+
+/// Of all processors since the boot (proc_stat(5)).
+struct Ticks {
+    all: u64,
+    stolen: u64,
+}
+
+impl Ticks {
+    fn now() -> Result<Self> {
+        let stat = std::fs::read_to_string("/proc/stat")?;
+        let ticks = stat.split_whitespace().skip(1).take(8).map(str::parse);
+        let ticks: Vec<u64> = ticks.collect::<Result<_, _>>()?;
+        Ok(Self {
+            all: ticks.iter().sum(),
+            stolen: ticks.last().copied().unwrap_or(0),
+        })
+    }
+
+    fn stolen_since(&self) -> Result<f64> {
+        let now = Self::now()?;
+        Ok((now.stolen - self.stolen) as f64 / (now.all - self.all).max(1) as f64)
+    }
+}
+
+fn settings(data: &Path) -> String {
+    let second = data.join("second");
+    format!(
+        "[log]\naccess = false
+[[stores]]\nname = \"local\"\ntype = \"file\"\ndefault = true
+[[stores]]\nname = \"second\"\ntype = \"file\"\npath = {second:?}
+[[placement]]\nstore = \"second\"\n"
+    )
+}
+
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let data = fresh(options, "glimpse-quiet")?;
-    let node = Glimpse::start_with(options, &data, "[log]\naccess = false\n")?;
-    let path = format!("/v2/images/{}/file", uploaded(&node, &object(options)?)?);
+    let node = Glimpse::start_with(options, &data, &settings(&data))?;
+    let id = uploaded(&node, &object(options)?)?;
+    let path = format!("/v2/images/{id}/file");
     let records = (0..IMAGES).map(|_| Ok(format!("/v2/images/{}", node.api.create("record")?)));
     let shows = Ask::Paths(records.collect::<Result<_>>()?);
     let ranges = Ask::Ranges {
@@ -41,34 +109,53 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         size: READ,
     };
     let (names, server) = (pausable(&node)?, [(node.process.pid(), node.api)]);
-    let (mut rows, auditor) = (Vec::new(), Worker(&node, STORE_AUDITOR));
+    let bytes = |name| Worker(&node, name).count("/done/bytes");
+    let done = || anyhow::Ok([bytes(STORE_AUDITOR)?, bytes(REPLICATOR)?]);
+    let mut rows = Vec::new();
     for (kind, ask) in [("ranges", ranges), ("shows", shows)] {
         set(&node, &names, Workers::Paused)?;
-        let peak = || load::spread(&server, CONNECTIONS, options.seconds(), &ask);
-        // The first fills the cache.
-        let rate = peak().and_then(|_| peak())?.requests_per_second() / 2.0;
-        let mut p99 = [const { Vec::new() }; 3];
+        let peak = || load::spread(&server, CONNECTIONS, SECONDS, &ask);
+        // The first fills the cache, and the host may take a part of any.
+        let mut rate = 0.0_f64;
+        for _ in 0..TRIES {
+            rate = rate.max(peak()?.requests_per_second() / 2.0);
+        }
+        let mut runs = [const { Vec::new() }; 3];
         for _ in 0..options.rounds {
             let all = [Workers::Paused, Workers::Bounded, Workers::Unbounded];
-            for (workers, p99) in all.into_iter().zip(&mut p99) {
+            for (workers, runs) in all.into_iter().zip(&mut runs) {
                 set(&node, &names, workers)?;
-                let before = auditor.count("/done/bytes")?;
-                let load = || load::paced(&server, CONNECTIONS, rate, options.seconds(), &ask);
-                p99.push(driven(&node, &names, load)?.p99);
-                let has_worked = auditor.count("/done/bytes")? > before;
-                ensure!(
-                    has_worked == (workers != Workers::Paused),
-                    "the auditor did not do as told"
-                );
+                runs.push(calmest(|| {
+                    if workers != Workers::Paused {
+                        // 404 while it is not there yet.
+                        let copy = format!("/v2/stores/second/{id}");
+                        drop(node.api.exchange("DELETE", &copy, "", b""));
+                    }
+                    let (before, ticks) = (done()?, Ticks::now()?);
+                    let load = || load::paced(&server, CONNECTIONS, rate, SECONDS, &ask);
+                    let p99 = driven(&node, &names, load)?.p99;
+                    let (stolen, after) = (ticks.stolen_since()?, done()?);
+                    let bytes = [0, 1].map(|worker| after[worker] - before[worker]);
+                    Ok(Run { p99, bytes, stolen })
+                })?);
             }
         }
-        let [paused, bounded, unbounded] = p99;
+        let [paused, bounded, unbounded] = runs;
+        ensure!(speeds(&paused) == [0.0; 2], "paused workers have worked");
         for (how, busy, bar) in [
             ("busy", bounded, Bar::AtMost(1.15)),
             ("unbounded", unbounded, Bar::Shown),
         ] {
-            let what = format!("p99 of {kind} at {rate:.0}/s: workers {how} / paused");
-            rows.push(Row::new("quiet", what, "ms", &busy, &paused, bar));
+            let [read, copied] = speeds(&busy);
+            ensure!(read > 0.0 && copied > 0.0, "{how} workers have not worked");
+            let both = Vec::from_iter(busy.iter().chain(&paused).map(|run| 100.0 * run.stolen));
+            let stolen = median(&both).unwrap_or_default();
+            let what = format!(
+                "p99, {rate:.0} {kind}/s: {how} ({read:.0}+{copied:.0} MB/s) / paused; steal {stolen:.0} %"
+            );
+            let [ours, peer] =
+                [&busy, &paused].map(|runs| Vec::from_iter(runs.iter().map(|run| run.p99)));
+            rows.push(Row::new("quiet", what, "ms", &ours, &peer, bar));
         }
     }
     drop(node);
@@ -76,7 +163,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Returns when the auditor, whose steps are the longest, has heeded it.
+/// Returns when those whose steps are the longest have heeded it.
 fn set(node: &Glimpse, names: &[String], workers: Workers) -> Result<()> {
     for name in names {
         let worker = Worker(node, name);
@@ -91,11 +178,13 @@ fn set(node: &Glimpse, names: &[String], workers: Workers) -> Result<()> {
             ""
         })?;
     }
-    let is_heeded = || {
-        let is_paused = Worker(node, STORE_AUDITOR).status()?["activity"] == "paused";
-        Ok(is_paused == (workers == Workers::Paused))
-    };
-    until("the auditor to heed its order", is_heeded).map(drop)
+    for name in [STORE_AUDITOR, REPLICATOR] {
+        until("a worker to heed its order", || {
+            let is_paused = Worker(node, name).status()?["activity"] == "paused";
+            Ok(is_paused == (workers == Workers::Paused))
+        })?;
+    }
+    Ok(())
 }
 
 /// Has all of them run again and again for as long as `load` takes. Paused ones are asked as often, and refuse.
