@@ -121,12 +121,14 @@ impl Dump {
                 return Ok((Outcome::Equal, ""));
             }
             if !manner.is_dry_run {
+                let damaged = self.path(wanted.id, "damaged");
                 if is_damaged {
-                    // It may be gone already.
-                    drop(fs::remove_file(self.path(wanted.id, "data")).await);
+                    // It may be the best there is, until the source has given all. It may be gone already, too.
+                    drop(fs::rename(self.path(wanted.id, "data"), &damaged).await);
                 }
                 self.write(source, wanted, lacks_data, meter, manner)
                     .await?;
+                drop(fs::remove_file(&damaged).await);
             }
             let outcome = Outcome::of(lacks_data || there.is_none(), manner.is_dry_run);
             let detail = is_damaged.then_some("its data in the dump was lost or damaged");

@@ -78,12 +78,16 @@ impl Record {
     }
 
     /// What clients set. What is null is left out, and tags are in order.
+    ///
+    /// A copy does not take its key with it when it is deleted: the original needs that too, and the account that deletes
+    /// copies may be allowed to delete any key that a tenant has named.
     pub(crate) fn attributes(&self) -> Map<String, Value> {
-        let is_of_service = |name| {
-            matches!(
-                attribute::kind(name),
-                Err(Invalid::ReadOnly(_) | Invalid::Reserved(_))
-            )
+        let is_of_service = |name: &str| {
+            name == "cinder_encryption_key_deletion_policy"
+                || matches!(
+                    attribute::kind(name),
+                    Err(Invalid::ReadOnly(_) | Invalid::Reserved(_))
+                )
         };
         let all = self.image.as_object().into_iter().flatten();
         let set = all.filter(|(name, value)| !value.is_null() && !is_of_service(name.as_str()));

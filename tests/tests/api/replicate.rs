@@ -406,6 +406,47 @@ async fn a_killed_dump_goes_on_where_it_ended_and_only_sound_images_are_loaded()
 }
 
 #[tokio::test]
+async fn a_damaged_dump_is_kept_until_the_source_has_given_better() {
+    let a = Node::start().await;
+    let (dump, from) = (a.folder().join("dump"), url(&a));
+    let id = a.client().active(json!({}), "data").await;
+    let words = ["dump", &from, dump.to_str().unwrap(), "--retry-for", "0"];
+    replicate(&words, 0).await;
+    let [data, damaged] = ["data", "damaged"].map(|kind| dump.join(format!("{id}.{kind}")));
+    fs::write(&data, "dada").unwrap();
+    fs::remove_file(a.images().join(&id)).unwrap();
+    a.client()
+        .call("DELETE", "/v2/cache")
+        .send()
+        .await
+        .expect(204);
+    replicate(&words, 1).await;
+    assert_eq!(fs::read(&damaged).unwrap(), b"dada");
+
+    fs::write(a.images().join(&id), "data").unwrap();
+    replicate(&words, 0).await;
+    assert!(fs::read(&data).unwrap() == b"data" && !damaged.exists());
+}
+
+#[tokio::test]
+async fn a_copy_is_not_told_to_take_the_key_of_its_original_with_it() {
+    let (a, b) = two().await;
+    let (key, policy) = (
+        "cinder_encryption_key_id",
+        "cinder_encryption_key_deletion_policy",
+    );
+    let secret = "3f0e1f2a-7b1c-4d5e-8f90-123456789abc";
+    let id = a
+        .client()
+        .active(json!({key: secret, policy: "on_image_deletion"}), "data")
+        .await;
+    replicate(&["livecopy", &url(&a), &url(&b)], 0).await;
+    let copy = b.client().show(&id).await.expect(200).json();
+    assert!(copy[key] == secret && copy[policy].is_null(), "{copy}");
+    replicate(&["compare", &url(&a), &url(&b)], 0).await;
+}
+
+#[tokio::test]
 async fn each_site_is_a_cloud_with_its_own_trust() {
     let (a, certificate) = (Node::start().await, TestCertificate::generate());
     let (cert, key) = certificate.write(a.folder());
