@@ -147,7 +147,9 @@ async fn rbd_discards_an_attempt_of_its_own_once_the_writer_is_gone() {
 async fn begin(store: &dyn Store, data: &Bytes) -> (Box<dyn Write>, Attempt) {
     let mut write = store.put("begun", None).await.unwrap();
     write.write(data.clone()).await.unwrap();
-    let found = || async { store.attempts(None).await.unwrap().pop() };
+    // Until its first segment has come, a tenant's new container is an attempt of its own, with an empty name.
+    let has_data = |attempt: &Attempt| !attempt.id.ends_with('/');
+    let found = || async { store.attempts(None).await.unwrap().pop().filter(has_data) };
     let attempt = eventually("the attempt is found", found).await;
     let of_key = store.attempts(Some("begun")).await.unwrap();
     assert_eq!(of_key, std::slice::from_ref(&attempt));
