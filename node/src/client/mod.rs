@@ -10,4 +10,4 @@ mod yaml;
 
 pub(crate) use api::{Client, NoClient, escape, plain};
 pub(crate) use login::Login;
-pub(crate) use wire::{Answer, Stalls};
+pub(crate) use wire::{Answer, Stalls, header_text};

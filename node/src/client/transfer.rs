@@ -71,6 +71,7 @@ pub(crate) struct Attempts {
     /// The first failure since something came through. A request may run for hours before it is cut.
     failing_since: Option<Instant>,
     pause: Duration,
+    furthest: u64,
 }
 
 impl Attempts {
@@ -80,6 +81,7 @@ impl Attempts {
             patience,
             failing_since: None,
             pause: FIRST_PAUSE,
+            furthest: 0,
         }
     }
 
@@ -87,6 +89,15 @@ impl Attempts {
     pub(crate) fn moved(&mut self) {
         self.failing_since = None;
         self.pause = FIRST_PAUSE;
+    }
+
+    /// It is at this byte. To get where it has been before is no progress: what is refused at its end and begun anew
+    /// would go on for ever.
+    pub(crate) fn reached(&mut self, at: u64) {
+        if at > self.furthest {
+            self.furthest = at;
+            self.moved();
+        }
     }
 
     /// Waits before the next attempt, or gives it back where there is none.

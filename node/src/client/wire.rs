@@ -22,6 +22,11 @@ pub(crate) struct Answer {
     pub(crate) body: Vec<u8>,
 }
 
+/// The value of a header, if it is there and is text.
+pub(crate) fn header_text<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
+    headers.get(name)?.to_str().ok()
+}
+
 /// What becomes of a connection whose server takes nothing of what is sent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stalls {

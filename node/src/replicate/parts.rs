@@ -5,7 +5,10 @@ use http::{HeaderMap, Method, StatusCode, header};
 use reqwest::RequestBuilder;
 
 use super::endpoint::{Endpoint, path};
-use crate::{client::transfer::Broken, data::delta};
+use crate::{
+    client::{header_text, transfer::Broken},
+    data::delta,
+};
 
 /// Below an image.
 pub(super) const CURRENT: &str = "/uploads/current";
@@ -27,7 +30,8 @@ impl Endpoint {
         if begun.status != StatusCode::CREATED {
             return Ok(false);
         }
-        let takes_deltas = text(&begun.headers, "accept-patch").contains(delta::MEDIA_TYPE);
+        let takes_deltas = header_text(&begun.headers, "accept-patch")
+            .is_some_and(|types| types.contains(delta::MEDIA_TYPE));
         if !takes_deltas {
             self.cancel_parts(id).await?;
         }
@@ -40,7 +44,7 @@ impl Endpoint {
         if let passing @ Broken::Cut(_) = Broken::of_status(answer.status, &answer.body) {
             return Err(passing);
         }
-        let number = |name| text(&answer.headers, name).parse::<u64>().ok();
+        let number = |name| header_text(&answer.headers, name)?.parse::<u64>().ok();
         let fits = is_open(&answer.headers) && number("upload-length") == Some(size);
         Ok(number("upload-offset").filter(|at| fits && *at <= size))
     }
@@ -54,10 +58,5 @@ impl Endpoint {
 
 /// Whether an answer says that the upload can go on.
 pub(super) fn is_open(headers: &HeaderMap) -> bool {
-    text(headers, "upload-complete") == "?0"
-}
-
-fn text<'h>(headers: &'h HeaderMap, name: &str) -> &'h str {
-    let value = headers.get(name).and_then(|value| value.to_str().ok());
-    value.unwrap_or_default()
+    header_text(headers, "upload-complete") == Some("?0")
 }

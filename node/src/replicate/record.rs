@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 use crate::{
     api::attribute::{self, Invalid},
     data::upload::Expected,
+    workers::purger::secrets::DELETION_POLICY,
 };
 
 /// The status of each, by project.
@@ -82,15 +83,15 @@ impl Record {
     /// A copy does not take its key with it when it is deleted: the original needs that too, and the account that deletes
     /// copies may be allowed to delete any key that a tenant has named.
     pub(crate) fn attributes(&self) -> Map<String, Value> {
-        let is_of_service = |name: &str| {
-            name == "cinder_encryption_key_deletion_policy"
+        let is_left_behind = |name: &str| {
+            name == DELETION_POLICY
                 || matches!(
                     attribute::kind(name),
                     Err(Invalid::ReadOnly(_) | Invalid::Reserved(_))
                 )
         };
         let all = self.image.as_object().into_iter().flatten();
-        let set = all.filter(|(name, value)| !value.is_null() && !is_of_service(name.as_str()));
+        let set = all.filter(|(name, value)| !value.is_null() && !is_left_behind(name.as_str()));
         let mut set: Map<_, _> = set
             .map(|(name, value)| (name.clone(), value.clone()))
             .collect();

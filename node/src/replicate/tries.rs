@@ -20,7 +20,6 @@ pub(crate) struct Tries {
     manner: Manner,
     subject: String,
     attempts: Attempts,
-    furthest: u64,
     told: String,
 }
 
@@ -30,18 +29,13 @@ impl Tries {
             manner,
             subject,
             attempts: Attempts::within(manner.retry_for),
-            furthest: 0,
             told: String::new(),
         }
     }
 
-    /// It is at this byte. To get where it has been before is no progress: what is refused at its end and begun anew
-    /// would go on for ever.
+    /// See [`Attempts::reached`].
     pub(super) fn reached(&mut self, at: u64) {
-        if at > self.furthest {
-            self.furthest = at;
-            self.attempts.moved();
-        }
+        self.attempts.reached(at);
     }
 
     /// Waits before the next try, or gives it back where there is none.

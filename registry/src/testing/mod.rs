@@ -15,7 +15,7 @@ pub use self::{
     commands::{PROJECTS, attributes, begin, finish, random_attributes, random_command},
     queries::random_query,
 };
-use crate::image::ImageId;
+use crate::{cluster, image::ImageId};
 
 /// In the machine's time.
 pub const SECOND: u64 = 1_000_000;
@@ -39,6 +39,19 @@ pub fn assert_same_state(left: &[u8], right: &[u8]) {
         left.len(),
         right.len()
     );
+}
+
+/// A node of this program, named by its id.
+pub fn cluster_node(raft_id: u64) -> cluster::Node {
+    cluster::Node {
+        raft_id,
+        name: raft_id.to_string(),
+        address: String::new(),
+        disk: String::new(),
+        version: String::new(),
+        removed: false,
+        features: cluster::FEATURES,
+    }
 }
 
 /// An id that is easily told from others.

@@ -5,7 +5,7 @@ use glimpse_replication::StateMachine as _;
 use super::fixture::{Node, SECOND, assert_same_state, attributes, image_id, state};
 use crate::{
     audit::Remedy,
-    cluster::{self, ClusterCommand, Duty},
+    cluster::{ClusterCommand, Duty},
     command::Command,
     encoding::{encode, sealed},
     image::{Attributes, Image, Member, Timestamp},
@@ -14,6 +14,7 @@ use crate::{
     status::Status,
     tables::{self, Usage},
     task::{NewTask, Plan, Source, TaskCommand, TaskId, TaskKind},
+    testing::cluster_node,
     upkeep::UpkeepCommand,
 };
 
@@ -146,17 +147,8 @@ fn busy(nodes: u64) -> Node {
     };
     node.run(Command::Task { id: TASK, command });
     for raft_id in 1..=nodes {
-        let member = cluster::Node {
-            raft_id,
-            name: raft_id.to_string(),
-            address: String::new(),
-            disk: String::new(),
-            version: String::new(),
-            removed: false,
-            features: cluster::FEATURES,
-        };
         node.run(Command::Cluster(ClusterCommand::PutNode {
-            node: member,
+            node: cluster_node(raft_id),
             replaces: false,
         }));
     }

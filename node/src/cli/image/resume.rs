@@ -1,7 +1,7 @@
 //! Uploads that go on where they were cut, by draft-ietf-httpbis-resumable-upload, to a server that
 //! offers them.
 
-use http::{HeaderMap, StatusCode, header};
+use http::{StatusCode, header};
 use indicatif::ProgressBar;
 use reqwest::Method;
 use serde_json::Value;
@@ -10,7 +10,7 @@ use super::{
     data::{Broken, Hashes, Patience},
     source::Source,
 };
-use crate::cli::client::Client;
+use crate::{cli::client::Client, client::header_text};
 
 /// An upload to one image.
 pub(super) struct Resumable<'a> {
@@ -36,7 +36,7 @@ impl<'a> Resumable<'a> {
         let file = format!("{path}/file");
         let answer = client.call(Method::OPTIONS, &file, |request| request);
         let answer = answer.await?;
-        let limit = text(&answer.headers, "upload-limit");
+        let limit = header_text(&answer.headers, "upload-limit");
         let Some(limit) = limit.filter(|_| answer.status.is_success()) else {
             return Ok(None);
         };
@@ -65,7 +65,6 @@ impl<'a> Resumable<'a> {
         patience: &Patience,
     ) -> Result<(), Broken> {
         let mut attempts = patience.begin();
-        let mut reached = 0;
         loop {
             let sent = async {
                 // The answer to the first request may be lost.
@@ -80,10 +79,7 @@ impl<'a> Resumable<'a> {
                 let hashed = source.hash_to(at, hashes, bar).await;
                 hashed.map_err(Broken::Refused)?;
                 bar.set_position(at);
-                if at > reached {
-                    reached = at;
-                    attempts.moved();
-                }
+                attempts.reached(at);
                 self.append(at, source, hashes, bar).await
             };
             match sent.await {
@@ -109,7 +105,7 @@ impl<'a> Resumable<'a> {
         if !there.status.is_success() {
             return Err(Broken::of_status(there.status, &there.body));
         }
-        let number = |name: &str| text(&there.headers, name)?.parse().ok();
+        let number = |name: &str| header_text(&there.headers, name)?.parse().ok();
         if number("upload-length").is_some_and(|length: u64| length != self.size) {
             let cause = "an upload of other data to this image is under way";
             return Err(Broken::Refused(cause.to_owned()));
@@ -161,7 +157,7 @@ impl<'a> Resumable<'a> {
             .header("upload-complete", is_last);
         let answer = source.send_range(request, at..end, hashes, bar).await?;
         let status = answer.status();
-        let is_over = text(answer.headers(), "upload-complete") == Some("?1");
+        let is_over = header_text(answer.headers(), "upload-complete") == Some("?1");
         if status.is_success() {
             return Ok(is_over);
         }
@@ -174,8 +170,4 @@ impl<'a> Resumable<'a> {
             (broken, _) => broken,
         })
     }
-}
-
-fn text<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
-    headers.get(name)?.to_str().ok()
 }

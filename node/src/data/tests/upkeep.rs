@@ -5,7 +5,9 @@ use std::{
     time::Duration,
 };
 
-use glimpse_registry::{cluster::Node, command::ImageData, image::ImageId, upkeep::UpkeepCommand};
+use glimpse_registry::{
+    command::ImageData, image::ImageId, testing::cluster_node, upkeep::UpkeepCommand,
+};
 use glimpse_store::{
     StoreError,
     layers::{Operation, around},
@@ -89,16 +91,10 @@ async fn wrong_usage_metadata_dead_leases_and_notes_of_removed_nodes_are_repaire
     };
     miscount(&rig, stored(&rig, b"data", misnamed).await).await;
     for raft_id in [1, 2] {
-        let node = Node {
-            raft_id,
-            name: raft_id.to_string(),
-            address: String::new(),
-            disk: String::new(),
-            version: String::new(),
-            removed: false,
-            features: glimpse_registry::cluster::FEATURES,
-        };
-        registry.put_node(node, false).await.unwrap();
+        registry
+            .put_node(cluster_node(raft_id), false)
+            .await
+            .unwrap();
         let (key, note) = (format!("any/{raft_id}"), Some("{}".to_owned()));
         registry.put_note(&key, note).await.unwrap();
     }

@@ -18,6 +18,9 @@ use uuid::Uuid;
 
 use crate::{app::App, auth::Context, key_manager, signatures, workers::notes};
 
+/// The property that says whether an image's key goes with it.
+pub(crate) const DELETION_POLICY: &str = "cinder_encryption_key_deletion_policy";
+
 const NOTES: &str = "secret/";
 
 /// The note on a key that is to be deleted.
@@ -97,7 +100,7 @@ pub(crate) async fn owe(
     token: Option<&HeaderValue>,
 ) -> Result<Option<Owed>, Error> {
     let property = |name: &str| image.attributes.properties.get(name)?.as_deref();
-    let goes = property("cinder_encryption_key_deletion_policy") == Some("on_image_deletion");
+    let goes = property(DELETION_POLICY) == Some("on_image_deletion");
     let secret = property("cinder_encryption_key_id").and_then(signatures::secret_id);
     let Some(secret) = secret.filter(|_| goes && !image.attributes.protected) else {
         // That of a delete that failed, when the image said otherwise.
