@@ -19,6 +19,9 @@ use crate::{
 /// What catalogs call it.
 const SERVICE: &str = "key-manager";
 
+const JSON: &str = "application/json";
+const BYTES: &str = "application/octet-stream";
+
 /// Why the key manager did not do what it was asked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
@@ -74,27 +77,29 @@ impl KeyManager {
     /// What a secret holds.
     pub async fn payload(&self, id: Uuid, token: Option<&HeaderValue>) -> Result<Bytes, Error> {
         let path = format!("/secrets/{id}/payload");
-        let answer = self.call(Method::GET, &path, token).await?;
+        let answer = self.call(Method::GET, &path, BYTES, token).await?;
         Ok(answer.body)
     }
 
     /// Deletes a secret.
     pub async fn delete(&self, id: Uuid, token: Option<&HeaderValue>) -> Result<(), Error> {
         let path = format!("/secrets/{id}");
-        self.call(Method::DELETE, &path, token).await.map(drop)
+        self.call(Method::DELETE, &path, JSON, token)
+            .await
+            .map(drop)
     }
 
     /// Fails unless the caller manages the secret. Barbican shows who may read one to those who may delete it, and not
     /// to those who may only read it.
     pub async fn is_managed_by(&self, id: Uuid, token: Option<&HeaderValue>) -> Result<(), Error> {
         let path = format!("/secrets/{id}/acl");
-        self.call(Method::GET, &path, token).await.map(drop)
+        self.call(Method::GET, &path, JSON, token).await.map(drop)
     }
 
     /// The id of the user who has made a secret.
     pub async fn creator(&self, id: Uuid, token: &HeaderValue) -> Result<Option<String>, Error> {
         let path = format!("/secrets/{id}");
-        let answer = self.call(Method::GET, &path, Some(token)).await?;
+        let answer = self.call(Method::GET, &path, JSON, Some(token)).await?;
         let secret: serde_json::Value = serde_json::from_slice(&answer.body)
             .map_err(|_| Error::Unavailable("it answers nonsense".to_owned()))?;
         Ok(secret["creator_id"].as_str().map(str::to_owned))
@@ -114,15 +119,12 @@ impl KeyManager {
         &self,
         method: Method,
         path: &str,
+        accept: &str,
         token: Option<&HeaderValue>,
     ) -> Result<Answer, Error> {
         let asked = async {
             let path = format!("{}{path}", self.endpoint(token).await?);
             let transport = self.transport()?;
-            let accept = match path.ends_with("/payload") {
-                true => "application/octet-stream",
-                false => "application/json",
-            };
             let answer = transport.call(|| {
                 let request = transport
                     .request(method.clone(), &path)

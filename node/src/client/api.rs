@@ -1,5 +1,7 @@
 //! The Image API as a client asks it.
 
+use std::collections::HashSet;
+
 use http::{HeaderValue, StatusCode};
 use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -9,8 +11,11 @@ use serde_json::Value;
 use super::{
     cloud::Cloud,
     login::{Keystone, Login},
+    transfer::Broken,
     wire::{Answer, Stalls, Wire, failed, read_answer},
 };
+
+pub(crate) const NO_IMAGE_API: &str = "it does not answer as an Image API does";
 
 /// Why there is no client.
 #[derive(Debug, thiserror::Error)]
@@ -137,20 +142,30 @@ impl Client {
         key: &str,
         most: usize,
     ) -> Result<Vec<Value>, String> {
-        let mut found = Vec::new();
-        let mut next = Some(first.to_owned());
-        while let Some(link) = next.take() {
-            let mut page = self.get(&link).await?;
-            let before = found.len();
-            if let Value::Array(items) = page[key].take() {
-                found.extend(items);
-            }
-            // A page without anything new would not be the last of such pages.
-            if found.len() > before && found.len() < most {
-                next = page["next"].as_str().map(str::to_owned);
-            }
-        }
+        let mut found = self.pages(first, key, most).await.map_err(Broken::cause)?;
         found.truncate(most);
+        Ok(found)
+    }
+
+    /// What is on the pages of a list, each thing once; no more pages are asked for once there are `most`.
+    pub(crate) async fn pages(
+        &self,
+        first: &str,
+        key: &str,
+        most: usize,
+    ) -> Result<Vec<Value>, Broken> {
+        let (mut found, mut seen) = (Vec::new(), HashSet::new());
+        let mut next = Some(first.to_owned());
+        while let Some(link) = next.take().filter(|_| found.len() < most) {
+            let answer = self.call(Method::GET, &link, |request| request).await;
+            let (mut page, before) = (answer.map_err(Broken::Cut)?.told()?, found.len());
+            // Namespaces have no id.
+            let is_new = |item: &Value| seen.insert(item.get("id").unwrap_or(item).to_string());
+            found.extend(items_of(&mut page, key)?.into_iter().filter(is_new));
+            // A page without anything new would not be the last of such pages.
+            let link = page["next"].as_str().filter(|_| found.len() > before);
+            next = link.map(str::to_owned);
+        }
         Ok(found)
     }
 
@@ -180,6 +195,22 @@ impl Answer {
         }
         serde_json::from_slice(&self.body)
             .map_err(|cause| format!("the server answered no JSON: {cause}"))
+    }
+
+    /// The same for who tries again where that may help.
+    pub(crate) fn told(&self) -> Result<Value, Broken> {
+        match self.status.is_success() {
+            true => self.json().map_err(Broken::Refused),
+            false => Err(Broken::of_status(self.status, &self.body)),
+        }
+    }
+}
+
+/// Takes the things out of a page of a list.
+pub(crate) fn items_of(page: &mut Value, key: &str) -> Result<Vec<Value>, Broken> {
+    match page.get_mut(key).map(Value::take) {
+        Some(Value::Array(items)) => Ok(items),
+        _ => Err(Broken::Refused(NO_IMAGE_API.to_owned())),
     }
 }
 

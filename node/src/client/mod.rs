@@ -8,6 +8,6 @@ pub(crate) mod transfer;
 mod wire;
 mod yaml;
 
-pub(crate) use api::{Client, NoClient, escape, plain};
+pub(crate) use api::{Client, NO_IMAGE_API, NoClient, escape, items_of, plain};
 pub(crate) use login::Login;
 pub(crate) use wire::{Answer, Stalls, header_text};

@@ -17,15 +17,13 @@ use super::{
     record::{Members, Record},
 };
 use crate::client::{
-    Answer, Client, Login, NoClient, Stalls,
+    Answer, Client, Login, NO_IMAGE_API, NoClient, Stalls,
     cloud::Cloud,
-    escape,
+    escape, items_of,
     transfer::{Broken, STALL},
 };
 
 const PATCH: &str = "application/openstack-images-v2.1-json-patch";
-
-const NO_IMAGE_API: &str = "it does not answer as an Image API does";
 
 pub(crate) struct Endpoint(pub(super) Client);
 
@@ -47,18 +45,13 @@ impl Endpoint {
     pub(crate) async fn list(&self, most: usize) -> Result<BTreeMap<ImageId, Record>, Broken> {
         let mut all = BTreeMap::new();
         for hidden in [false, true] {
-            let mut next = Some(format!(
+            let first = format!(
                 "/v2/images?limit=1000&visibility=all&member_status=all&os_hidden={hidden}"
-            ));
-            while let Some(link) = next.take().filter(|_| all.len() < most) {
-                let (mut page, before) = (self.must(Method::GET, &link, None).await?, all.len());
-                for image in images_of(&mut page)? {
-                    let image = Record::new(image).map_err(Broken::Refused)?;
-                    all.insert(image.id, image);
-                }
-                // A page without anything new would not be the last of such pages.
-                let link = page["next"].as_str().filter(|_| all.len() > before);
-                next = link.map(str::to_owned);
+            );
+            let room = most.saturating_sub(all.len());
+            for image in self.0.pages(&first, "images", room).await? {
+                let image = Record::new(image).map_err(Broken::Refused)?;
+                all.insert(image.id, image);
             }
         }
         Ok(all)
@@ -74,7 +67,7 @@ impl Endpoint {
                 answer.status
             )));
         }
-        images_of(&mut told(&answer)?).map(drop)
+        items_of(&mut answer.told()?, "images").map(drop)
     }
 
     /// One image, without its members.
@@ -83,7 +76,7 @@ impl Endpoint {
         if answer.status == StatusCode::NOT_FOUND {
             return Ok(None);
         }
-        Record::new(told(&answer)?)
+        Record::new(answer.told()?)
             .map(Some)
             .map_err(Broken::Refused)
     }
@@ -118,7 +111,7 @@ impl Endpoint {
         let body = Value::Object(body);
         let answer = self.ask(Method::POST, "/v2/images", Some(&body)).await?;
         if answer.status != StatusCode::CONFLICT {
-            return told(&answer).map(drop);
+            return answer.told().map(drop);
         }
         Err(match self.show(id).await? {
             Some(_) => Broken::Cut("the image has appeared at the target meanwhile".to_owned()),
@@ -205,7 +198,7 @@ impl Endpoint {
         path: &str,
         body: Option<&Value>,
     ) -> Result<Value, Broken> {
-        told(&self.ask(method, path, body).await?)
+        self.ask(method, path, body).await?.told()
     }
 
     pub(super) async fn ask(
@@ -283,20 +276,6 @@ async fn next(
     }))
 }
 
-fn images_of(page: &mut Value) -> Result<Vec<Value>, Broken> {
-    match page.get_mut("images").map(Value::take) {
-        Some(Value::Array(images)) => Ok(images),
-        _ => Err(Broken::Refused(NO_IMAGE_API.to_owned())),
-    }
-}
-
 fn stalled() -> Broken {
     Broken::Cut(format!("nothing came for {} s", STALL.as_secs()))
-}
-
-fn told(answer: &Answer) -> Result<Value, Broken> {
-    match answer.status.is_success() {
-        true => answer.json().map_err(Broken::Refused),
-        false => Err(Broken::of_status(answer.status, &answer.body)),
-    }
 }

@@ -3,7 +3,7 @@
 
 pub(crate) mod secrets;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use glimpse_registry::{
     Error, View,
@@ -31,30 +31,30 @@ enum Fate {
 /// What has become of the image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// It is there, so long after its delete was asked for.
-    Alive(Duration),
+    /// It is there, though its delete was asked for then.
+    Alive(Timestamp),
     /// It can be restored.
     Kept,
-    /// For good, since so long.
-    Gone(Duration),
+    /// For good, since then.
+    Gone(Timestamp),
 }
 
 impl State {
-    fn of(view: &View, image: ImageId, debt: &Debt, now: Timestamp) -> Result<Self, Error> {
+    fn of(view: &View, image: ImageId, debt: &Debt) -> Result<Self, Error> {
         Ok(match view.image(image)? {
             Some(image) if image.is_deleted() => Self::Kept,
-            Some(_) => Self::Alive(now.since(debt.since)),
-            None => Self::Gone(now.since(view.deleted_at(image)?.unwrap_or(debt.since))),
+            Some(_) => Self::Alive(debt.since),
+            None => Self::Gone(view.deleted_at(image)?.unwrap_or(debt.since)),
         })
     }
 }
 
-fn fate(state: State, config: &PurgerConfig) -> Fate {
+fn fate(state: State, now: Timestamp, config: &PurgerConfig) -> Fate {
     match state {
         State::Kept => Fate::Wait,
-        State::Alive(age) if age < config.delete_patience => Fate::Wait,
+        State::Alive(since) if now.since(since) < config.delete_patience => Fate::Wait,
         State::Alive(_) => Fate::Void,
-        State::Gone(age) if age < config.secret_patience => Fate::Pay,
+        State::Gone(since) if now.since(since) < config.secret_patience => Fate::Pay,
         State::Gone(_) => Fate::GiveUp,
     }
 }
@@ -107,10 +107,15 @@ impl Purger {
         let is_others =
             |node| node != registry.node() && cluster.live().any(|it| it.raft_id == node);
         debts.retain(|image, debt| !is_others(debt.node) && !tokens.is_in_use(*image));
-        debts.retain(|image, _| !matches!(view.image(*image), Ok(Some(it)) if it.is_deleted()));
-        for (image, debt) in &mut debts {
-            debt.since = view.deleted_at(*image)?.unwrap_or(debt.since);
-        }
+        debts.retain(|image, debt| {
+            match State::of(&view, *image, debt) {
+                Ok(State::Kept) => return false,
+                Ok(State::Alive(since) | State::Gone(since)) => debt.since = since,
+                // That is told when its turn comes.
+                Err(_) => {}
+            }
+            true
+        });
         let new = debts.keys().filter(|it| !self.debts.contains_key(it));
         self.done.found += new.count() as u64;
         self.retries.retain(|image| debts.contains_key(image));
@@ -134,9 +139,9 @@ impl Purger {
         if app.key_manager.tokens.is_in_use(image) {
             return Ok(true);
         }
-        let state = State::of(&view, image, &debt, now)?;
+        let state = State::of(&view, image, &debt)?;
         drop(view);
-        let outcome = match fate(state, &self.config) {
+        let outcome = match fate(state, now, &self.config) {
             Fate::Wait => Err("its image is not deleted yet".to_owned()),
             Fate::Void => Ok(()),
             Fate::Pay => {
@@ -244,21 +249,25 @@ impl Worker for Purger {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
     fn a_key_goes_only_after_its_image_and_no_debt_stays_for_ever() {
         let config = PurgerConfig::default();
+        let now = Timestamp(1 << 50);
+        let ago = |time: Duration| now.minus(time);
         for (state, expected) in [
-            (State::Alive(Duration::ZERO), Fate::Wait),
-            (State::Alive(config.delete_patience), Fate::Void),
-            (State::Alive(config.secret_patience), Fate::Void),
+            (State::Alive(ago(Duration::ZERO)), Fate::Wait),
+            (State::Alive(ago(config.delete_patience)), Fate::Void),
+            (State::Alive(ago(config.secret_patience)), Fate::Void),
             (State::Kept, Fate::Wait),
-            (State::Gone(Duration::ZERO), Fate::Pay),
-            (State::Gone(config.delete_patience), Fate::Pay),
-            (State::Gone(config.secret_patience), Fate::GiveUp),
+            (State::Gone(ago(Duration::ZERO)), Fate::Pay),
+            (State::Gone(ago(config.delete_patience)), Fate::Pay),
+            (State::Gone(ago(config.secret_patience)), Fate::GiveUp),
         ] {
-            assert_eq!(fate(state, &config), expected, "{state:?}");
+            assert_eq!(fate(state, now, &config), expected, "{state:?}");
         }
     }
 }
