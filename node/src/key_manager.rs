@@ -89,8 +89,8 @@ impl KeyManager {
             .map(drop)
     }
 
-    /// Fails unless the caller manages the secret. Barbican shows who may read one to those who may delete it, and not
-    /// to those who may only read it.
+    /// Fails unless the caller manages the secret. Barbican shows who may read one to those of its project who may delete
+    /// it: not to those who may only read it, nor to admins of other projects, who may delete any.
     pub async fn is_managed_by(&self, id: Uuid, token: Option<&HeaderValue>) -> Result<(), Error> {
         let path = format!("/secrets/{id}/acl");
         self.call(Method::GET, &path, JSON, token).await.map(drop)

@@ -318,6 +318,10 @@ metrics! {
         "Objects without an image that were removed from stores";
     reaper_manifests: Counter = "reaper_manifests_total",
         "Manifests that no image names any more and that were removed";
+    purger_unremembered_keys: Counter = "purger_unremembered_keys_total",
+        "Encryption keys of deleted images that stay because they could not be noted: see workers.purger.max_secrets";
+    purger_left_keys: Counter = "purger_left_keys_total",
+        "Those that stay because they are not known to be of the image's project, were refused, or were given up";
 
     worker_steps: Family<WorkerLabels, Counter> = "worker_steps_total",
         "Steps of a worker that went well";

@@ -551,6 +551,28 @@ async fn signed_images_and_encryption_keys_with_a_real_key_manager() {
     barbican.secret(&token, &key).await.expect(404);
     // Nothing else went.
     barbican.secret(&token, &certificate).await.expect(200);
+
+    // Barbican would let each of these admins delete each of these keys.
+    let mut tokens = Vec::new();
+    for (admin, project) in [("operator", "operators"), ("helper", "demo")] {
+        keystone.user(admin, project, &["admin", "member"]).await;
+        tokens.push(keystone.token(admin, project).await);
+    }
+    let (operator, helper) = (&tokens[0], &tokens[1]);
+    for (maker, admin, status) in [
+        (operator, operator, 200),
+        (operator, helper, 200),
+        (&token, helper, 404),
+    ] {
+        let key = barbican.keep(maker, "passphrase", "a key").await;
+        let properties = json!({
+            "cinder_encryption_key_id": key,
+            "cinder_encryption_key_deletion_policy": "on_image_deletion",
+        });
+        let image = demo.created(properties).await;
+        with_token(&node, admin).remove(&image).await.expect(204);
+        barbican.secret(maker, &key).await.expect(status);
+    }
     drop(node);
     the_service_stands_in_only_for_who_could_have_deleted_a_key(&keystone, &barbican).await;
 }

@@ -55,6 +55,7 @@ const ADVISORIES: &[&str] = &[
     "reference: 500",
     "reference: prune",
     "reference: members",
+    "reference: keys",
     "reference: expansion",
 ];
 

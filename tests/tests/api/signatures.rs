@@ -6,7 +6,8 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use glimpse_tests::{Client, Node, Page, Raw, Setup, Web};
+use futures_util::future::join_all;
+use glimpse_tests::{Client, Node, Page, Persona, Raw, Setup, Web};
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -77,6 +78,12 @@ impl StandIn {
     fn asked(&self) -> Vec<String> {
         self.asked.lock().unwrap().clone()
     }
+
+    /// The secrets whose deletion was asked for.
+    fn deleted(&self) -> Vec<String> {
+        let id = |call: &String| Some(call.strip_prefix("DELETE /v1/secrets/")?.to_owned());
+        self.asked().iter().filter_map(id).collect()
+    }
 }
 
 impl Drop for StandIn {
@@ -97,9 +104,13 @@ async fn answer(
     let head = String::from_utf8_lossy(&head).into_owned();
     let call = head.lines().next().unwrap_or_default();
     let call = call.trim_end_matches(" HTTP/1.1").to_owned();
-    let id = call.split('/').nth(3).unwrap_or_default().to_owned();
+    let known = {
+        // What is below a secret is answered as the secret is, unless it has an answer of its own.
+        let path = call.splitn(4, '/').nth(3).unwrap_or_default();
+        let (secrets, id) = (secrets.lock().unwrap(), path.split('/').next().unwrap());
+        secrets.get(path).or(secrets.get(id)).cloned()
+    };
     asked.lock().unwrap().push(call);
-    let known = secrets.lock().unwrap().get(&id).cloned();
     let (status, body) = if head.contains(&format!("x-auth-token: {TOKEN}\r\n")) {
         match known {
             Some(Some(said)) => said,
@@ -124,6 +135,14 @@ fn vectors() -> Value {
 
 fn caller(node: &Node) -> Client {
     node.client().with("x-auth-token", TOKEN)
+}
+
+/// The properties of an image that takes this key along.
+fn encrypted(key: &str) -> Value {
+    json!({
+        "cinder_encryption_key_id": key,
+        "cinder_encryption_key_deletion_policy": "on_image_deletion",
+    })
 }
 
 /// The properties of an image with this signature.
@@ -465,34 +484,86 @@ async fn an_encryption_key_goes_with_its_image_where_cinder_says_so() {
     let key = manager.keep(Some((204, Vec::new())));
     let url = format!("http://keys.example.org/v1/secrets/{key}");
     let broken = manager.keep(None);
-    let deleted = format!("DELETE /v1/secrets/{key}");
-    for (id, policy, asked) in [
-        (
-            key.as_str(),
-            Some("on_image_deletion"),
-            Some(deleted.clone()),
-        ),
-        (url.as_str(), Some("on_image_deletion"), Some(deleted)),
+    for (id, policy, deleted) in [
+        (key.as_str(), Some("on_image_deletion"), Some(&key)),
+        (url.as_str(), Some("on_image_deletion"), Some(&key)),
         (&key, Some("do_not_delete"), None),
         (&key, None, None),
         ("x/..", Some("on_image_deletion"), None),
         // The image goes all the same.
-        (
-            &broken,
-            Some("on_image_deletion"),
-            Some(format!("DELETE /v1/secrets/{broken}")),
-        ),
+        (&broken, Some("on_image_deletion"), None),
     ] {
         let mut properties = json!({"cinder_encryption_key_id": id});
         if let Some(policy) = policy {
             properties["cinder_encryption_key_deletion_policy"] = json!(policy);
         }
         let image = client.created(properties).await;
-        let before = manager.asked().len();
+        let before = manager.deleted().len();
         client.remove(&image).await.expect(204);
         client.show(&image).await.expect(404);
-        let now = manager.asked();
-        assert_eq!(now.get(before), asked.as_ref(), "{id} {policy:?}");
+        let now = manager.deleted();
+        assert_eq!(now.get(before), deleted, "{id} {policy:?}");
+    }
+}
+
+#[tokio::test]
+async fn an_admin_deletes_no_key_that_is_not_known_to_be_of_the_images_project() {
+    // With the request, and by the purger.
+    for keep in ["0s", "1ms"] {
+        let manager = StandIn::start().await;
+        let node = manager
+            .setup()
+            .set("auth.mode", "trusted-headers")
+            .set("workers.reaper.interval", "20ms")
+            .set("workers.reaper.keep_deleted", keep)
+            .start()
+            .await;
+        let [operators, foreign, own] = [(); 3].map(|()| manager.keep(Some((204, Vec::new()))));
+        let hidden = (format!("{foreign}/acl"), Some((403, Vec::new())));
+        manager.secrets.lock().unwrap().extend([hidden]);
+        let tenant = node.client_of(&Persona::member("a"));
+        for (key, project) in [(&operators, "operators"), (&foreign, "a"), (&own, "a")] {
+            let image = tenant.active(encrypted(key), "data").await;
+            let admin = node.client_of(&Persona::new(project, &["admin", "member", "reader"]));
+            admin
+                .with("x-auth-token", TOKEN)
+                .remove(&image)
+                .await
+                .expect(204);
+        }
+        node.logs(&operators).await;
+        if keep == "0s" {
+            assert_eq!(node.metric("purger_left_keys_total").await, 2.0);
+        } else {
+            let is_over = |it: &Value| {
+                it["report"]["healed"] == 1 && it["report"].to_string().contains("refuses")
+            };
+            node.worker("purger", is_over).await;
+        }
+        assert_eq!(manager.deleted(), [own]);
+    }
+}
+
+#[tokio::test]
+async fn one_project_does_not_take_the_room_that_the_keys_of_others_are_remembered_in() {
+    let manager = StandIn::start().await;
+    let node = manager
+        .setup()
+        .set("auth.mode", "trusted-headers")
+        .set("workers.reaper.keep_deleted", "1h")
+        .set("workers.purger.max_secrets", 4)
+        .start()
+        .await;
+    for (project, count) in [("greedy", 8), ("modest", 1)] {
+        let client = node.client_of(&Persona::member(project));
+        let mut images = Vec::new();
+        for _ in 0..count {
+            images.push(client.active(encrypted(&manager.keep(None)), "data").await);
+        }
+        for answer in join_all(images.iter().map(|image| client.remove(image))).await {
+            answer.expect(204);
+        }
+        assert_eq!(node.metric("purger_unremembered_keys_total").await, 6.0);
     }
 }
 
@@ -505,11 +576,7 @@ async fn a_key_stays_for_as_long_as_its_image_can_be_restored() {
     };
     let deleted = async |node: &Node| {
         let key = manager.keep(Some((204, Vec::new())));
-        let properties = json!({
-            "cinder_encryption_key_id": key,
-            "cinder_encryption_key_deletion_policy": "on_image_deletion",
-        });
-        let image = caller(node).active(properties, "data").await;
+        let image = caller(node).active(encrypted(&key), "data").await;
         caller(node).remove(&image).await.expect(204);
         (image, key)
     };
@@ -527,7 +594,7 @@ async fn a_key_stays_for_as_long_as_its_image_can_be_restored() {
             it["report"].to_string().contains("not deleted yet")
         })
         .await;
-    assert_eq!(manager.asked(), [format!("DELETE /v1/secrets/{key}")]);
+    assert_eq!(manager.deleted(), [key]);
 }
 
 #[tokio::test]
@@ -542,11 +609,7 @@ async fn a_key_is_deleted_after_an_outage_and_told_of_where_a_kill_took_its_toke
     let mut keys = Vec::new();
     for _ in 0..2 {
         let key = manager.keep(Some((503, Vec::new())));
-        let properties = json!({
-            "cinder_encryption_key_id": key,
-            "cinder_encryption_key_deletion_policy": "on_image_deletion",
-        });
-        let image = caller(&node).created(properties).await;
+        let image = caller(&node).created(encrypted(&key)).await;
         caller(&node).remove(&image).await.expect(204);
         keys.push(key);
     }

@@ -125,8 +125,8 @@ pub struct PurgerConfig {
     /// One that cannot be deleted is given up so long after its image has gone for good.
     #[serde(with = "values::duration")]
     pub secret_patience: Duration,
-    /// Such keys that are remembered at most, those of images that can be restored included. For further ones there is one
-    /// attempt, and none while the image can be restored.
+    /// Such keys that are remembered at most, those of images that can be restored included. A project gets no more once it has as
+    /// many as there is room left for. For further ones there is one attempt, and none while the image can be restored.
     pub max_secrets: usize,
 }
 

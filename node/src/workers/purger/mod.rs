@@ -151,6 +151,7 @@ impl Purger {
             }
             Fate::GiveUp => {
                 tracing::error!(image.id = %image, secret = debt.secret, "the encryption key of a deleted image is given up");
+                app.metrics.purger_left_keys.inc();
                 Ok(())
             }
         };

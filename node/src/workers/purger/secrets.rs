@@ -2,7 +2,9 @@
 //!
 //! The debt is noted in the registry before the image is deleted, so that no outage and no crash hides it. It is paid once
 //! the image cannot be restored any more, with the token of who deleted it, which is kept in memory only. Anybody can name
-//! any key in an image of his, so the service's own account stands in only for a caller who could have deleted the key.
+//! any key in an image of his, so a key goes only if it is of the image's project. The key manager does not tell a key's
+//! project, only whether it is the caller's ([`delete_as`]): so the caller has to be of the image's. The service's own
+//! account stands in only for a caller who could have deleted the key.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -32,6 +34,9 @@ pub(super) struct Debt {
     pub(super) node: u64,
     #[serde(default)]
     right: Right,
+    /// The image's. Notes of earlier programs have none.
+    #[serde(default)]
+    project: Option<String>,
 }
 
 /// What is known of the caller's right to delete the key.
@@ -56,7 +61,10 @@ impl Right {
             &caller.user_id,
         ) {
             (Ok(()), _) => Self::Proven,
-            (Err(key_manager::Error::Unavailable(_)), Some(user)) => Self::IfCreator(user.clone()),
+            // What an admin has made may be of any project.
+            (Err(key_manager::Error::Unavailable(_)), Some(user)) if !caller.is_admin => {
+                Self::IfCreator(user.clone())
+            }
             (Err(_), _) => Self::Unproven,
         }
     }
@@ -67,21 +75,25 @@ type Token = Arc<Option<HeaderValue>>;
 
 /// The tokens for the debts of this process.
 #[derive(Debug, Default)]
-pub(crate) struct Tokens(Mutex<BTreeMap<ImageId, Token>>);
+pub(crate) struct Tokens {
+    held: Mutex<BTreeMap<ImageId, Token>>,
+    /// Held while a debt is noted, or deletes that come at once would all find room.
+    turn: tokio::sync::Mutex<()>,
+}
 
 impl Tokens {
     fn of(&self, image: ImageId) -> Option<HeaderValue> {
-        self.0.lock().get(&image)?.as_ref().clone()
+        self.held.lock().get(&image)?.as_ref().clone()
     }
 
     pub(super) fn is_in_use(&self, image: ImageId) -> bool {
-        let tokens = self.0.lock();
+        let tokens = self.held.lock();
         let token = tokens.get(&image);
         token.is_some_and(|token| Arc::strong_count(token) > 1)
     }
 
     pub(super) fn retain(&self, is_owed: impl Fn(ImageId) -> bool) {
-        self.0.lock().retain(|image, _| is_owed(*image));
+        self.held.lock().retain(|image, _| is_owed(*image));
     }
 }
 
@@ -89,7 +101,8 @@ impl Tokens {
 pub(crate) struct Owed {
     image: ImageId,
     secret: Uuid,
-    token: Token,
+    /// `None`: the caller is not of the image's project.
+    token: Option<Token>,
 }
 
 /// Notes that the image's key is to go with it, if it is.
@@ -106,34 +119,46 @@ pub(crate) async fn owe(
         // That of a delete that failed, when the image said otherwise.
         return strike(app, image.id).await.map(|()| None);
     };
-    let (registry, most) = (&app.registry, app.config.workers.purger.max_secrets);
+    let mut owed = Owed {
+        image: image.id,
+        secret,
+        token: None,
+    };
+    if caller.project_id != image.attributes.owner {
+        return strike(app, image.id).await.map(|()| Some(owed));
+    }
+    let (registry, tokens) = (&app.registry, &app.key_manager.tokens);
     let debt = Debt {
         right: Right::ask(app, secret, caller, token).await,
         secret: secret.to_string(),
         since: registry.clock(),
         node: registry.node(),
+        project: image.attributes.owner.clone(),
     };
     let mut token = token.cloned();
     token.iter_mut().for_each(|token| token.set_sensitive(true));
-    let token = Arc::new(token);
-    let has_room = registry.read_local().notes_under(NOTES, most)?.len() < most;
-    if has_room {
+    let token = owed.token.insert(Arc::new(token));
+    let _turn = tokens.turn.lock().await;
+    if has_room(app, image)? {
         match notes::write(registry, &key(image.id), &debt).await {
-            Ok(()) => {
-                let tokens = &app.key_manager.tokens;
-                tokens.0.lock().insert(image.id, Arc::clone(&token));
-            }
+            Ok(()) => drop(tokens.held.lock().insert(image.id, Arc::clone(token))),
             Err(Error::Rejected(Rejection::NodeTooOld)) => {}
             Err(error) => return Err(error),
         }
     } else {
         strike(app, image.id).await?;
     }
-    Ok(Some(Owed {
-        image: image.id,
-        secret,
-        token,
-    }))
+    Ok(Some(owed))
+}
+
+/// A project gets another place only while it has fewer than are free: half of them at most, and the next half of the rest.
+fn has_room(app: &App, image: &Image) -> Result<bool, Error> {
+    let mut debts = debts(&app.registry.read_local())?;
+    debts.remove(&image.id);
+    let own = debts
+        .values()
+        .filter(|debt| debt.project == image.attributes.owner);
+    Ok(own.count() + debts.len() < app.config.workers.purger.max_secrets)
 }
 
 impl Owed {
@@ -141,23 +166,41 @@ impl Owed {
     /// outage has prevented.
     pub(crate) async fn pay(self, app: &App) {
         let (image, secret) = (self.image, self.secret);
-        if !matches!(app.registry.image_local(image), Ok(None)) {
+        let Some(token) = &self.token else {
+            tracing::warn!(image.id = %image, %secret, "the image's encryption key stays: who has deleted the image is of another project");
+            app.metrics.purger_left_keys.inc();
+            return;
+        };
+        let put_off = || {
             if !matches!(app.registry.has_note(&key(image)), Ok(true)) {
                 tracing::warn!(image.id = %image, %secret, "the image's encryption key cannot be remembered, and will stay");
+                app.metrics.purger_unremembered_keys.inc();
             }
-            return;
+        };
+        if !matches!(app.registry.image_local(image), Ok(None)) {
+            return put_off();
         }
-        let token = Option::as_ref(&self.token);
-        if let Err(error) = settled(image, app.key_manager.delete(secret, token).await) {
+        if let Err(error) = settled(image, delete_as(app, secret, Option::as_ref(token)).await) {
             tracing::warn!(image.id = %image, %secret, %error, "the image's encryption key is not deleted");
             if matches!(error, key_manager::Error::Unavailable(_)) {
-                return;
+                return put_off();
             }
+            app.metrics.purger_left_keys.inc();
         }
         if let Err(error) = strike(app, image).await {
             tracing::debug!(image.id = %image, %error, "the note on a key is left to the purger");
         }
     }
+}
+
+/// Deletes a key if it is of the token's project. An admin's token alone would delete that of any.
+async fn delete_as(
+    app: &App,
+    secret: Uuid,
+    token: Option<&HeaderValue>,
+) -> Result<(), key_manager::Error> {
+    app.key_manager.is_managed_by(secret, token).await?;
+    app.key_manager.delete(secret, token).await
 }
 
 impl Debt {
@@ -169,10 +212,7 @@ impl Debt {
         };
         let deleted = async {
             // A token that is lost or has expired has no catalog either.
-            let refusal = match manager
-                .delete(secret, manager.tokens.of(image).as_ref())
-                .await
-            {
+            let refusal = match delete_as(app, secret, manager.tokens.of(image).as_ref()).await {
                 Err(error @ (key_manager::Error::Refused | key_manager::Error::Nowhere)) => error,
                 other => return other,
             };
@@ -230,7 +270,18 @@ pub(super) fn debts(view: &View) -> Result<BTreeMap<ImageId, Debt>, Error> {
 pub(super) async fn strike(app: &App, image: ImageId) -> Result<(), Error> {
     if app.registry.has_note(&key(image))? {
         app.registry.put_note(&key(image), None).await?;
-        app.key_manager.tokens.0.lock().remove(&image);
+        app.key_manager.tokens.held.lock().remove(&image);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_note_of_an_earlier_program_is_read() {
+        let debt: Debt = serde_json::from_str(r#"{"secret":"a","since":1,"node":2}"#).unwrap();
+        assert_eq!((debt.right, debt.project), (Right::Unproven, None));
+    }
 }
