@@ -257,10 +257,9 @@ async fn append(
         Ok(accepted) => accepted,
         Err(error) => return Err(unread(app, error, body, part.expects_continue)),
     };
-    let is_delta = part.is_delta;
     let append = part.append(offset, signature);
     let outcome = match found {
-        Found::Open(part) if is_delta => {
+        Found::Open(part) if append.is_delta => {
             let rest = offset..append.length.unwrap_or_default();
             let (app, context) = (Arc::clone(app), Arc::clone(context));
             let expansion = Expansion::new(Arc::clone(&app), context, head.headers, body, rest);
@@ -450,6 +449,7 @@ impl Part {
             coming: self.coming,
             signature,
             expected: self.expected.flatten(),
+            is_delta: self.is_delta,
             tell: |error| told(ApiError::of_upload(error, "of the upload")),
         }
     }
@@ -500,6 +500,13 @@ fn answer(
         Outcome::Elsewhere(expected) => (elsewhere(expected, offset), false),
         Outcome::TooMuch => (too_much(config), false),
         Outcome::Length => (inconsistent(), false),
+        Outcome::NoHashes => {
+            let text = format!(
+                "The last part of an upload with a delta needs {}.",
+                Expected::HEADER
+            );
+            (ApiError::bad_request(text), false)
+        }
         Outcome::Over => (ApiError::conflict("The upload is complete."), false),
         Outcome::Gone => (no_upload(), true),
     };

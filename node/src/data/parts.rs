@@ -58,6 +58,10 @@ pub struct State {
     pub length: Option<u64>,
     /// Bytes that are here.
     pub offset: u64,
+    /// Whether a part was a delta. The beginning of a chunk is kept before its name is compared, so only the hashes of the
+    /// whole show then that all is what was named.
+    #[serde(default)]
+    pub needs_hashes: bool,
     /// What it came to.
     pub ended: Option<Told>,
 }

@@ -211,6 +211,45 @@ async fn the_rest_of_an_upload_may_be_a_delta_and_the_whole_must_have_the_hashes
 }
 
 #[tokio::test]
+async fn what_was_kept_of_a_bad_chunk_becomes_no_image_for_want_of_hashes() {
+    let mut node = Setup::new().start().await;
+    let client = node.client();
+    let name = name(&client, &client.active(json!({}), "abc").await).await;
+    let id = client.created(json!({})).await;
+    let part = async |client: &Client, kind: &str, from: &str, complete: &str, body: Vec<u8>| {
+        client
+            .call("PATCH", &format!("/v2/images/{id}/uploads/current"))
+            .header("content-type", &format!("application/{kind}"))
+            .header("upload-offset", from)
+            .header("upload-length", "3")
+            .header("upload-complete", complete)
+            .body(body)
+            .send()
+            .await
+    };
+    let wants_hashes = |answer: Answer| answer.expect(400).text().contains("x-glimpse-hashes");
+    let delta = "vnd.glimpse.delta";
+    begin_parts(&client, &id, b"").await;
+    assert!(wants_hashes(
+        part(&client, delta, "0", "?1", sent(&name, b"abc")).await
+    ));
+    part(&client, delta, "0", "?0", sent(&name, b"x"))
+        .await
+        .expect(400);
+
+    node.kill();
+    node.restart().await;
+    let client = node.client();
+    for (kind, body) in [(delta, bare(b"bc")), ("partial-upload", b"bc".to_vec())] {
+        assert!(wants_hashes(part(&client, kind, "1", "?1", body).await));
+    }
+    let hashes = format!("md5={}", md5_hex(b"abc"));
+    let refusal = rest(&client, &id, (1, 3), &hashes, bare(b"bc")).await;
+    assert!(refusal.expect(400).text().contains("not the hashes"));
+    client.reaches(&id, "queued").await;
+}
+
+#[tokio::test]
 async fn zeros_that_cost_their_sender_nothing_count_against_the_size_cap_and_the_quota() {
     let node = Setup::trusted()
         .set("limits.image_size_cap", "3MiB")

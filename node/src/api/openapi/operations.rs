@@ -151,7 +151,7 @@ const OPERATIONS: &[Operation] = &[
         Header("Upload-Offset", "Where the part goes on"),
         Header("Upload-Complete", "?1: the data is whole with this part; ?0"),
         Header("Upload-Length", "Bytes of the whole"),
-        Header("x-glimpse-hashes", "With the last part, what the whole must hash to: md5=HEX, sha512=HEX"),
+        Header("x-glimpse-hashes", "With the last part, what the whole must hash to: md5=HEX, sha512=HEX. Needed if any part is a delta"),
     ])
     .takes(Part)
     .gives(204, Nothing)

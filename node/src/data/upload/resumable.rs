@@ -58,6 +58,8 @@ pub struct Append {
     pub signature: Option<Arc<Signature>>,
     /// What it must hash to, if the client says so.
     pub expected: Option<Expected>,
+    /// Whether the data is what a delta comes to.
+    pub is_delta: bool,
     /// How clients are told of errors: that is not known here.
     pub tell: fn(UploadError) -> Told,
 }
@@ -79,6 +81,8 @@ pub enum Outcome {
     TooMuch,
     /// The client has told another length before, or sends more or less than it told.
     Length,
+    /// It is the last part of an upload that [needs hashes](State::needs_hashes), and tells none.
+    NoHashes,
     /// Nothing can be appended: the data is whole.
     Over,
     /// There is no such upload any more.
@@ -172,6 +176,7 @@ pub async fn look(part: &Part) -> State {
             store: String::new(),
             length,
             offset: length.unwrap_or(0),
+            needs_hashes: false,
             ended: None,
         },
     }
@@ -236,6 +241,7 @@ async fn take(
         store,
         length,
         offset: 0,
+        needs_hashes: false,
         ended: None,
     };
     match app.staging.parts.begin(id, state).await {
@@ -278,6 +284,7 @@ impl Work {
         }
         let live = Live::new(&app, &part);
         state.length = state.length.or(self.request.length);
+        state.needs_hashes |= self.request.is_delta;
         let (image, lease) = match self.lease(live.lost.clone()).await {
             Ok(Some(found)) => found,
             Ok(None) => return Outcome::Gone,
@@ -320,6 +327,10 @@ impl Work {
         let held = self.app.staging.parts.holds(self.part.image, state.upload);
         if held != Some(false) {
             return Some(Outcome::Gone);
+        }
+        let needs_hashes = state.needs_hashes || request.is_delta;
+        if needs_hashes && request.complete && request.expected.is_none() {
+            return Some(Outcome::NoHashes);
         }
         let length = state.length.or(request.length)?;
         let end = state.offset.saturating_add(request.coming.unwrap_or(0));
