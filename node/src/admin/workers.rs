@@ -21,7 +21,7 @@ use crate::{
     api::timestamp,
     config::values::parse_size,
     serve::Client,
-    workers::{Control, Settings, Worker as _, notes, reaper::Reaper},
+    workers::{Control, Settings, Worker as _, importer::Importer, notes, reaper::Reaper},
 };
 
 pub(super) async fn list(State(admin): State<Arc<Admin>>) -> Response {
@@ -134,6 +134,11 @@ fn changed(mut settings: Settings, query: &str, worker: &Control) -> Result<Sett
             Some("dry_run") => {
                 let is_dry = value.unwrap_or("false").parse();
                 settings.dry_run = is_dry.map_err(|_| wrong("neither true nor false".into()))?;
+            }
+            _ if key == "dry_run" && worker.name == Importer::NAME => {
+                let why = "the importer has none: it only carries out the orders of clients, who wait for them. \
+                           `glimpse task list` shows those, and a pause holds them back";
+                return Err(wrong(why.into()));
             }
             _ if heeded.is_empty() => return Err(format!("{} has no settings", worker.name)),
             _ => {

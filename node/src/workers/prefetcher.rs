@@ -9,7 +9,7 @@
 
 mod sets;
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use glimpse_cache::{CHUNK_SIZE, ChunkName, ChunkRef, Keep, Turn};
@@ -19,7 +19,9 @@ use glimpse_registry::{
 };
 use tokio::time::Instant;
 
-use super::{Finding, Pace, Progress, Report, StepError, Work, Worker, timetable::Timetable};
+use super::{
+    Finding, Pace, Progress, Report, StepError, Work, Worker, notes, timetable::Timetable,
+};
 use crate::{
     app::App,
     data::{
@@ -40,6 +42,9 @@ const LOOK_STEP: u32 = 64 << 10;
 /// Chunks in flight. Few: downloads share `cache.max_fills` with them.
 const AT_ONCE: usize = 2;
 
+/// A dry run looks so often whether it is over.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
 /// The worker.
 pub struct Prefetcher {
     app: Arc<App>,
@@ -54,6 +59,8 @@ pub struct Prefetcher {
     /// Images that were seen there, and those that were fetched.
     queued: u64,
     fetched: u64,
+    /// In a dry run: the images that sets would have pinned.
+    spared: Option<Vec<ImageId>>,
 }
 
 /// The image that is being fetched.
@@ -88,6 +95,7 @@ impl Prefetcher {
             waiting: HashMap::new(),
             queued: 0,
             fetched: 0,
+            spared: None,
             job: None,
             attempts: Vec::new(),
             next_pinning: Instant::now(),
@@ -122,6 +130,22 @@ impl Prefetcher {
             }
         }
         Ok(Progress::Did(Work { bytes, items: 0 }))
+    }
+
+    /// What a dry run leaves undone.
+    fn would_fetch(&self) -> Vec<Finding> {
+        let Some(spared) = &self.spared else {
+            return Vec::new();
+        };
+        let queued = self.app.data.cached.queue().into_iter();
+        let queued = queued.map(|id| (id, "waits in the queue", "the prefetcher fetches it"));
+        let of_sets = spared.iter().map(|id| {
+            let remedy = "the prefetcher pins and fetches it, if it fits";
+            (*id, "is in a pinned set, and not pinned", remedy)
+        });
+        let all = queued.chain(of_sets).take(Report::MOST_FINDINGS);
+        all.map(|(id, wrong, remedy)| Finding::new(format!("image {id}"), wrong, remedy))
+            .collect()
     }
 
     /// Notes who has come into the queue, and who has left it.
@@ -308,24 +332,41 @@ impl Job {
 
 impl Worker for Prefetcher {
     const NAME: &'static str = "prefetcher";
+    /// What is pinned already stays so meanwhile.
+    const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         if Instant::now() >= self.next_pinning {
             self.pin().await?;
             self.next_pinning = Instant::now() + self.app.config.cache.accounts_interval;
         }
+        let is_dry = notes::settings(&self.app.registry, Self::NAME).dry_run;
+        if is_dry != self.spared.is_some() {
+            self.spared = is_dry.then(Vec::new);
+            self.timetable.hurry();
+        }
         if self.timetable.is_due(self.app.registry.clock()) {
-            sets::follow(&self.app).await?;
+            match &mut self.spared {
+                Some(spared) => *spared = sets::unpinned(&self.app).await?,
+                None => sets::follow(&self.app).await?,
+            }
             self.timetable.passed(self.app.registry.clock());
         }
         self.watch_queue();
+        if is_dry {
+            return Ok(Progress::Idle);
+        }
         let progress = self.fetch().await;
         self.watch_queue();
         progress
     }
 
     async fn wait(&mut self) {
-        let pass = Instant::now() + self.timetable.rest(self.app.registry.clock());
+        let mut rest = self.timetable.rest(self.app.registry.clock());
+        if self.spared.is_some() {
+            rest = rest.min(LOOK_EVERY);
+        }
+        let pass = Instant::now() + rest;
         drop(tokio::time::timeout_at(self.next_pinning.min(pass), self.woken()).await);
     }
 
@@ -352,20 +393,14 @@ impl Worker for Prefetcher {
             let (id, chunks) = (job.image.id, job.known.manifest.chunk_count());
             format!("image {id}: {} of {chunks} chunks", job.next)
         };
+        let failures = self.app.data.cached.failures().into_iter();
         Report {
             cursor: self.job.as_ref().map(cursor),
             found: self.queued,
             healed: self.fetched,
             backlog: self.waiting.len() as u64,
             backlog_since: self.waiting.values().min().copied(),
-            findings: self
-                .app
-                .data
-                .cached
-                .failures()
-                .into_iter()
-                .map(given_up)
-                .collect(),
+            findings: failures.map(given_up).chain(self.would_fetch()).collect(),
             ..self.timetable.report()
         }
     }

@@ -90,6 +90,39 @@ async fn the_cleaner_drops_what_nobody_reads_but_no_pin_and_nothing_in_a_dry_run
 }
 
 #[tokio::test]
+async fn in_a_dry_run_the_prefetcher_tells_what_it_would_fetch_and_fetches_it_afterwards() {
+    let node = Setup::new()
+        .set("workers.prefetcher.pinned_sets", vec!["tag=golden"])
+        .set("workers.prefetcher.schedule", "@yearly")
+        .set("cache.accounts_interval", "1h")
+        .start()
+        .await;
+    let order = async |words: &[&str]| {
+        let told = node.command(&[&["worker"], words].concat()).await;
+        assert_eq!(told.code, Some(0), "{}", told.stderr);
+    };
+    order(&["set", "prefetcher", "dry_run=true"]).await;
+    let client = node.client();
+    let golden = client.active(json!({"tags": ["golden"]}), "golden").await;
+    let queued = client.active(json!({}), "queued").await;
+    let queue = client.call("PUT", &format!("/v2/cache/{queued}"));
+    queue.send().await.expect(202);
+    order(&["run", "prefetcher"]).await;
+    let names_both = |status: &Value| {
+        let findings = status["report"]["findings"].to_string();
+        findings.contains(&golden) && findings.contains(&queued)
+    };
+    let status = node.worker("prefetcher", names_both).await;
+    assert_eq!(status["done"]["bytes"], 0);
+    holds(&node, &[]).await;
+
+    order(&["set", "prefetcher", "dry_run="]).await;
+    holds(&node, &[(&golden, true), (&queued, false)]).await;
+    node.worker("prefetcher", |it| it["report"]["findings"] == json!([]))
+        .await;
+}
+
+#[tokio::test]
 async fn a_wrong_schedule_window_or_set_is_refused_by_its_key() {
     for (key, value) in [
         ("workers.cleaner.schedule", toml::Value::from("nightly")),

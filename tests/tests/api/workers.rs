@@ -236,6 +236,7 @@ async fn what_is_set_holds_at_once_and_after_a_kill_until_it_is_taken_back() {
         ([AUDITOR, "rate"], "is not key=value"),
         ([AUDITOR, "window=at night"], "no cron expression"),
         (["cache-auditor", "dry_run=true"], "heeds only"),
+        (["importer", "dry_run=true"], "the orders of clients"),
         (["policy", "window=* * * * *"], "has no settings"),
     ] {
         let (code, cause) = set(&node, &words).await;

@@ -40,6 +40,17 @@ pub(super) async fn follow(app: &Arc<App>) -> Result<(), StepError> {
     .await
 }
 
+/// Those that have come into the sets. Changes nothing.
+pub(super) async fn unpinned(app: &Arc<App>) -> Result<Vec<ImageId>, StepError> {
+    let (view, app) = (app.registry.read().await?, Arc::clone(app));
+    off_thread(move || {
+        let (mut members, pins) = (members(&app, &view)?, app.data.cached.pins());
+        members.retain(|id| !pins.contains(id));
+        Ok(members)
+    })
+    .await
+}
+
 /// In the order of the sets, which is that in which they get room.
 fn members(app: &App, view: &View) -> Result<Vec<ImageId>, glimpse_registry::Error> {
     let mut members = Vec::new();
