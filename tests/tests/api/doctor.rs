@@ -56,6 +56,26 @@ async fn what_is_held_up_or_was_given_up_is_told_with_its_remedy() {
 }
 
 #[tokio::test]
+async fn a_copy_that_the_audit_has_found_rotten_is_wrong_until_it_is_found_sound() {
+    let node = Setup::new()
+        .set("workers.store_auditor.second_look", "50ms")
+        .set("workers.store_auditor.checkpoint_interval", "100ms")
+        .start()
+        .await;
+    let id = node.client().active(json!({}), "data").await;
+    // It could heal the copy from the cache.
+    node.command(&["worker", "pause", "replicator"]).await;
+    let file = &node.stored_files()[0];
+    for (data, code) in [("date", 1), ("data", 0)] {
+        std::fs::write(file, data).unwrap();
+        node.audit().await;
+        let told = node.command(&["doctor", "audit"]).await;
+        let seen = (told.code, told.stdout.contains(&id));
+        assert_eq!(seen, (Some(code), code == 1), "{}", told.stdout);
+    }
+}
+
+#[tokio::test]
 async fn a_store_that_is_away_and_a_worker_that_fails_are_wrong() {
     let away = toml::toml! {
         name = "bucket"

@@ -8,8 +8,8 @@ use glimpse_tests::{Node, eventually, free_port, random_bytes};
 use serde_json::{Value, json};
 
 use crate::{
-    place::{Place, variable},
-    rig::{A_PART, MIB, begin, large, setup, small, to},
+    place::{Place, tool, variable},
+    rig::{A_PART, MIB, begin, everywhere, large, setup, small, to},
 };
 
 /// Whether a whole audit, begun now, finds each of so many copies sound.
@@ -201,4 +201,35 @@ async fn one_bucket_under_two_names_is_not_taken_for_two_copies() {
     let id = to(&node.client(), "s3").active(json!({}), small()).await;
     node.logs("is in the way").await;
     assert_eq!(node.client().show(&id).await.field("stores"), "s3");
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn a_defective_image_in_ceph_is_not_given_up_while_it_has_clones() {
+    let place = Place::rbd().await;
+    let node = setup([&place])
+        .set("workers.quarantine", "1s")
+        .set("workers.replicator.poll", "100ms")
+        .set("workers.store_auditor.second_look", "100ms")
+        .set("workers.store_auditor.checkpoint_interval", "100ms")
+        .start()
+        .await;
+    let (data, pool) = (small(), &place.name);
+    let id = everywhere(&node.client(), &data).await;
+    node.command(&["worker", "pause", "replicator"]).await;
+    place.remove(&id).await;
+    place.put(&id, &small()).await;
+    tool(&format!("rbd clone {pool}/{id}@snap {pool}/disk")).await;
+    assert_eq!(node.audit().await, json!({&id: "corrupt"}));
+
+    node.command(&["worker", "resume", "replicator"]).await;
+    let is_held_up = |status: &Value| status["report"].to_string().contains("the data is in use");
+    node.worker("replicator", is_held_up).await;
+    // The driver would refuse the reaper too, but the copy would be on its way out for good.
+    assert_eq!(node.metric("reaper_pending_deletes").await, 0.0);
+
+    tool(&format!("rbd rm {pool}/disk")).await;
+    node.worker("replicator", |status| status["report"]["healed"] == 1)
+        .await;
+    assert_eq!(node.audit().await, json!({}));
 }
