@@ -398,7 +398,7 @@ impl Source for ChunkSource {
             Either::Left((Some(pieces), _)) => Ok(pieces),
             Either::Left((None, stores)) => stores.await,
             Either::Right((Ok(pieces), _)) => {
-                chunks::were_late(&self.app, &line.unanswered(), &wanted);
+                chunks::was_late(&self.app, line.laggard(), &wanted);
                 Ok(pieces)
             }
             Either::Right((Err(error), nodes)) => nodes.await.ok_or(error),

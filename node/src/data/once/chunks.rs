@@ -149,10 +149,10 @@ pub(in crate::data) async fn from_owners(
                 told
             };
             let (node, told) = told?;
-            let before = line.heard(node);
+            let laggard = line.heard(node);
             match told {
                 Ok(Some(given)) => {
-                    were_late(app, &before, wanted);
+                    was_late(app, laggard, wanted);
                     return Some(given);
                 }
                 // It has tried. Another does for all, since failures pass, and then each node for itself.
@@ -175,14 +175,14 @@ pub(in crate::data) async fn from_owners(
     }
 }
 
-/// Notes that a chunk came sooner from one who was asked for it after these.
-pub(in crate::data) fn were_late(app: &App, nodes: &[Peer], wanted: &Wanted) {
+/// Notes that a chunk came sooner from one who was asked for it after this one.
+pub(in crate::data) fn was_late(app: &App, node: Option<Peer>, wanted: &Wanted) {
     // What nobody waits for gives way to others wherever it is asked for.
     if wanted.reader.class == Class::Prefetch {
         return;
     }
-    if let Some(cluster) = &app.cluster {
-        nodes.iter().for_each(|node| cluster.was_late(node));
+    if let (Some(cluster), Some(node)) = (&app.cluster, node) {
+        cluster.was_late(&node);
     }
 }
 

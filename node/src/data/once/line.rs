@@ -19,7 +19,8 @@ const LOOKS: u32 = 4;
 
 /// The line for one chunk.
 pub(in crate::data) struct Line {
-    asked: Instant,
+    /// How many are late, and since when the next one has had its turn.
+    late: Mutex<(usize, Instant)>,
     /// Of its store.
     places: Option<Arc<Places>>,
     /// `cache.peer_timeout`: nobody is late before.
@@ -32,7 +33,7 @@ impl Line {
     /// The first is asked now.
     pub(in crate::data) fn new(places: Option<Arc<Places>>, least: Duration) -> Self {
         Self {
-            asked: Instant::now(),
+            late: Mutex::new((0, Instant::now())),
             places,
             least,
             unanswered: Mutex::default(),
@@ -51,27 +52,33 @@ impl Line {
         self.unanswered.lock().push(node.clone());
     }
 
-    /// Notes that it has answered, or will not; gives those who were asked before it and have not.
-    pub(super) fn heard(&self, node: &Peer) -> Vec<Peer> {
-        let mut unanswered = self.unanswered.lock();
-        let place = unanswered.iter().position(|asked| asked == node);
-        let later = place.map(|place| unanswered.split_off(place));
-        let before = unanswered.clone();
-        unanswered.extend(later.into_iter().flatten().skip(1));
-        before
+    /// Notes that it has answered, or will not; gives the [`Line::laggard`] if that was asked before it.
+    pub(super) fn heard(&self, node: &Peer) -> Option<Peer> {
+        let laggard = self.laggard().filter(|laggard| laggard != node);
+        self.unanswered.lock().retain(|asked| asked != node);
+        laggard
     }
 
-    /// Who has not answered.
-    pub(in crate::data) fn unanswered(&self) -> Vec<Peer> {
-        self.unanswered.lock().clone()
+    /// The first who has not answered. Those after it may only be waiting for that one themselves.
+    pub(in crate::data) fn laggard(&self) -> Option<Peer> {
+        self.unanswered.lock().first().cloned()
     }
 
     /// Returns once so many are late, and it is the next one's turn.
     pub(in crate::data) async fn turn(&self, late: usize) {
-        let doubled = u32::try_from(late).map_or(u32::MAX, |late| 2_u32.saturating_pow(late));
-        while self.asked.elapsed() < self.patience().saturating_mul(doubled - 1) {
+        while self.count_late() < late {
             sleep(self.least / LOOKS).await;
         }
+    }
+
+    /// Each has its time from its own turn on: where patience shrinks, the turns of all do not come at once.
+    fn count_late(&self) -> usize {
+        let (late, since) = &mut *self.late.lock();
+        let times = u32::try_from(*late).map_or(u32::MAX, |late| 2_u32.saturating_pow(late));
+        if since.elapsed() >= self.patience().saturating_mul(times) {
+            (*late, *since) = (*late + 1, Instant::now());
+        }
+        *late
     }
 }
 
@@ -82,10 +89,10 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     async fn turns(line: &Line) -> [u64; 3] {
-        let mut turns = [0; 3];
+        let (mut turns, asked) = ([0; 3], Instant::now());
         for (late, turn) in turns.iter_mut().enumerate() {
             line.turn(late + 1).await;
-            *turn = line.asked.elapsed().as_secs();
+            *turn = asked.elapsed().as_secs();
         }
         turns
     }
@@ -105,7 +112,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_was_asked_before_and_has_not_answered_is_known() {
+    async fn only_the_first_who_has_not_answered_is_blamed() {
         let line = Line::new(None, SECOND);
         let node = |raft_id| Peer {
             raft_id,
@@ -114,20 +121,20 @@ mod tests {
         for id in 1..=4 {
             line.asks(&node(id));
         }
-        assert_eq!(line.heard(&node(2)), [node(1)]);
-        assert_eq!(line.heard(&node(4)), [node(1), node(3)]);
-        assert_eq!(line.unanswered(), [node(1), node(3)]);
+        assert_eq!(line.heard(&node(2)), Some(node(1)));
+        assert_eq!(line.heard(&node(4)), Some(node(1)));
+        assert_eq!(line.heard(&node(1)), None);
+        assert_eq!(line.laggard(), Some(node(3)));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_becomes_known_meanwhile_counts() {
+    async fn what_becomes_known_meanwhile_counts_and_leaves_each_its_time() {
         let places = Places::new(1);
         let line = Line::new(Some(Arc::clone(&places)), SECOND);
         let known = async {
-            sleep(2 * SECOND).await;
+            sleep(5 * SECOND - SECOND / 100).await;
             places.note_usual(SECOND / 100);
         };
-        tokio::join!(line.turn(1), known);
-        assert!(line.asked.elapsed() < 3 * SECOND);
+        assert_eq!(tokio::join!(turns(&line), known).0, [5, 7, 11]);
     }
 }
