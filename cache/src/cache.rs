@@ -21,6 +21,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 use self::stats::{Counters, count};
 pub use self::{
+    audit::Reach,
     source::{Damage, Keep, Permit, Source, Work},
     stats::Stats,
 };

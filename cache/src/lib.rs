@@ -30,7 +30,8 @@ mod sync;
 mod tests;
 
 pub use cache::{
-    Cache, Cause, Config, Damage, Found, Keep, Permit, Source, Stats, Turn, Whereabouts, Work,
+    Cache, Cause, Config, Damage, Found, Keep, Permit, Reach, Source, Stats, Turn, Whereabouts,
+    Work,
 };
 pub use chunk::{CHUNK_SIZE, ChunkName, ChunkRef, chunk_len};
 pub use digest::ManifestBuilder;

@@ -1,8 +1,17 @@
-//! Chunks in memory are compared with their names though nobody reads them. Who walks through them, and
+//! Chunks are compared with their names though nobody reads them. Who walks through them, and
 //! how fast, is the caller's to say.
 
 use super::{Cache, Tier, count};
 use crate::pool::Pool;
+
+/// How far an audit goes for a chunk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reach {
+    /// It passes over one of which nothing is in memory: that is verified anyway before it is served.
+    Memory,
+    /// It reads such a one too.
+    Disk,
+}
 
 impl Cache {
     /// Places of both tiers that hold a chunk or once did: how far an audit has to go.
@@ -17,10 +26,10 @@ impl Cache {
         !self.fills.is_empty()
     }
 
-    /// Compares the chunk in a place, below [`Cache::places`], with its name if any of it is in memory; the
+    /// Compares the chunk in a place, below [`Cache::places`], with its name if it is within reach; the
     /// bytes that it has then. It is no read, and memory has no more of it than before. What is damaged is
     /// dropped, so that the next reader fills it anew. Blocks.
-    pub fn audit(&self, place: u32) -> u32 {
+    pub fn audit(&self, place: u32, reach: Reach) -> u32 {
         let (_, in_memory) = self.memory.usage();
         let (tier, slot) = match u64::from(place).checked_sub(in_memory) {
             None => (Tier::Memory, self.memory.slot(place)),
@@ -33,7 +42,7 @@ impl Cache {
         let stale = matches!(tier, Tier::Disk) && self.pool.may_be_stale(&slot);
         let good = match tier {
             Tier::Memory => self.memory.audit(&slot),
-            Tier::Disk => self.pool.audit(&slot),
+            Tier::Disk => self.pool.audit(&slot, reach),
         };
         let Some(good) = good else { return 0 };
         count(&self.counters.audits, 1);

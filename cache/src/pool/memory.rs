@@ -12,7 +12,10 @@ use super::{
     slot::{Checks, Slot},
     sum,
 };
-use crate::chunk::{CHUNK_SIZE, ChunkName};
+use crate::{
+    Reach,
+    chunk::{CHUNK_SIZE, ChunkName},
+};
 
 /// The memory of one cache.
 pub(crate) struct Memory {
@@ -81,7 +84,7 @@ impl Memory {
 
     /// Compares a slot with its name: whether it is good. What is not is forgotten. Blocks.
     pub(crate) fn audit(&self, slot: &Arc<Slot>) -> Option<bool> {
-        self.shelf.audit(slot).inspect(|good| {
+        self.shelf.audit(slot, Reach::Memory).inspect(|good| {
             if !good {
                 self.shelf.remove(slot);
             }

@@ -45,6 +45,7 @@ pub(crate) use self::{
     slot::{Checks, Slot},
 };
 use crate::{
+    Reach,
     chunk::ChunkName,
     errors::{Error, passes},
     sync::Mutex,
@@ -249,10 +250,10 @@ impl Pool {
         self.shelf.numbers()
     }
 
-    /// Compares with its name what of a slot is in memory, if anything: whether it is good. What is not is
+    /// Compares with its name a slot that is within reach: whether it is good. What is not is
     /// forgotten. Blocks.
-    pub(crate) fn audit(&self, slot: &Arc<Slot>) -> Option<bool> {
-        self.shelf.audit(slot).inspect(|good| {
+    pub(crate) fn audit(&self, slot: &Arc<Slot>, reach: Reach) -> Option<bool> {
+        self.shelf.audit(slot, reach).inspect(|good| {
             if !good {
                 self.remove(slot)
             }

@@ -21,6 +21,7 @@ use super::{
     sum,
 };
 use crate::{
+    Reach,
     chunk::ChunkName,
     eviction::{Candidate, Eviction, Ticket},
     sync::RwLock,
@@ -117,12 +118,12 @@ impl Shelf {
         u32::try_from(self.state.read().by_number.len()).unwrap_or(u32::MAX)
     }
 
-    /// Compares a slot with its name, for no reader: whether it is good. `None`: none of it is in memory.
+    /// Compares a slot with its name, for no reader: whether it is good. `None`: it is out of reach.
     /// Who reads it meanwhile does not wait, and memory has no more of it than before. Blocks.
-    pub(super) fn audit(&self, slot: &Arc<Slot>) -> Option<bool> {
+    pub(super) fn audit(&self, slot: &Arc<Slot>, reach: Reach) -> Option<bool> {
         let all = match slot.residency() {
-            Residency::None => return None,
-            Residency::Part => false,
+            Residency::None if reach == Reach::Memory => return None,
+            Residency::None | Residency::Part => false,
             Residency::All => true,
         };
         if !all {

@@ -253,10 +253,12 @@ fn an_audit_leaves_memory_as_it_was_and_finds_a_single_page_that_is_wrong() {
             slot.page_out();
         }
     };
-    assert_eq!(pool.audit(&slot), Some(true));
+    assert_eq!(pool.audit(&slot, Reach::Memory), Some(true));
     assert!(slot.residency() == Residency::All);
     out();
-    assert_eq!(pool.audit(&slot), None);
+    assert_eq!(pool.audit(&slot, Reach::Memory), None);
+    assert_eq!(pool.audit(&slot, Reach::Disk), Some(true));
+    assert_eq!(pool.audit(&slot, Reach::Memory), None, "it stays cold");
     assert!(slot.residency() == Residency::None);
     let segment = fs::OpenOptions::new()
         .write(true)
@@ -268,12 +270,12 @@ fn an_audit_leaves_memory_as_it_was_and_finds_a_single_page_that_is_wrong() {
         assert!(slot.residency() == Residency::Part);
     };
     write(7);
-    assert_eq!(pool.audit(&slot), Some(true));
+    assert_eq!(pool.audit(&slot, Reach::Memory), Some(true));
     assert!(slot.residency() != Residency::All, "it came into memory");
     assert!(pool.bytes(&slot).is_none(), "served unverified");
     out();
     write(8);
-    assert_eq!(pool.audit(&slot), Some(false));
+    assert_eq!(pool.audit(&slot, Reach::Memory), Some(false));
     assert_eq!(pool.usage().0, 0);
 }
 

@@ -105,37 +105,56 @@ impl Staging {
 
     /// Removes files whose image has no use for them: it was deleted, or has other data staged, and
     /// neither an upload nor a task is at it. Says how many. `view` is to be asked anew for each file, so
-    /// that it is not older than the file. What uploads in parts came to stays for `max_age`.
+    /// that it is not older than the file. What uploads in parts came to stays for `max_age`. A whole file goes only if
+    /// it is among the `suspects` of the sweep before, which are replaced.
     pub async fn sweep(
         &self,
         view: impl Fn() -> View,
         max_age: Duration,
+        suspects: &mut Vec<Listed>,
     ) -> Result<u64, glimpse_registry::Error> {
         let removed = self.remove_folders().await + self.parts.sweep(&view, max_age).await?;
-        Ok(removed + remove_unwanted(self.named.store.as_ref(), view).await?)
+        Ok(removed + remove_unwanted(self.named.store.as_ref(), view, suspects).await?)
     }
+}
+
+/// The whole files that no image has a use for now.
+pub(crate) async fn unwanted(
+    store: &dyn Store,
+    view: impl Fn() -> View,
+) -> Result<Vec<Listed>, glimpse_registry::Error> {
+    let mut unwanted = Vec::new();
+    let Ok(mut listed) = store.list().await else {
+        return Ok(unwanted);
+    };
+    while let Some(Ok(found)) = listed.next().await {
+        if let Some(id) = image_of(&found.key)
+            && !wanted(&view(), id, &found.url)?
+        {
+            unwanted.push(found);
+        }
+    }
+    Ok(unwanted)
 }
 
 /// The part of [`Staging::sweep`] that is about whole files.
 pub(crate) async fn remove_unwanted(
     store: &dyn Store,
     view: impl Fn() -> View,
+    suspects: &mut Vec<Listed>,
 ) -> Result<u64, glimpse_registry::Error> {
-    let mut removed = 0;
-    let Ok(mut listed) = store.list().await else {
-        return Ok(0);
-    };
-    while let Some(Ok(found)) = listed.next().await {
-        let Some(id) = image_of(&found.key) else {
-            continue;
-        };
-        if wanted(&view(), id, &found.url)? {
-            continue;
-        }
-        match store.delete(&found.url).await {
-            Ok(()) => removed += 1,
-            Err(StoreError::NotFound) => {}
-            Err(error) => tracing::warn!(image.id = %id, %error, "a staged file stays"),
+    let (before, mut removed) = (std::mem::take(suspects), 0);
+    for found in unwanted(store, &view).await? {
+        if !before.contains(&found) {
+            suspects.push(found);
+        } else if let Some(id) = image_of(&found.key)
+            && !wanted(&view(), id, &found.url)?
+        {
+            match store.delete(&found.url).await {
+                Ok(()) => removed += 1,
+                Err(StoreError::NotFound) => {}
+                Err(error) => tracing::warn!(image.id = %id, %error, "a staged file stays"),
+            }
         }
     }
     Ok(removed)

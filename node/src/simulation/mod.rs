@@ -143,11 +143,16 @@ const BUGS: &[&str] = &[
 #[test]
 #[ignore = "takes minutes: cargo xtask test --stage simulation"]
 fn every_planted_bug_is_found() {
-    find_planted(BUGS, |seed| keeps_its_promises(seed).is_some());
+    find_planted(BUGS, &[], |seed| keeps_its_promises(seed).is_some());
 }
 
-/// Plants each bug in turn, and runs clusters until one does not keep its promises.
-fn find_planted(bugs: &'static [&'static str], keeps_its_promises: fn(u64) -> bool) {
+/// Plants each bug in turn, and runs clusters until one does not keep its promises. The `likely` seeds come first: they
+/// have found the rare ones before, which saves minutes for as long as they still do.
+fn find_planted(
+    bugs: &'static [&'static str],
+    likely: &[u64],
+    keeps_its_promises: fn(u64) -> bool,
+) {
     /// Clusters in which each may hide.
     const MOST: u64 = 300;
     // What is found panics, and would bury the true failures of a run.
@@ -161,7 +166,8 @@ fn find_planted(bugs: &'static [&'static str], keeps_its_promises: fn(u64) -> bo
         let began = Instant::now();
         plant(Some(bug));
         let mut seeds = Random::new(1);
-        let mut seeds = (1..=MOST).map(|count| (count, seeds.below(1 << 20)));
+        let any = std::iter::repeat_with(|| seeds.below(1 << 20));
+        let mut seeds = (1..=MOST).zip(likely.iter().copied().chain(any));
         let found = seeds.find(|(_, seed)| !keeps_its_promises(*seed));
         plant(None);
         println!("| {bug} | {found:?} | {:.1?} |", began.elapsed());

@@ -3,9 +3,12 @@
 //!
 //! It walks through all places at an even pace, and gives way to everybody who waits for a chunk as long as the
 //! interval bears it. It never takes more bytes a second than `cache.audit_rate`, and says so where that is too few.
+//!
+//! Of the chunks that lie on the disk only, each walk takes another part, so that all are read in `cache.cold_audit_interval`.
 
 use std::{sync::Arc, time::Duration};
 
+use glimpse_cache::Reach;
 use glimpse_registry::image::Timestamp;
 use tokio::time::Instant;
 
@@ -18,12 +21,19 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Places that are looked at in one go at most: most of them may have nothing in memory.
 const PLACES: u32 = 4096;
 
+/// The part of the interval that is planned for a walk.
+const PLANNED: f64 = 0.75;
+
 /// The worker.
 pub struct CacheAuditor {
     app: Arc<App>,
     walk: Walk,
     /// Bytes a second.
     rate: u64,
+    /// Walks that share the cold chunks between them; 0: none reads them.
+    rounds: u64,
+    /// The number of this process's first one, by the clock: a restart does not begin with the same part again.
+    first_round: u64,
     passes: u64,
     last_pass: Option<Timestamp>,
     too_slow: bool,
@@ -35,11 +45,15 @@ impl CacheAuditor {
         let CacheConfig {
             audit_interval,
             audit_rate,
+            cold_audit_interval,
             ..
         } = app.config.cache;
         // Without an interval every read verifies.
         let wanted = !audit_interval.is_zero() && audit_rate > 0;
+        let walks_in = |time: Duration| time.div_duration_f64(audit_interval);
         wanted.then(|| Self {
+            rounds: walks_in(cold_audit_interval).ceil() as u64,
+            first_round: (walks_in(Duration::from_micros(app.registry.clock().0)) / PLANNED) as u64,
             app,
             walk: Walk::new(audit_interval, Instant::now()),
             rate: audit_rate,
@@ -53,11 +67,16 @@ impl CacheAuditor {
     async fn audit(&mut self, due: u32) -> u64 {
         let cache = Arc::clone(&self.app.cache);
         let first = self.walk.next;
+        let (round, rounds) = (self.first_round + self.passes, self.rounds);
+        let reach = move |place: u32| match (round + u64::from(place)).checked_rem(rounds) {
+            Some(0) => Reach::Disk,
+            Some(_) | None => Reach::Memory,
+        };
         let most = self.rate as f64 * PAUSE.as_secs_f64();
         let audited = breaks::compute(move || {
             let (mut done, mut bytes) = (0, 0);
             while done < due.min(PLACES) && (bytes as f64) < most {
-                bytes += u64::from(cache.audit(first + done));
+                bytes += u64::from(cache.audit(first + done, reach(first + done)));
                 done += 1;
             }
             (done, bytes)
@@ -160,7 +179,7 @@ impl Walk {
 
     /// How many places are due. None while others are to come first and there is time for that.
     fn due(&mut self, now: Instant, places: u32, others_first: impl Fn() -> bool) -> u32 {
-        let planned = self.interval * 3 / 4;
+        let planned = self.interval.mul_f64(PLANNED);
         let end = self.begun + planned;
         if now >= end && self.next >= places {
             *self = Self {

@@ -19,7 +19,10 @@ use glimpse_store::{Store, StoreError};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::roster::{Member, Roster, Silence};
+use super::{
+    roster::{Member, Roster, Silence},
+    wants::Want,
+};
 use crate::{
     app::{NamedStore, Stores},
     config::{Placement, WorkersConfig},
@@ -139,16 +142,16 @@ impl Holdings {
         named.filter(|named| named.store.capabilities().writable)
     }
 
-    /// On how many nodes the rules want the image in each store.
-    pub(crate) fn wanted(&self, image: &Image) -> BTreeMap<&str, usize> {
-        let (mut wanted, now) = (BTreeMap::new(), self.registry.clock());
-        for rule in self
-            .placement
-            .iter()
-            .filter(|rule| !rule.store.is_empty() && rule.selects(image, now))
-        {
-            let copies = wanted.entry(rule.store.as_str()).or_default();
-            *copies = rule.copies.max(*copies);
+    /// What the rules want of the image, by store.
+    pub(crate) fn wanted(&self, image: &Image) -> BTreeMap<&str, Vec<Want<'_>>> {
+        let (mut wanted, now) = (BTreeMap::<_, Vec<_>>::new(), self.registry.clock());
+        for rule in &self.placement {
+            if !rule.store.is_empty() && rule.selects(image, now) {
+                wanted.entry(rule.store.as_str()).or_default().push(Want {
+                    copies: rule.copies,
+                    among: &rule.nodes,
+                });
+            }
         }
         wanted
     }

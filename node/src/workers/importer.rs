@@ -8,6 +8,7 @@ use glimpse_registry::{
     cluster::Node,
     task::{Task, TaskKind},
 };
+use glimpse_store::Listed;
 use tokio::{
     task::JoinSet,
     time::{Duration, Instant},
@@ -27,6 +28,8 @@ pub struct Importer {
     app: Arc<App>,
     jobs: JoinSet<()>,
     next_sweep: Instant,
+    /// Staged files that the last sweep found no use for.
+    suspects: Vec<Listed>,
     /// Passes are sweeps of staging, and the backlog is the open tasks of all nodes.
     report: Report,
 }
@@ -38,6 +41,7 @@ impl Importer {
             app,
             jobs: JoinSet::new(),
             next_sweep: Instant::now(),
+            suspects: Vec::new(),
             report: Report::default(),
         }
     }
@@ -103,7 +107,9 @@ impl Importer {
         let unfinished = unfinished.map_err(|error| StepError::store("staging", error))?;
         let registry = &self.app.registry;
         let max_age = self.app.config.limits.resumable_max_age;
-        let removed = staging.sweep(|| registry.read_local(), max_age).await?;
+        let removed = staging
+            .sweep(|| registry.read_local(), max_age, &mut self.suspects)
+            .await?;
         if unfinished + removed > 0 {
             tracing::info!(
                 unfinished,
@@ -111,10 +117,14 @@ impl Importer {
                 "removed staged files that nobody needs"
             );
         }
-        let (now, interval) = (
+        let (now, mut interval) = (
             registry.clock(),
             self.app.config.workers.reaper.sweep_interval,
         );
+        if !self.suspects.is_empty() {
+            // They take room that uploads need, and no other node has a say in them.
+            interval = interval.min(INTERVAL);
+        }
         self.next_sweep = Instant::now() + interval;
         let report = &mut self.report;
         report.passes += 1;

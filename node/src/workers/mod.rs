@@ -7,6 +7,7 @@
 
 mod breaks;
 pub mod cache_auditor;
+mod checkpoint;
 pub mod cleaner;
 pub(crate) mod duty;
 mod findings;
@@ -31,6 +32,7 @@ mod status;
 pub(crate) mod store_auditor;
 mod timetable;
 pub mod updater;
+pub(crate) mod wants;
 
 use std::{future::Future, sync::Arc};
 

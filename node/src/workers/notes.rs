@@ -1,9 +1,9 @@
 //! What workers keep in the registry, so that it holds for all nodes and after a restart: who is paused, what an
-//! operator has set, and how far a pass is.
+//! operator has set, and how far a pass is (`checkpoint`).
 //!
 //! A note is JSON, so that a field can be added without a new command.
 
-use glimpse_registry::{Error, Registry, Result, outcome::Rejection};
+use glimpse_registry::{Registry, Result};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::config::Window;
@@ -26,18 +26,6 @@ pub(super) async fn write(registry: &Registry, key: &str, note: &impl Serialize)
     registry
         .put_note(key, serde_json::to_string(note).ok())
         .await
-}
-
-/// The same for how far a worker is. `false`: not before all nodes are updated, so that lasts as long as this process.
-pub(super) async fn checkpoint(
-    registry: &Registry,
-    key: &str,
-    note: &impl Serialize,
-) -> Result<bool> {
-    match write(registry, key, note).await {
-        Err(Error::Rejected(Rejection::NodeTooOld)) => Ok(false),
-        written => written.map(|()| true),
-    }
 }
 
 fn pause_key(worker: &str) -> String {

@@ -7,7 +7,7 @@
 //!   with a growing pause; the queue is in the registry, so restarts lose nothing.
 //! - **Dead uploads**: rows whose process is gone, or whose lease is over and whose task does not run
 //!   in this process. Uploads in parts outlive their process, not their image.
-//! - **Orphans**: objects under the id of an image that was deleted or has no data. They are removed
+//! - **Orphans**: objects and unfinished uploads under the id of an image that was deleted or has no data. They are removed
 //!   only when seen twice with the grace between. What the registry never knew (another service's
 //!   images, an operator's file) is not its to remove; nor is what a store found in its directory
 //!   when it took it; nor is anything under the id of an image with data, whatever its locations
@@ -41,7 +41,7 @@ pub(crate) use self::{
     collector::Collector,
     sweep::{Part, examine},
 };
-use super::{Progress, Report, StepError, Worker, holdings::Holdings};
+use super::{Pace, Progress, Report, StepError, Worker, holdings::Holdings};
 use crate::{
     app::App,
     config::ReaperConfig,
@@ -103,6 +103,7 @@ impl Reaper {
                 if !self.collector.may_remove() {
                     return Ok(());
                 }
+                self.collector.spent += 1;
                 match registry.delete_image(image.id, Some(image.version)).await {
                     Ok(()) => {
                         tracing::info!(image.id = %image.id, "a deleted image's time is over")
@@ -134,10 +135,14 @@ impl Reaper {
             self.app.registry.data_reaped(Vec::new()).await?;
         }
         let mut outcome = Ok(());
-        for dead in dead.into_iter().take_while(|_| self.collector.may_remove()) {
+        for dead in dead {
+            if !self.collector.may_remove() {
+                break;
+            }
             match resolve(&self.app, &dead, self.collector.duty.until()).await {
                 Ok(resolved) => {
                     if resolved {
+                        self.collector.spent += 1;
                         self.app.data.counters.uploads_reaped.add(1);
                         tracing::info!(image.id = %dead.image, dead.store, "resolved a dead upload");
                     }
@@ -218,6 +223,7 @@ impl Reaper {
         while self.collector.may_remove()
             && let Some((name, id)) = left.pop_first()
         {
+            self.collector.spent += 1;
             match self.collector.leftover(&name, id).await {
                 Err(error @ StepError::Registry(_)) => {
                     left.insert((name, id));
@@ -237,14 +243,14 @@ impl Worker for Reaper {
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        // Each part has its turn, whatever became of the one before.
+        // No part is left out because one before it has failed. The batch goes to them in this order.
         let mut results = vec![self.leftovers().await];
-        if self.store().is_none() && self.collector.may_remove() {
+        if self.store().is_none() && !self.collector.is_held_back() {
             results.extend([self.free_cache().await, self.sweep_manifests().await]);
         }
         results.push(self.collector.sweep(Part::Own).await);
         match self.collector.duty.take(&self.app.registry).await {
-            Ok(false) => {}
+            Ok(false) => self.collector.failed.retain(|_| false),
             Ok(true) => results.extend([
                 self.delayed().await,
                 self.uploads().await,
@@ -253,8 +259,16 @@ impl Worker for Reaper {
             ]),
             Err(error) => results.push(Err(error)),
         }
-        results.into_iter().collect::<Result<(), _>>()?;
-        Ok(Progress::Idle)
+        let is_cut_short = !self.collector.may_remove();
+        let progress = self.collector.end_step();
+        match results.into_iter().collect::<Result<(), _>>() {
+            // A long queue does not wait for the pauses after what fails again and again.
+            Err(error) if is_cut_short && progress != Progress::Idle => {
+                tracing::warn!(worker = Self::NAME, %error, "a part of a step failed and will be tried again");
+                Ok(progress)
+            }
+            outcome => outcome.map(|()| progress),
+        }
     }
 
     async fn wait(&mut self) {
@@ -277,6 +291,13 @@ impl Worker for Reaper {
 
     fn store(&self) -> Option<&str> {
         self.collector.store.as_deref()
+    }
+
+    fn pace(&self) -> Pace {
+        Pace {
+            items_per_second: Some(self.config.removals_per_second),
+            ..Pace::default()
+        }
     }
 
     fn report(&self) -> Report {

@@ -90,19 +90,24 @@ impl<K: Ord + Hash> Retries<K> {
         self.failing.values().map(|failing| failing.due).min()
     }
 
+    /// Those that have failed too often in a row.
+    pub fn quarantined(&self) -> impl Iterator<Item = &K> {
+        let is_in = |(_, failing): &(_, &Failing)| failing.in_a_row >= self.config.quarantine_after;
+        self.failing.iter().filter(is_in).map(|(item, _)| item)
+    }
+
     /// Adds those in quarantine to a report; `subject` names one for an operator.
     pub fn tell(&self, report: &mut Report, subject: impl Fn(&K) -> String) {
-        let all = self.failing.iter();
-        let those = all.filter(|(_, failing)| failing.in_a_row >= self.config.quarantine_after);
-        report.quarantined += those.clone().count() as u64;
-        let finding = |(item, failing): (&K, &Failing)| {
+        report.quarantined += self.quarantined().count() as u64;
+        let finding = |item: &K| {
+            let failing = &self.failing[item];
             Finding::new(
                 subject(item),
                 format!("failed {} times: {}", failing.in_a_row, failing.cause),
-                "tried again after workers.quarantine, or by `glimpse worker run`",
+                "it is tried again now and then, and by `glimpse worker run`",
             )
         };
-        let told = those.take(Report::MOST_FINDINGS).map(finding);
+        let told = self.quarantined().take(Report::MOST_FINDINGS).map(finding);
         report.findings.extend(told);
     }
 }

@@ -1,6 +1,10 @@
 //! What the auditors find is healed, and what cannot be is said; orphans go, unless there are too many.
 
-use std::{fs, path::PathBuf};
+use std::{
+    fs,
+    path::PathBuf,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use glimpse_tests::{Node, Origin, Persona, Setup, eventually, random_bytes};
@@ -423,6 +427,117 @@ async fn a_dry_reaper_names_what_it_would_remove_and_what_is_overdue() {
 }
 
 #[tokio::test]
+async fn the_doctor_names_all_that_is_left_behind_or_missing_and_changes_nothing() {
+    let setup = brisk(Setup::new()).set("workers.reaper.overdue", "1ms");
+    let node = setup.start().await;
+    for worker in ["reaper", "importer"] {
+        order(&node, &format!("worker pause {worker}")).await;
+        node.worker(worker, |it| it["activity"] == "paused").await;
+    }
+    let client = node.client();
+    let image = || client.active(json!({}), "data");
+    let (deleted, lost) = (image().await, image().await);
+    client.remove(&deleted).await.expect(204);
+    fs::remove_file(node.images().join(&lost)).unwrap();
+    let stranger = "7e57ab1e-0000-4000-8000-000000000001";
+    fs::write(node.images().join(stranger), "another service's").unwrap();
+    fs::write(node.data().join("staging").join(&lost), "forgotten").unwrap();
+    let told = node.command(&["doctor", "orphans", "objects"]).await;
+    for words in [
+        "orphans: 3 WRONG",
+        "overdue for removal",
+        &format!("such as {stranger}"),
+        &format!("staged file {lost}"),
+        "objects: 1 WRONG",
+    ] {
+        assert!(told.stdout.contains(words), "{words}: {}", told.stdout);
+    }
+    assert_eq!(
+        (node.stored_files().len(), node.staged_files().len()),
+        (2, 1)
+    );
+
+    order(&node, "worker resume importer").await;
+    order(&node, "worker run importer").await;
+    eventually("the staged file is gone", async || {
+        node.staged_files().is_empty().then_some(())
+    })
+    .await;
+    order(&node, "worker resume reaper").await;
+    node.logs("has waited too long").await;
+    node.keeps(1).await;
+}
+
+#[tokio::test]
+async fn the_reaper_keeps_to_its_pace_and_tells_of_what_it_cannot_remove() {
+    let setup = brisk(Setup::new())
+        .set("workers.quarantine_after", 2)
+        .set("workers.reaper.first_backoff", "10ms")
+        .set("workers.reaper.removals_per_second", 1)
+        .set("workers.reaper.batch", 2);
+    let node = setup.start().await;
+    order(&node, "worker pause reaper").await;
+    let mut ids = Vec::new();
+    for _ in 0..40 {
+        ids.push(node.client().active(json!({}), "data").await);
+    }
+    // No number of attempts removes a directory.
+    let stuck = node.images().join(&ids[0]);
+    fs::remove_file(&stuck).unwrap();
+    fs::create_dir_all(stuck.join("full")).unwrap();
+    for id in &ids {
+        node.client().remove(id).await.expect(204);
+    }
+    let resumed = Instant::now();
+    order(&node, "worker resume reaper").await;
+    let has_second_batch = |it: &Value| it["report"]["healed"].as_u64() > Some(2);
+    let status = node.worker("reaper", has_second_batch).await;
+    // No load makes that shorter.
+    assert!(resumed.elapsed() > Duration::from_secs(1), "{status}");
+
+    order(&node, "worker set reaper items_per_second=0").await;
+    let is_done = |it: &Value| it["report"]["healed"] == 39 && it["report"]["quarantined"] == 1;
+    let report = node.worker("reaper", is_done).await["report"].take();
+    assert!(report["findings"].to_string().contains(&ids[0]), "{report}");
+    assert!(report["last_pass"].as_str().unwrap() < report["next_pass"].as_str().unwrap());
+    let metric = async |name| node.metric_of(name, &["reaper"]).await;
+    for (name, count) in [
+        ("worker_items_total", 39.0),
+        ("worker_healed_total", 39.0),
+        ("worker_backlog_items", 1.0),
+        ("worker_quarantined_items", 1.0),
+    ] {
+        assert_eq!(metric(name).await, count, "{name}");
+    }
+    assert!(metric("worker_last_pass_timestamp_seconds").await > 1e9);
+    fs::remove_dir_all(stuck).unwrap();
+    node.worker("reaper", |it| {
+        it["report"]["quarantined"] == 0 && it["report"]["backlog"] == 0
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn copies_are_kept_made_while_stores_come_and_go() {
+    let (mut node, data) = (two_stores().start().await, random_bytes(1000, 9));
+    let (id, [file, _]) = twice(&node, &data).await;
+    node.stop().await;
+    let store = |name: &str, path| json!({"name": name, "type": "file", "path": path, "default": name == "local"});
+    let third = node.folder().join("third");
+    let stores = json!([store("local", node.images()), store("third", third.clone())]);
+    node.configure("stores", toml::Value::try_from(stores).unwrap());
+    node.configure(
+        "placement",
+        toml::Value::try_from(json!([{"store": "third"}])).unwrap(),
+    );
+    node.restart().await;
+    holds(&third.join(&id), &data).await;
+    rot(&file, 0);
+    order(&node, "worker run store-auditor").await;
+    holds(&file, &data).await;
+}
+
+#[tokio::test]
 async fn a_rule_that_cannot_hold_is_refused_by_its_key() {
     for (rule, key) in [
         (json!({"store": "nowhere"}), "placement[0].store"),
@@ -431,6 +546,10 @@ async fn a_rule_that_cannot_hold_is_refused_by_its_key() {
             "placement[0].copies",
         ),
         (json!({"store": "local", "copeis": 2}), "copeis"),
+        (
+            json!({"store": "local", "copies": 2, "nodes": ["a", "a"]}),
+            "placement[0].nodes",
+        ),
     ] {
         let refusal = placing(Setup::new(), json!([rule])).refused().await;
         assert!(refusal.output.contains(key), "{}", refusal.output);

@@ -204,6 +204,26 @@ async fn a_byte_flipped_below_a_running_node_is_found_though_nobody_reads_it() {
 }
 
 #[tokio::test]
+async fn a_byte_flipped_in_what_lies_only_on_the_disk_is_found_though_nobody_reads_it() {
+    let mut node = Setup::on_disk()
+        .set("cache.audit_interval", "500ms")
+        .set("cache.cold_audit_interval", "1s")
+        .set("cache.memory", 0)
+        .start()
+        .await;
+    let (_, _, data) = image(&node).await;
+    node.stop().await;
+    let cache = node.data().join("cache");
+    assert!(flip(&cache, &data[MIB + MIB / 2..MIB + MIB / 2 + 64]) > 0);
+    for file in files(&cache) {
+        let file = std::fs::File::open(file).unwrap();
+        rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+    }
+    node.restart().await;
+    node.logs("the audit found a damaged chunk").await;
+}
+
+#[tokio::test]
 async fn with_both_copies_damaged_the_transfer_breaks_and_the_rest_is_served() {
     let mut node = Node::start().await;
     let (client, id, data) = image(&node).await;

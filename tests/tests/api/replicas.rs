@@ -63,6 +63,20 @@ async fn settled(nodes: &[Node], images: &Images, copies: usize) {
     .await;
 }
 
+/// Has the second node drained, until it is told that this is in the way.
+async fn drain_waits(asked: &Node, why: &str) {
+    eventually(why, async || {
+        let drain = ["cluster", "drain", "node-1", "--no-wait"];
+        asked
+            .command(&drain)
+            .await
+            .stdout
+            .contains(why)
+            .then_some(())
+    })
+    .await;
+}
+
 /// Each node gives each image, as soon as the cluster has a leader.
 async fn are_served(nodes: &[Node], images: &Images) {
     for node in nodes {
@@ -142,6 +156,37 @@ async fn a_copy_that_rots_on_one_node_is_made_anew_from_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_sole_copy_is_made_anew_from_the_cache_of_another_node() {
+    let mut nodes = start_each(2, || brisk(patient(Setup::new()))).await;
+    let (id, data) = &upload(&nodes, 1).await[0];
+    nodes[1].client().download(id).await.expect(200);
+    nodes[0].kill();
+    fs::remove_dir_all(nodes[0].data().join("cache")).unwrap();
+    nodes[0].restart().await;
+    let file = nodes[0].images().join(id);
+    fs::remove_file(&file).unwrap();
+    nodes[0].command(&["worker", "run", "store-scanner"]).await;
+    holds(&file, data).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rules_that_name_nodes_put_a_copy_into_each_rack() {
+    let rack = |nodes: &[&str]| json!({"store": "local", "nodes": nodes});
+    let rules = json!([rack(&["node-0", "node-1"]), rack(&["node-2"])]);
+    let nodes = start_each(3, || placing(twice(Setup::new()), rules.clone())).await;
+    let images = upload(&nodes, 9).await;
+    settled(&nodes, &images, 2).await;
+    assert_eq!(held_by(&nodes[2]).len(), images.len());
+    eventually("the last of a rack is not drained", async || {
+        let drain = ["cluster", "drain", "node-2", "--no-wait"];
+        let told = nodes[0].command(&drain).await;
+        told.stdout.contains("needs 2 nodes").then_some(())
+    })
+    .await;
+    assert_eq!(held_by(&nodes[2]).len(), images.len());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_disk_is_full_is_passed_over() {
     let setup = || {
         twice(Setup::new())
@@ -166,19 +211,38 @@ async fn a_drain_waits_for_a_deleted_image_that_could_be_restored_only_from_that
     let images = upload(&nodes[1..], 1).await;
     let id = images[0].0.as_str();
     nodes[1].client().remove(id).await.expect(204);
-    eventually("the drain says why it waits", async || {
-        let told = nodes[0]
-            .command(&["cluster", "drain", "node-1", "--no-wait"])
-            .await;
-        told.stdout
-            .contains("is deleted and kept here only")
-            .then_some(())
-    })
-    .await;
+    drain_waits(&nodes[0], "is deleted and kept here only").await;
     let restored = nodes[0].command(&["image", "restore", id]).await;
     assert_eq!(restored.code, Some(0), "{}", restored.stderr);
     nodes[1].keeps(0).await;
     settled(&nodes[..1], &images, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drain_believes_no_record_of_a_deleted_image_and_waits_for_the_spool() {
+    let setup = || {
+        twice(Setup::new())
+            .set("workers.absence", "2s")
+            .set("workers.reaper.keep_deleted", "1h")
+            .set("workers.replicator.keep_spooled", "1h")
+    };
+    let mut nodes = start_each(2, setup).await;
+    let images = upload(&nodes, 1).await;
+    settled(&nodes, &images, 2).await;
+    let (id, data) = &images[0];
+    nodes[0].client().remove(id).await.expect(204);
+    let other = nodes[0].images().join(id);
+    fs::remove_file(&other).unwrap();
+    drain_waits(&nodes[0], "is deleted and kept here only").await;
+
+    fs::write(&other, data).unwrap();
+    nodes[1].kill();
+    let spool = nodes[1].data().join("spool");
+    fs::create_dir(&spool).unwrap();
+    fs::write(spool.join(".glimpse-store"), "").unwrap();
+    fs::write(spool.join(id), data).unwrap();
+    nodes[1].restart().await;
+    drain_waits(&nodes[0], "in its spool").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

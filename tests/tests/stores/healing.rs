@@ -155,7 +155,10 @@ async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
         }
     }
     let orphan = nodes[1].images().join(&deleted);
-    fs::write(&orphan, "left").unwrap();
+    let staged = nodes[2].data().join("staging").join(&images[0].0);
+    for file in [&orphan, &staged] {
+        fs::write(file, "left").unwrap();
+    }
     let mut found = 0;
     for node in &nodes {
         node.audit().await;
@@ -168,8 +171,8 @@ async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
     }
     kill_at_random(&mut nodes, 4).await;
     becomes_sound(&nodes, 4 * 5).await;
-    eventually("the orphan is gone", async || {
-        (!orphan.exists()).then_some(())
+    eventually("the orphan and the staged file are gone", async || {
+        (!orphan.exists() && !staged.exists()).then_some(())
     })
     .await;
     for id in &leftovers {

@@ -1,5 +1,7 @@
 //! `heal`: three nodes with their own disks and two copies of each image, of which one is lost. The time from the start
 //! of a scan until all are whole, beside what the bound on the rate allows. Second looks come after a second.
+//!
+//! Then a node is destroyed: the time until the others have all twice again, beside what SEMANTICS.md promises.
 
 use std::{fs, io::Read as _, path::PathBuf};
 
@@ -19,13 +21,27 @@ const SIZE: usize = 16 << 20;
 /// Bytes in a second of the whole cluster. A bound is that of a node, so each gets its share.
 const RATE: usize = 200_000_000;
 
+/// The seconds of that promise that are no work: 1.25 `absence` + 2 `duty_lease` + 2 `reaper.interval` + 4 `replicator.poll`.
+const WAITS: f64 = 1.25 * 16.0 + 2.0 * 16.0 + 2.0 + 4.0;
+
 const SETTINGS: &str = "[cache]\nsize = \"64MiB\"\nmemory = \"64MiB\"\n[log]\naccess = false
 [[placement]]\nstore = \"local\"\ncopies = 2
+[workers]
+absence = \"16s\"
+duty_lease = \"16s\"
 [workers.store_auditor]\nsecond_look = \"1s\"\ncheckpoint_interval = \"1s\"\n";
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let count = if options.quick { 24 } else { 500 };
-    let nodes = Nodes::start(options, NODES, None, SETTINGS)?;
+    let mut nodes = Nodes::start(options, NODES, None, SETTINGS)?;
+    let (ids, healed) = lose_copies(options, &nodes, count)?;
+    let refilled = lose_node(&mut nodes, &ids)?;
+    drop(nodes);
+    fs::remove_dir_all(options.dir.join("cluster"))?;
+    Ok(vec![healed, refilled])
+}
+
+fn lose_copies(options: &Options, nodes: &Nodes, count: usize) -> Result<(Vec<String>, Row)> {
     let everywhere = |name| nodes.all.iter().map(move |node| Worker(node, name));
     let sum = |name, figure| {
         everywhere(name)
@@ -36,8 +52,8 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     until("all nodes to take settings", || {
         Ok(replicator.order("set?rate=0").is_ok())
     })?;
-    let ids = upload(options, &nodes, count)?;
-    let is_whole = || ids.iter().all(|id| copies(&nodes, id).len() == 2);
+    let ids = upload(options, nodes, count)?;
+    let is_whole = || ids.iter().all(|id| copies(nodes, id).len() == 2);
     until("the second copies", || {
         Ok(is_whole() && sum(REPLICATOR, "/report/backlog")? == 0)
     })?;
@@ -45,7 +61,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     replicator.order(&format!("set?rate={}", RATE / NODES))?;
     for (number, id) in ids.iter().enumerate() {
         fs::remove_file(
-            copies(&nodes, id)
+            copies(nodes, id)
                 .get(number % 2)
                 .context("a copy is gone")?,
         )?;
@@ -56,22 +72,35 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         Ok(sum(REPLICATOR, "/report/healed")? >= before + count as u64 && is_whole())
     })?;
     for id in &ids {
-        let both = copies(&nodes, id).into_iter().map(fs::read);
+        let both = copies(nodes, id).into_iter().map(fs::read);
         let both = both.collect::<Result<Vec<_>, _>>()?;
         ensure!(both.first() == both.last(), "the copies of {id} differ");
     }
-    drop(nodes);
-    fs::remove_dir_all(options.dir.join("cluster"))?;
     let floor = (count * SIZE) as f64 / RATE as f64;
     let what = format!("{count} lost copies of 16 MiB, 3 nodes / their bytes at 200 MB/s");
-    Ok(vec![Row::new(
+    let row = Row::new("heal", what, "s", &[took], &[floor], Bar::AtMost(1.3));
+    Ok((ids, row))
+}
+
+/// The first one, which leads.
+fn lose_node(nodes: &mut Nodes, ids: &[String]) -> Result<Row> {
+    nodes.all[0].process.kill();
+    fs::remove_dir_all(&nodes.datas[0])?;
+    let lacks = |data: &PathBuf| ids.iter().filter(|id| !stored(data, id).exists()).count();
+    let most = nodes.datas[1..].iter().map(lacks).max().unwrap_or(0);
+    let took = until("all to be there twice", || {
+        Ok(nodes.datas[1..].iter().all(|data| lacks(data) == 0))
+    })?;
+    let promised = WAITS + 4.0 * (most * SIZE) as f64 / (RATE / NODES) as f64;
+    let what = "a node is destroyed: until all is there twice / T + U".to_owned();
+    Ok(Row::new(
         "heal",
         what,
         "s",
         &[took],
-        &[floor],
-        Bar::AtMost(1.3),
-    )])
+        &[promised],
+        Bar::AtMost(1.0),
+    ))
 }
 
 /// So many images, through each node in turn. No two share a chunk, so that no cache helps.

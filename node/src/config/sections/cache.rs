@@ -62,6 +62,9 @@ pub struct CacheConfig {
     /// them; 0: none are.
     #[serde(with = "values::size")]
     pub audit_rate: u64,
+    /// Those that lie on the disk only are verified within so long, as a part of that; 0: only before they are served.
+    #[serde(with = "values::duration_or_zero")]
+    pub cold_audit_interval: Duration,
     /// How long pages that were seen in memory are taken to be there still; 0: not at all.
     #[serde(with = "values::duration_or_zero")]
     pub residency_interval: Duration,
@@ -117,6 +120,7 @@ impl Default for CacheConfig {
             holdings_interval: Duration::from_secs(10),
             audit_interval: Duration::from_secs(600),
             audit_rate: 64 << 20,
+            cold_audit_interval: Duration::from_hours(30 * 24),
             residency_interval: Duration::from_millis(100),
             read_ahead: 8,
             unpooled_memory: 64 << 20,

@@ -33,6 +33,8 @@ pub struct Placement {
     pub store: String,
     /// On so many nodes, where each has its own directory of that store.
     pub copies: usize,
+    /// Among these, by `node.name`; empty: among all.
+    pub nodes: Vec<String>,
     /// Those of `[[sites]]` that are to have them.
     pub sites: Vec<String>,
 }
@@ -49,6 +51,7 @@ impl Default for Placement {
             max_age: Duration::ZERO,
             store: String::new(),
             copies: 1,
+            nodes: Vec::new(),
             sites: Vec::new(),
         }
     }

@@ -128,6 +128,8 @@ pub struct PurgerConfig {
     /// Such keys that are remembered at most, those of images that can be restored included. A project gets no more once it has as
     /// many as there is room left for. For further ones there is one attempt, and none while the image can be restored.
     pub max_secrets: usize,
+    /// Each is for one key and one batch of ids; 0: no bound.
+    pub steps_per_second: u32,
 }
 
 impl Default for PurgerConfig {
@@ -137,7 +139,8 @@ impl Default for PurgerConfig {
             interval: DAY,
             delete_patience: Duration::from_secs(600),
             secret_patience: DAY * 7,
-            max_secrets: 1024,
+            max_secrets: 2048,
+            steps_per_second: 50,
         }
     }
 }

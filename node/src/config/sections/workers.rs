@@ -146,8 +146,10 @@ pub struct ReaperConfig {
     /// The queue is looked at so often, and at once when something was deleted here.
     #[serde(with = "values::duration")]
     pub interval: Duration,
-    /// Rows taken from the registry at once.
+    /// Rows taken from the registry at once, and removals in one step.
     pub batch: usize,
+    /// Those of each store's reaper at most; 0: no bound.
+    pub removals_per_second: u32,
     /// Pause after a failed removal; doubled for each failure of the same object,
     #[serde(with = "values::duration")]
     pub first_backoff: Duration,
@@ -180,6 +182,7 @@ impl Default for ReaperConfig {
             keep_deleted: Duration::ZERO,
             interval: Duration::from_secs(1),
             batch: 256,
+            removals_per_second: 1000,
             first_backoff: Duration::from_secs(1),
             max_backoff: Duration::from_secs(600),
             max_failures: 16 << 10,

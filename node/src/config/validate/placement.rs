@@ -1,5 +1,7 @@
 //! Rules of placement name stores that can do what is asked of them.
 
+use std::collections::BTreeSet;
+
 use glimpse_registry::image::Visibility;
 
 use crate::config::{Config, Problem};
@@ -18,6 +20,11 @@ impl Config {
                 (_, 0) => refuse("copies", "must be at least 1"),
                 (Some("file"), _) | (_, 1) => {}
                 _ => refuse("copies", "must be 1: that store keeps its own copies"),
+            }
+            if !rule.nodes.is_empty() && store.is_none_or(|store| store.kind != "file") {
+                refuse("nodes", "takes a store of files");
+            } else if (1..rule.copies).contains(&BTreeSet::from_iter(&rule.nodes).len()) {
+                refuse("nodes", "must be at least as many as copies");
             }
             if !rule.visibility.is_empty() && Visibility::parse(&rule.visibility).is_none() {
                 refuse("visibility", "must be public, community, shared or private");

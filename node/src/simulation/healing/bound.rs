@@ -36,7 +36,7 @@ pub(super) fn config() -> WorkersConfig {
     (replicator.poll, replicator.interval) = (ms(50), ms(1500));
     (replicator.rate, replicator.slice) = (256 << 20, 1 << 20);
     (replicator.copies_per_second, replicator.checkpoint_interval) = (200, ms(100));
-    replicator.keep_spooled = ms(100);
+    replicator.keep_spooled = ms(700);
     config
 }
 

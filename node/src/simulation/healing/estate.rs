@@ -7,13 +7,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use glimpse_cache::{ChunkName, Manifest};
+use glimpse_cache::{CHUNK_SIZE, ChunkName, Manifest};
 use glimpse_registry::{
     image::{ImageId, Timestamp},
     task::STAGING,
 };
+use glimpse_store::Attempt;
 use parking_lot::{Mutex, MutexGuard};
-use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::Instant;
 
 use super::saboteur::Divergence;
@@ -70,6 +71,10 @@ pub(super) struct Truth {
 pub(super) struct State {
     pub(super) rng: StdRng,
     pub(super) objects: BTreeMap<(ImageId, Disk), Object>,
+    /// Puts to the server that have not ended.
+    pub(super) attempts: BTreeSet<Attempt>,
+    /// What the server is still going to delete, and when.
+    pub(super) late_deletes: BTreeMap<ImageId, Instant>,
     pub(super) truths: BTreeMap<ImageId, Truth>,
     /// What the caches of the nodes have.
     pub(super) cached: BTreeMap<[u8; 32], Bytes>,
@@ -88,6 +93,8 @@ pub(super) struct State {
     pub(super) precious: BTreeSet<ImageId>,
     /// The divergences that are not healed yet, and all so far.
     pub(super) open: BTreeMap<ImageId, Instant>,
+    /// When an owner was last miscounted, unless all have been right since.
+    pub(super) miscounted: Option<Instant>,
     pub(super) divergences: BTreeMap<Divergence, u64>,
     pub(super) slowest: Duration,
     /// Changes of records up to this were inspected.
@@ -109,6 +116,8 @@ impl Estate {
             has_one_path: rng.random_bool(0.5),
             rng,
             objects: BTreeMap::new(),
+            attempts: BTreeSet::new(),
+            late_deletes: BTreeMap::new(),
             truths: BTreeMap::new(),
             cached: BTreeMap::new(),
             is_faulty: true,
@@ -118,6 +127,7 @@ impl Estate {
             was_replaced: false,
             precious: BTreeSet::new(),
             open: BTreeMap::new(),
+            miscounted: None,
             divergences: BTreeMap::new(),
             slowest: Duration::ZERO,
             inspected: Timestamp(0),
@@ -129,6 +139,11 @@ impl Estate {
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock()
+    }
+
+    /// For one task.
+    pub(super) fn own_rng(&self) -> StdRng {
+        StdRng::seed_from_u64(self.lock().rng.next_u64())
     }
 
     /// Nothing fails from now on.
@@ -178,8 +193,41 @@ impl State {
             .insert((id, disk), Object { data, spared_until });
     }
 
+    /// A put to the server begins.
+    pub(super) fn attempt(&mut self, image: ImageId) -> Attempt {
+        let attempt = Attempt {
+            key: image.to_string(),
+            id: self.rng.next_u64().to_string(),
+        };
+        self.attempts.insert(attempt.clone());
+        attempt
+    }
+
+    /// Whether it has any that wait for no operator.
+    pub(super) fn has_attempts(&self, image: ImageId) -> bool {
+        let key = image.to_string();
+        self.precious.is_empty() && self.attempts.iter().any(|attempt| attempt.key == key)
+    }
+
+    pub(super) fn carry_out_late_deletes(&mut self) {
+        let due = |_: &ImageId, at: &mut Instant| *at <= Instant::now();
+        for (id, _) in Vec::from_iter(self.late_deletes.extract_if(.., due)) {
+            if self.is_healthy(id, Disk::Server) {
+                self.diverges(Divergence::LateDelete, Some(id));
+            }
+            self.objects.remove(&(id, Disk::Server));
+        }
+    }
+
     pub(super) fn cache(&mut self, chunk: Bytes) {
         self.cached.insert(ChunkName::of([&chunk]).0, chunk);
+    }
+
+    /// The caches have nothing of that image any more.
+    pub(super) fn evict(&mut self, id: ImageId) {
+        for chunk in self.truths[&id].data.chunks(CHUNK_SIZE as usize) {
+            self.cached.remove(&ChunkName::of([chunk]).0);
+        }
     }
 
     /// Whether a fault of that chance comes now.

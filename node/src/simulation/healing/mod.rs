@@ -5,6 +5,7 @@
 //! somewhere; every divergence is healed within the bound that SEMANTICS.md states (`bound`).
 
 mod bound;
+mod clients;
 mod estate;
 mod node;
 mod oracle;
@@ -52,7 +53,7 @@ fn simulate(seed: u64) -> Healed {
             world.faults.end();
             estate.calm_down();
         }
-        for _ in 0..3 {
+        for _ in 0..4 {
             world
                 .clients
                 .spawn(saboteur::run(world.shared.clone(), estate.clone()));
@@ -99,6 +100,7 @@ fn is_on_time(world: &World) -> bool {
 async fn step(world: &mut World, estate: &Estate) {
     estate.lock().cut.clone_from(&world.network.cut);
     world.step().await;
+    estate.lock().carry_out_late_deletes();
     if world.now.is_multiple_of(20) {
         estate.inspect(&world.shared, world.now.is_multiple_of(200));
     }
@@ -164,10 +166,17 @@ const BUGS: &[&str] = &[
     "copies change whatever the version",
     "one node's copy is taken for another's",
     "a shared disk counts twice",
+    "a listing is trusted when it is empty",
+    "the spool is listed only once",
+    "the spool is not kept",
+    "parts are discarded whatever their upload",
 ];
+
+/// Seeds that have found the rarest of them.
+const LIKELY: &[u64] = &[154_817, 182_539, 408_741, 1_018_878, 915_371, 764_657];
 
 #[test]
 #[ignore = "takes minutes: cargo xtask test --stage simulation"]
 fn every_planted_bug_of_the_workers_is_found() {
-    find_planted(BUGS, |seed| keeps_its_promises(seed).is_some());
+    find_planted(BUGS, LIKELY, |seed| keeps_its_promises(seed).is_some());
 }

@@ -18,8 +18,9 @@ use tokio::{task::JoinSet, time::sleep};
 
 use super::{
     bound,
+    clients::Clients,
     estate::{Disk, Estate, LOCAL, MOUNTED, SERVER},
-    saboteur::{self, placement},
+    saboteur::placement,
     store::SimStore,
 };
 use crate::{
@@ -90,7 +91,13 @@ pub(in crate::simulation) fn start(
         let reaper = SimReaper(collector, own(), Arc::clone(shared));
         tasks.spawn(workers::simulate(reaper, own()));
     }
-    tasks.spawn(saboteur::upload(Arc::clone(shared), estate.clone(), own()));
+    let clients = Clients {
+        shared: Arc::clone(shared),
+        estate: estate.clone(),
+        holdings,
+    };
+    tasks.spawn(clients.clone().import());
+    tasks.spawn(clients.run());
 }
 
 /// The auditor of the registry, without its threads.
@@ -111,10 +118,11 @@ async fn audit_registry(holdings: Arc<Holdings>) {
 /// What the importer does about staged files.
 async fn sweep_staging(holdings: Arc<Holdings>) {
     let (registry, store) = (&holdings.registry, holdings.staging.store.as_ref());
+    let mut suspects = Vec::new();
     loop {
         sleep(holdings.config.reaper.sweep_interval).await;
         if registry.read().await.is_ok() {
-            drop(staging::remove_unwanted(store, || registry.read_local()).await);
+            drop(staging::remove_unwanted(store, || registry.read_local(), &mut suspects).await);
         }
     }
 }
@@ -127,6 +135,7 @@ impl Worker for SimReaper {
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         let Self(collector, holdings, shared) = self;
+        collector.end_step();
         let own = collector.sweep(Part::Own).await;
         if collector.duty.take(&holdings.registry).await? {
             for dead in dead_uploads(&holdings.registry, shared) {

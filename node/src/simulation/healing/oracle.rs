@@ -7,6 +7,7 @@ use glimpse_registry::{
     image::{Image, ImageId, Location},
     testing::image_id,
 };
+use glimpse_store::Attempt;
 use tokio::time::Instant;
 
 use super::{
@@ -45,9 +46,9 @@ impl Known {
     fn is_counted_right(&self) -> bool {
         let images = self.view.images_from(0, usize::MAX).unwrap();
         OWNERS.iter().all(|(owner, _)| {
-            let own = images
-                .iter()
-                .filter(|image| image.attributes.owner.as_deref() == Some(owner));
+            let own = images.iter().filter(|image| {
+                image.attributes.owner.as_deref() == Some(owner) && !image.is_deleted()
+            });
             let bytes = own.map(|image| image.size.unwrap_or(0) * image.locations.len() as u64);
             self.view.usage(owner).unwrap() == (bytes.sum(), 0)
         })
@@ -76,6 +77,10 @@ impl Known {
     }
 }
 
+fn is_imported(image: &Image) -> bool {
+    image.import.as_ref().is_some_and(|it| it.task.is_some())
+}
+
 impl State {
     /// Whether the image has just the objects that its record names, all healthy, and nothing is under way.
     pub(super) fn is_settled(&self, known: &Known, image: &Image) -> bool {
@@ -90,6 +95,10 @@ impl State {
         disks == Some(self.disks_of(image.id))
             && image.copies().count() == self.disks_of(image.id).len()
             && image.upload.is_none()
+            && !is_imported(image)
+            && !self.late_deletes.contains_key(&image.id)
+            // Beside an image's data they are left alone.
+            && !(image.locations.is_empty() && self.has_attempts(image.id))
             && known
                 .view
                 .leaving(image.id)
@@ -99,10 +108,14 @@ impl State {
 
     fn is_right(&self, known: &Known, id: ImageId) -> bool {
         match known.view.image(id) {
+            // It is seen to once it is restored.
+            Ok(Some(image)) if image.is_deleted() => true,
             Ok(Some(image)) if image.is_lost() && self.truths[&id].may_be_lost => true,
             Ok(Some(image)) => self.is_settled(known, &image),
             // What a replicator puts to tell two stores apart may stay, under the id of its node.
-            Ok(None) => self.disks_of(id).is_empty() || id < image_id(1 << 32),
+            Ok(None) => {
+                self.disks_of(id).is_empty() && !self.has_attempts(id) || id < image_id(1 << 32)
+            }
             Err(_) => false,
         }
     }
@@ -175,6 +188,10 @@ impl Estate {
             .is_some_and(|until| Instant::now() < until);
         assert!(!is_early, "{id} is deleted before its grace is over");
         let image = known.view.image(id).ok().flatten();
+        assert!(
+            !image.as_deref().is_some_and(is_imported),
+            "what the import of {id} has put is deleted"
+        );
         let mut sound = image
             .iter()
             .flat_map(|image| image.copies())
@@ -183,6 +200,15 @@ impl Estate {
         assert!(
             !is_owned || !state.is_healthy(id, disk),
             "the healthy copy of {id} on {disk:?} is deleted"
+        );
+    }
+
+    /// The same of an attempt.
+    pub(super) fn allow_discard(&self, attempt: &Attempt) {
+        let is_precious = |id| self.lock().precious.contains(&id);
+        assert!(
+            !attempt.key.parse().is_ok_and(is_precious),
+            "parts of another cloud's upload are discarded"
         );
     }
 
@@ -212,6 +238,15 @@ impl Estate {
                 Vec::from_iter(image.copies().map(|copy| (copy.url, copy.metadata))),
                 state.disks_of(image.id)
             );
+        }
+        if at_open && let Some(since) = state.miscounted.take() {
+            let is_right = known.is_counted_right();
+            let is_in_time = |calm: Instant| calm.max(since).elapsed() <= bound::whole();
+            assert!(
+                is_right || state.calm_since.is_none_or(is_in_time),
+                "an owner's usage stays wrong"
+            );
+            state.miscounted = (!is_right).then_some(since);
         }
         for (id, since) in state.open.clone().into_iter().filter(|_| at_open) {
             match state.is_right(&known, id) {

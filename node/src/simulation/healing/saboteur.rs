@@ -1,34 +1,33 @@
-//! Clients who upload and delete, and somebody who makes stores and records diverge.
+//! Somebody who makes stores and records diverge, and deletes and restores images.
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use glimpse_cache::{CHUNK_SIZE, ManifestBuilder};
+use glimpse_cache::CHUNK_SIZE;
 use glimpse_registry::{
     Registry,
     cluster::{ClusterCommand, Duty},
-    command::{Command, UploadedData},
+    command::Command,
     copies::HOLDER,
-    image::{Attributes, Image, ImageId, Location, ManifestRef, UploadId},
+    image::{Image, ImageId, Location},
     testing::{attributes, image_id},
     upkeep::UpkeepCommand,
 };
 use rand::{
-    Rng as _, RngExt as _, SeedableRng as _,
+    Rng as _, RngExt as _,
     rngs::StdRng,
     seq::{IndexedRandom as _, IteratorRandom as _},
 };
 use tokio::time::Instant;
 
 use super::{
-    bound::{self, IMAGES, LARGEST},
-    estate::{Disk, Estate, LOCAL, MOUNTED, Object, SERVER, State, Truth, flipped},
+    bound::{self, LARGEST},
+    estate::{Disk, Estate, LOCAL, MOUNTED, Object, SERVER, State, flipped},
     oracle::Known,
 };
 use crate::{
     config::Placement,
     simulation::world::{Shared, pause},
-    workers::{holdings::Holdings, roster},
+    workers::roster,
 };
 
 /// What is made to differ.
@@ -54,7 +53,7 @@ pub(super) enum Divergence {
     Excess,
     /// A location leads nowhere.
     StaleLocation,
-    /// An object of an image that is deleted, or has no data.
+    /// An object or an unfinished upload of an image that is deleted, or has no data.
     Orphan,
     /// So many of them that the store is likely another cloud's.
     WrongMount,
@@ -62,6 +61,10 @@ pub(super) enum Divergence {
     ForgottenStaging,
     /// An upload ends after its object is made.
     HalfUploaded,
+    /// Or before, and leaves its parts on the server.
+    Unfinished,
+    /// The server carries out a delete long after it has failed, and takes a new copy with it.
+    LateDelete,
     /// An image is deleted of which one object is gone already.
     HalfDeleted,
     /// A process that is dead has the lease which the healing of a lost copy needs.
@@ -76,9 +79,9 @@ use self::Divergence::*;
 
 impl Divergence {
     #[rustfmt::skip]
-    pub(super) const ALL: [Self; 18] = [
+    pub(super) const ALL: [Self; 20] = [
         Lost, Truncated, Rotten, AllRotten, OnlyCached, OnlyStray, Gone, Stray, Excess, StaleLocation, Orphan, WrongMount,
-        HalfUploaded, HalfDeleted, DeadLease, WrongUsage, Drain, ForgottenStaging,
+        HalfUploaded, Unfinished, LateDelete, HalfDeleted, DeadLease, WrongUsage, Drain, ForgottenStaging,
     ];
 }
 
@@ -108,92 +111,21 @@ pub(super) fn placement() -> Vec<Placement> {
     rules.map(rule).into()
 }
 
-fn own_rng(estate: &Estate) -> StdRng {
-    StdRng::seed_from_u64(estate.lock().rng.next_u64())
-}
-
-fn any_id(rng: &mut StdRng) -> ImageId {
+pub(super) fn any_id(rng: &mut StdRng) -> ImageId {
     image_id(rng.random_range(1 << 32..1 << 63))
 }
 
 impl State {
-    fn diverges(&mut self, kind: Divergence, id: Option<ImageId>) {
+    pub(super) fn diverges(&mut self, kind: Divergence, id: Option<ImageId>) {
         tracing::info!(?kind, image.id = ?id, "something diverges");
         *self.divergences.entry(kind).or_default() += 1;
         self.open.extend(id.map(|id| (id, Instant::now())));
     }
 }
 
-/// The clients of one node.
-pub(super) async fn upload(shared: Arc<Shared>, estate: Estate, holdings: Arc<Holdings>) {
-    let (registry, mut rng) = (&holdings.registry, own_rng(&estate));
-    while shared.is_open() && estate.lock().truths.len() < IMAGES as usize {
-        let (id, upload) = (any_id(&mut rng), UploadId(rng.random()));
-        let (owner, store) = *OWNERS.choose(&mut rng).unwrap();
-        let size = if rng.random_bool(0.3) {
-            LARGEST
-        } else {
-            rng.random_range(2..2000)
-        };
-        let mut data = vec![0; size];
-        rng.fill_bytes(&mut data[..size.min(16)]);
-        rng.fill_bytes(&mut data[size.saturating_sub(16)..]);
-        let mut builder = ManifestBuilder::new();
-        builder.update(&data);
-        let (data, manifest) = (Bytes::from(data), builder.finish());
-        let named = holdings.stores.get(store).unwrap();
-        let disk = Disk::of(store, registry.node());
-        let uploaded = UploadedData {
-            size: size as u64,
-            virtual_size: None,
-            checksum: String::new(),
-            os_hash_algo: String::new(),
-            os_hash_value: String::new(),
-            manifest: ManifestRef {
-                name: manifest.encode().0.0,
-                length: size as u64,
-                chunk_size: CHUNK_SIZE,
-            },
-            location: named.location(estate.lock().url(disk, &id.to_string())),
-        };
-        let owner = Some(owner.to_owned());
-        let live = shared.live.begin(upload);
-        if registry
-            .create_image(
-                id,
-                Attributes {
-                    owner,
-                    ..attributes()
-                },
-            )
-            .await
-            .is_ok()
-            && registry
-                .begin_upload(id, upload, store.to_owned(), 0, None)
-                .await
-                .is_ok()
-        {
-            let truth = Truth {
-                data: data.clone(),
-                manifest,
-                was_hit: false,
-                may_be_lost: false,
-            };
-            estate.lock().truths.insert(id, truth);
-            estate.lock().put(id, disk, data);
-            match rng.random_bool(0.05) {
-                true => estate.lock().diverges(HalfUploaded, Some(id)),
-                false => drop(registry.finish_upload(id, upload, uploaded, None).await),
-            }
-        }
-        drop(live);
-        pause(&mut rng, 600).await;
-    }
-}
-
 /// One saboteur.
 pub(super) async fn run(shared: Arc<Shared>, estate: Estate) {
-    let mut rng = own_rng(&estate);
+    let mut rng = estate.own_rng();
     while shared.is_open() {
         pause(&mut rng, 200).await;
         let Some(registry) = shared.any(&mut rng).filter(|_| shared.is_open()) else {
@@ -210,9 +142,12 @@ pub(super) async fn run(shared: Arc<Shared>, estate: Estate) {
             Orphan | WrongMount => saboteur.orphan(kind).await,
             Drain => saboteur.drain().await,
             WrongUsage => saboteur.miscount().await,
-            // The clients do that.
+            // Those who upload bring these two about. Their turns go to what else clients do.
             HalfUploaded => saboteur.be_a_client().await,
-            _ => saboteur.spoil(kind).await,
+            Unfinished => saboteur.delete_and_restore().await,
+            // The server does that, when a defective object is removed from it.
+            LateDelete => saboteur.spoil(OnlyCached, Some(SERVER)).await,
+            _ => saboteur.spoil(kind, None).await,
         };
     }
 }
@@ -242,13 +177,22 @@ impl Saboteur<'_> {
         }
     }
 
+    async fn delete_and_restore(&mut self) -> Option<()> {
+        let id = *self.estate.lock().truths.keys().choose(self.rng)?;
+        self.registry.delay_delete(id, None).await.ok()?;
+        pause(self.rng, 1000).await;
+        self.registry.restore_image(id).await.ok()
+    }
+
     async fn miscount(&mut self) -> Option<()> {
         let owner = Some(OWNERS.choose(self.rng)?.0.to_owned());
         self.registry
             .upkeep(UpkeepCommand::Miscount { owner, bytes: 7 })
             .await
             .ok()?;
-        self.estate.lock().diverges(WrongUsage, None);
+        let mut state = self.estate.lock();
+        state.diverges(WrongUsage, None);
+        state.miscounted = Some(Instant::now());
         Some(())
     }
 
@@ -265,7 +209,7 @@ impl Saboteur<'_> {
         let reaper = bound::config().reaper;
         let (count, disk) = match kind {
             WrongMount if self.rng.random_bool(0.3) => (
-                reaper.max_orphans + 4,
+                reaper.max_orphans + 8,
                 self.is_first(kind).map(|()| Disk::Server)?,
             ),
             _ => (
@@ -286,7 +230,12 @@ impl Saboteur<'_> {
         let is_there = self.shared.doors.lock().contains_key(&self.registry.node());
         let mut state = self.estate.lock();
         (is_there && self.shared.is_open()).then_some(())?;
-        for id in &ids {
+        for (number, id) in ids.iter().enumerate() {
+            // Of a wrong mount too few to stop the reaper by themselves.
+            if disk == Disk::Server && number < 6 && self.rng.random_bool(0.6) {
+                state.attempt(*id);
+                continue;
+            }
             let spared_until = Some(Instant::now() + reaper.orphan_grace);
             state.objects.insert(
                 (*id, disk),
@@ -307,9 +256,9 @@ impl Saboteur<'_> {
         Some(())
     }
 
-    /// Does something to an image that is as it should be.
-    async fn spoil(&mut self, kind: Divergence) -> Option<()> {
-        let (image, command) = self.spoil_disks(kind)?;
+    /// Does something to an image that is as it should be; where a store is named, to one that is in there.
+    async fn spoil(&mut self, kind: Divergence, store: Option<&str>) -> Option<()> {
+        let (image, command) = self.spoil_disks(kind, store)?;
         let registry = &self.registry;
         match command {
             Afterwards::Nothing => Some(()),
@@ -337,7 +286,11 @@ impl Saboteur<'_> {
         }
     }
 
-    fn spoil_disks(&mut self, kind: Divergence) -> Option<(Arc<Image>, Afterwards)> {
+    fn spoil_disks(
+        &mut self,
+        kind: Divergence,
+        store: Option<&str>,
+    ) -> Option<(Arc<Image>, Afterwards)> {
         let (known, mut state) = (Known::now(self.shared)?, self.estate.lock());
         let fits = |image: &Arc<Image>| {
             let (copies, is_twice) = (
@@ -352,7 +305,10 @@ impl Saboteur<'_> {
                 HalfDeleted => copies > 1,
                 _ => copies > 0,
             };
-            fits && !state.open.contains_key(&image.id) && state.is_settled(&known, image)
+            fits && store.is_none_or(|store| image.is_in(store))
+                && image.is_at_rest()
+                && !state.open.contains_key(&image.id)
+                && state.is_settled(&known, image)
         };
         let images = known.view.images_from(0, usize::MAX).ok()?;
         let image = images.into_iter().filter(fits).choose(self.rng)?;
@@ -422,9 +378,8 @@ impl Saboteur<'_> {
                 state.put(id, Disk::Staging(node), data.clone());
             }
             Stray | Excess => {}
-            Gone | HalfDeleted | Orphan | WrongMount | HalfUploaded | WrongUsage | Drain => {
-                return None;
-            }
+            Gone | HalfDeleted | Orphan | WrongMount | HalfUploaded | Unfinished | LateDelete
+            | WrongUsage | Drain => return None,
         }
         if kind == OnlyCached {
             state.cache(data.slice(last - last % CHUNK_SIZE as usize..));

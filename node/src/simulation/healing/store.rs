@@ -1,6 +1,7 @@
 //! A store on one of the estate's disks, with the faults of the drivers' suites: calls that fail, hang or lose their
 //! answer, a full disk, listings that are empty or break off, reads that are cut, short or have a wrong bit, writes that
-//! change one, and an object that is said to be missing.
+//! change one, and an object that is said to be missing. The server keeps the parts of puts that do not end, and carries
+//! some deletes out long after they have failed.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -8,12 +9,20 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use glimpse_registry::image::ImageId;
-use glimpse_store::{Capabilities, Listed, Pieces, Result, Stat, Store, StoreError, Stored, Write};
+use glimpse_store::{
+    Attempt, Capabilities, Listed, Pieces, Result, Stat, Store, StoreError, Stored, Write,
+};
 use rand::RngExt as _;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use super::estate::{Disk, Estate, flipped};
+use super::{
+    bound,
+    estate::{Disk, Estate, flipped},
+};
 use crate::simulation::world::Shared;
+
+/// Stands for the listing among what a store has lied about.
+const LISTING: ImageId = ImageId([0; 16]);
 
 #[derive(Clone)]
 pub(super) struct SimStore {
@@ -48,6 +57,19 @@ impl SimStore {
             true => Err(StoreError::unavailable("its answer is lost")),
             false => Ok(answer),
         }
+    }
+
+    /// Whether a delete is put off, by as much as the spool makes up for.
+    fn is_late(&self, id: ImageId) -> bool {
+        let mut state = self.estate.lock();
+        let is_defective = state.truths.get(&id).is_some_and(|truth| truth.was_hit);
+        let is_first = !state.late_deletes.contains_key(&id);
+        let is_late = self.disk == Disk::Server && is_defective && is_first && state.fails(0.7);
+        if is_late {
+            let at = Instant::now() + bound::config().replicator.keep_spooled;
+            state.late_deletes.insert(id, at);
+        }
+        is_late
     }
 
     fn id_at(&self, url: &str) -> Result<ImageId> {
@@ -90,7 +112,12 @@ impl Store for SimStore {
             return Err(StoreError::Full);
         }
         let id = key.parse().map_err(|_| StoreError::BadLocation)?;
-        Ok(Box::new(Writing(self.clone(), id, Vec::new())))
+        Ok(Box::new(Writing {
+            store: self.clone(),
+            id,
+            attempt: (self.disk == Disk::Server).then(|| self.estate.lock().attempt(id)),
+            data: Vec::new(),
+        }))
     }
 
     async fn get(&self, url: &str, range: Range<u64>) -> Result<Pieces> {
@@ -129,11 +156,14 @@ impl Store for SimStore {
         let id = self.id_at(url)?;
         self.reach().await?;
         // Longer than any lease.
-        if self.estate.lock().fails(0.15) {
+        if self.estate.lock().fails(0.2) {
             sleep(Duration::from_millis(2000)).await;
         }
         tracing::info!(image.id = %id, disk = ?self.disk, "an object is deleted");
         self.estate.allow_deletion(&self.shared, id, self.disk);
+        if self.is_late(id) {
+            return Err(StoreError::unavailable("it has timed out"));
+        }
         let removed = self.estate.lock().objects.remove(&(id, self.disk));
         self.answer(removed)?.map(drop).ok_or(StoreError::NotFound)
     }
@@ -152,7 +182,11 @@ impl Store for SimStore {
                 size: object.data.len() as u64,
             })
         }));
-        if state.fails(0.03) {
+        // A spool is seldom listed. Two searches are no help against two lies.
+        let is_spool = matches!(self.disk, Disk::Spool(_));
+        if state.fails(if is_spool { 0.5 } else { 0.1 })
+            && (is_spool || state.lied_about.insert((LISTING, self.disk)))
+        {
             listed.clear();
         } else if state.fails(0.03) {
             listed.insert(
@@ -162,24 +196,54 @@ impl Store for SimStore {
         }
         Ok(stream::iter(listed).boxed())
     }
+
+    async fn attempts(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
+        if self.disk != Disk::Server {
+            return Ok(Vec::new());
+        }
+        self.reach().await?;
+        let mut attempts = Vec::from_iter(self.estate.lock().attempts.clone());
+        attempts.retain(|attempt| key.is_none_or(|key| key == attempt.key));
+        Ok(attempts)
+    }
+
+    async fn discard(&self, attempt: &Attempt) -> Result<()> {
+        self.reach().await?;
+        self.estate.allow_discard(attempt);
+        self.estate.lock().attempts.remove(attempt);
+        self.answer(())
+    }
 }
 
-struct Writing(SimStore, ImageId, Vec<u8>);
+struct Writing {
+    store: SimStore,
+    id: ImageId,
+    attempt: Option<Attempt>,
+    data: Vec<u8>,
+}
 
 #[async_trait]
 impl Write for Writing {
     async fn write(&mut self, data: Bytes) -> Result<()> {
-        self.0.reach().await?;
-        self.2.extend_from_slice(&data);
+        self.store.reach().await?;
+        self.data.extend_from_slice(&data);
         Ok(())
     }
 
     async fn finish(self: Box<Self>) -> Result<Stored> {
-        let Self(store, id, data) = *self;
+        let Self {
+            store,
+            id,
+            attempt,
+            data,
+        } = *self;
         store.reach().await?;
         let (size, mut data) = (data.len() as u64, Bytes::from(data));
         let url = {
             let mut state = store.estate.lock();
+            if attempt.is_some_and(|attempt| !state.attempts.remove(&attempt)) {
+                return Err(StoreError::unavailable("its parts are gone"));
+            }
             if state.objects.contains_key(&(id, store.disk)) {
                 return Err(StoreError::Exists);
             }
@@ -187,12 +251,18 @@ impl Write for Writing {
                 data = flipped(&data, 0);
             }
             state.put(id, store.disk, data);
+            if matches!(store.disk, Disk::Spool(_)) && state.is_healthy(id, store.disk) {
+                state.evict(id);
+            }
             state.url(store.disk, &id.to_string())
         };
         store.answer(Stored { url, size })
     }
 
     async fn abort(self: Box<Self>) -> Result<()> {
-        Ok(())
+        match &self.attempt {
+            Some(attempt) => self.store.discard(attempt).await,
+            None => Ok(()),
+        }
     }
 }

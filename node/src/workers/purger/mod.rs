@@ -14,7 +14,7 @@ use glimpse_registry::{
 use tokio::time::{Instant, sleep};
 
 use self::secrets::Debt;
-use super::{Finding, Progress, Report, Retries, StepError, Worker, notes};
+use super::{Finding, Pace, Progress, Report, Retries, StepError, Work, Worker, notes};
 use crate::{app::App, config::PurgerConfig};
 
 /// What becomes of the debt on a key.
@@ -210,7 +210,7 @@ impl Worker for Purger {
     async fn step(&mut self) -> Result<Progress, StepError> {
         let (key, ids) = (self.key().await, self.ids().await);
         Ok(match key? | ids? {
-            true => Progress::Busy,
+            true => Progress::Did(Work { bytes: 0, items: 1 }),
             false => Progress::Idle,
         })
     }
@@ -224,7 +224,16 @@ impl Worker for Purger {
         self.retries.hurry();
     }
 
+    fn pace(&self) -> Pace {
+        Pace {
+            items_per_second: Some(self.config.steps_per_second),
+            ..Pace::default()
+        }
+    }
+
     fn report(&self) -> Report {
+        let left = self.next_pass.saturating_duration_since(Instant::now());
+        let next_pass = self.app.registry.clock().plus(left);
         let ids = (self.spared > 0).then(|| {
             let wrong = format!("{} are older than keep_ids", self.spared);
             Finding::new("ids of deleted images", wrong, "the purger frees them")
@@ -239,6 +248,8 @@ impl Worker for Purger {
         });
         let findings = ids.into_iter().chain(keys).take(Report::MOST_FINDINGS);
         Report {
+            next_pass: (!self.config.keep_ids.is_zero()).then_some(next_pass),
+            quarantined: self.retries.quarantined().count() as u64,
             cursor: self.after.map(|id| id.to_string()),
             backlog: self.debts.len() as u64,
             backlog_since: self.debts.values().map(|debt| debt.since).min(),

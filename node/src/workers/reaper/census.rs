@@ -1,11 +1,12 @@
 //! The audit in reverse: all that a store has, held against the records. It changes nothing, and its memory does not
 //! grow with the store.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use futures_util::TryStreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use glimpse_registry::{Error, View, image::ImageId};
-use glimpse_store::Listed;
+use glimpse_replication::planted::is_planted;
+use glimpse_store::{Attempt, Listed};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -16,13 +17,41 @@ use crate::{
     workers::{Finding, Report, StepError, holdings::Holdings, roster::Roster},
 };
 
-/// What looks like an orphan.
-#[derive(Debug, Clone)]
+/// What a store has under a key.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Thing {
+    Object {
+        key: String,
+        url: String,
+    },
+    /// Parts, segments, an image without its snapshot.
+    Attempt(Attempt),
+}
+
+impl Thing {
+    pub(super) fn key(&self) -> &str {
+        match self {
+            Self::Object { key, .. } | Self::Attempt(Attempt { key, .. }) => key,
+        }
+    }
+
+    /// What the registry knows of it. An attempt beside an image's data is nobody's stray: a server that is behind may
+    /// not know that they belong together.
+    pub(super) fn about(&self, view: &View, roster: &Roster, store: &str) -> Result<Object, Error> {
+        let is_object = matches!(self, Self::Object { .. });
+        if !is_object && is_planted("parts are discarded whatever their upload") {
+            return Ok(Object::Leftover);
+        }
+        object(view, is_object.then_some(roster), store, self.key())
+    }
+}
+
+/// Of what looks like an orphan.
+#[derive(Debug, Clone, Copy)]
 pub(super) struct Suspect {
-    pub(super) url: String,
     /// When it was seen first.
     pub(super) since: Instant,
-    /// This is a later look, and the grace lies between.
+    /// This is a later look, the grace lies between, and no removal has been tried since.
     pub(super) is_ripe: bool,
 }
 
@@ -31,12 +60,35 @@ pub(super) struct Suspect {
 pub(super) struct Census {
     pub(super) objects: u64,
     pub(super) orphans: u64,
+    /// The keys of the orphans that are attempts,
+    attempted: BTreeSet<String>,
+    /// and how many orphans are one more under such a key. A project can make many of those.
+    repeated: u64,
+    /// Of the objects, those that are [`Thing::Attempt`].
+    unfinished: u64,
+    /// The store's own names for what is being written.
+    temporary: u64,
     /// [`Object::Unknown`]
     unknown: u64,
-    /// [`Object::Unrecorded`], with one of them.
-    unrecorded: Option<(u64, String)>,
-    /// The orphans by key, `max_suspects` at most.
-    pub(super) suspects: BTreeMap<String, Suspect>,
+    /// Those of them whose key is an image's id.
+    foreign: Tally,
+    /// [`Object::Unrecorded`]
+    unrecorded: Tally,
+    /// The orphans, `max_suspects` at most.
+    pub(super) suspects: BTreeMap<Thing, Suspect>,
+}
+
+/// How many, and the key of one.
+#[derive(Debug, Default)]
+struct Tally(u64, String);
+
+impl Tally {
+    fn add(&mut self, key: &str) {
+        if self.0 == 0 {
+            key.clone_into(&mut self.1);
+        }
+        self.0 += 1;
+    }
 }
 
 impl Census {
@@ -49,61 +101,113 @@ impl Census {
     ) -> Result<Self, StepError> {
         let failed = |error| StepError::store(&named.name, error);
         let roster = holdings.roster(&holdings.registry.read_local())?;
-        let mut listing = named.own().list().await.map_err(failed)?;
         let mut census = Self::default();
-        while let Some(Listed { key, url, .. }) = listing.try_next().await.map_err(failed)? {
-            // A store's own temporary objects have none.
-            if key.is_empty() {
+        let attempts = named.own().attempts(None).await.unwrap_or_else(|error| {
+            // The right to list them may be missing for good.
+            tracing::warn!(store = named.name, %error, "unfinished uploads cannot be listed");
+            before.map(Self::suspected_attempts).unwrap_or_default()
+        });
+        census.unfinished = attempts.len() as u64;
+        let attempts = stream::iter(attempts).map(|attempt| Ok(Thing::Attempt(attempt)));
+        let objects = named.own().list().await.map_err(failed)?;
+        let objects = objects.map_ok(|Listed { key, url, .. }| Thing::Object { key, url });
+        let mut things = attempts.chain(objects);
+        while let Some(thing) = things.try_next().await.map_err(failed)? {
+            if thing.key().is_empty() {
+                census.temporary += 1;
                 continue;
             }
-            census.objects += 1;
-            let about = object(
-                &holdings.registry.read_local(),
-                Some(&roster),
-                &named.name,
-                &key,
-            )?;
-            let since = before.and_then(|before| Some(before.suspects.get(&key)?.since));
-            match decide::orphan(
-                &about,
-                since.map(|since| since.elapsed()),
-                config.orphan_grace,
-            ) {
-                OrphanFate::Keep if about == Object::Unknown => census.unknown += 1,
-                OrphanFate::Keep if about == Object::Unrecorded => {
-                    census.unrecorded.get_or_insert((0, key)).0 += 1
-                }
-                OrphanFate::Keep => {}
-                fate @ (OrphanFate::Suspect | OrphanFate::Remove) => {
-                    census.orphans += 1;
-                    let suspect = Suspect {
-                        url,
-                        since: since.unwrap_or_else(Instant::now),
-                        is_ripe: fate == OrphanFate::Remove,
-                    };
-                    let has_room = census.suspects.len() < config.max_suspects;
-                    census.suspects.extend(has_room.then_some((key, suspect)));
-                }
-            }
+            let about = thing.about(&holdings.registry.read_local(), &roster, &named.name)?;
+            let since = before.and_then(|before| Some(before.suspects.get(&thing)?.since));
+            census.count(thing, about, since, config);
             tokio::task::coop::consume_budget().await;
+        }
+        // Where too much has become little of a sudden, a listing may have left the rest out.
+        if before.is_some_and(|before| before.is_too_much(config))
+            && !census.is_too_much(config)
+            && !is_planted("a listing is trusted when it is empty")
+        {
+            let anew = Suspect {
+                since: Instant::now(),
+                is_ripe: false,
+            };
+            census.suspects.values_mut().for_each(|one| *one = anew);
         }
         Ok(census)
     }
 
+    /// `since`: it was a suspect before, from then on.
+    fn count(
+        &mut self,
+        thing: Thing,
+        about: Object,
+        since: Option<Instant>,
+        config: &ReaperConfig,
+    ) {
+        self.objects += 1;
+        let seen = since.map(|since| since.elapsed());
+        match decide::orphan(&about, seen, config.orphan_grace) {
+            OrphanFate::Keep if about == Object::Unknown => {
+                self.unknown += 1;
+                if thing.key().parse::<ImageId>().is_ok() {
+                    self.foreign.add(thing.key());
+                }
+            }
+            // An attempt may be the replicator's.
+            OrphanFate::Keep => {
+                if about == Object::Unrecorded && matches!(thing, Thing::Object { .. }) {
+                    self.unrecorded.add(thing.key());
+                }
+            }
+            fate @ (OrphanFate::Suspect | OrphanFate::Remove) => {
+                self.orphans += 1;
+                self.repeated += u64::from(match &thing {
+                    Thing::Attempt(attempt) => !self.attempted.insert(attempt.key.clone()),
+                    Thing::Object { key, .. } => self.attempted.contains(key),
+                });
+                let suspect = Suspect {
+                    since: since.unwrap_or_else(Instant::now),
+                    is_ripe: fate == OrphanFate::Remove,
+                };
+                let has_room = self.suspects.len() < config.max_suspects;
+                self.suspects.extend(has_room.then_some((thing, suspect)));
+            }
+        }
+    }
+
+    fn suspected_attempts(&self) -> Vec<Attempt> {
+        let attempt = |thing: &Thing| match thing {
+            Thing::Attempt(attempt) => Some(attempt.clone()),
+            Thing::Object { .. } => None,
+        };
+        self.suspects.keys().filter_map(attempt).collect()
+    }
+
     /// That suspect is gone.
-    pub(super) fn strike(&mut self, key: &str) {
-        if self.suspects.remove(key).is_some() {
+    pub(super) fn strike(&mut self, thing: &Thing) {
+        if self.suspects.remove(thing).is_some() {
             (self.orphans, self.objects) = (self.orphans - 1, self.objects - 1);
+            self.unfinished -= u64::from(matches!(thing, Thing::Attempt(_)));
         }
     }
 
     pub(super) fn is_too_much(&self, config: &ReaperConfig) -> bool {
-        decide::is_too_much(self.orphans, self.objects, config)
+        decide::is_too_much(
+            self.orphans.saturating_sub(self.repeated),
+            self.objects,
+            config,
+        )
     }
 
     pub(super) fn counts(&self) -> Value {
-        let unrecorded = self.unrecorded.as_ref().map_or(0, |(count, _)| *count);
-        json!({"objects": self.objects, "orphans": self.orphans, "unknown": self.unknown, "unrecorded": unrecorded})
+        json!({
+            "objects": self.objects,
+            "orphans": self.orphans,
+            "unfinished": self.unfinished,
+            "temporary": self.temporary,
+            "unknown": self.unknown,
+            "unrecorded": self.unrecorded.0,
+        })
     }
 
     pub(super) fn findings(&self, store: &str, config: &ReaperConfig) -> Vec<Finding> {
@@ -117,16 +221,27 @@ impl Census {
             ));
             remedy = "it stays until that is confirmed";
         }
-        if let Some((count, key)) = &self.unrecorded {
+        if let Tally(count @ 1.., key) = &self.unrecorded {
             findings.push(Finding::new(
                 &subject,
                 format!("{count} objects, such as {key}, are of images whose record names other stores only"),
                 "they stay, since one place may have two names: if this one has not, remove them by hand",
             ));
         }
-        let orphan = |key| {
+        if let Tally(count @ 1.., key) = &self.foreign {
+            findings.push(Finding::new(
+                &subject,
+                format!("{count} objects, such as {key}, are of images that this registry has never had"),
+                "they stay: another service may share the store, or the registry is older than the store",
+            ));
+        }
+        let orphan = |thing: &Thing| {
+            let what = match thing {
+                Thing::Object { .. } => "object",
+                Thing::Attempt(_) => "unfinished upload",
+            };
             Finding::new(
-                format!("object {key} in store {store}"),
+                format!("{what} {} in store {store}", thing.key()),
                 "an orphan: no record owns it",
                 remedy,
             )
@@ -137,12 +252,7 @@ impl Census {
 }
 
 /// What the registry knows of an object. Without a roster none is a stray.
-pub(super) fn object(
-    view: &View,
-    roster: Option<&Roster>,
-    store: &str,
-    key: &str,
-) -> Result<Object, Error> {
+fn object(view: &View, roster: Option<&Roster>, store: &str, key: &str) -> Result<Object, Error> {
     let Ok(id) = key.parse::<ImageId>() else {
         return Ok(Object::Unknown);
     };
@@ -178,4 +288,26 @@ pub(super) fn object(
         None if view.id_taken(id)? => Object::Leftover,
         None => Object::Unknown,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unfinished_uploads_count_for_the_brake_but_each_key_once() {
+        let config = ReaperConfig::default();
+        for (keys, is_too_much) in [(config.max_orphans, false), (config.max_orphans + 1, true)] {
+            let mut census = Census::default();
+            for number in 0..3 * keys {
+                let (key, id) = ((number % keys).to_string(), number.to_string());
+                let thing = match number < 2 * keys {
+                    true => Thing::Attempt(Attempt { key, id }),
+                    false => Thing::Object { key, url: id },
+                };
+                census.count(thing, Object::Leftover, None, &config);
+            }
+            assert_eq!(census.is_too_much(&config), is_too_much);
+        }
+    }
 }

@@ -11,15 +11,18 @@ use glimpse_registry::{
     outcome::Rejection,
     task::STAGING,
 };
-use glimpse_store::{Attempt, StoreError};
+use glimpse_store::StoreError;
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Reaper, census::Census, deletes::Failed};
+use super::{Reaper, census::Census};
 use crate::{
-    config::ReaperConfig,
+    config::{ReaperConfig, WorkersConfig},
     data::objects,
-    workers::{Report, StepError, Worker as _, duty::Duty, holdings::Holdings, notes},
+    workers::{
+        Progress, Report, Retries, StepError, Work, Worker as _, duty::Duty, holdings::Holdings,
+        notes,
+    },
 };
 
 /// See the module.
@@ -30,8 +33,10 @@ pub(crate) struct Collector {
     pub(super) store: Option<String>,
     /// What one node does for all.
     pub(crate) duty: Duty,
-    /// Removals that failed, by queue position.
-    pub(super) failed: BTreeMap<u64, Failed>,
+    /// Removals that failed, by queue position and image.
+    pub(super) failed: Retries<(u64, ImageId)>,
+    /// Removals of this step.
+    pub(super) spent: usize,
     /// Those that are done, as long as the registry is not known to have heard it. They are never done again: it may
     /// have, and then a new copy may lie there.
     pub(super) done: BTreeSet<u64>,
@@ -41,10 +46,6 @@ pub(crate) struct Collector {
     pub(super) warned: Option<Instant>,
     /// What the last search has found, by store.
     pub(super) censuses: BTreeMap<String, Census>,
-    /// The unfinished uploads that the last search of its store found.
-    pub(super) attempts: BTreeSet<Attempt>,
-    /// No search before this is their second look, however an operator hurries.
-    pub(super) next_attempts: Instant,
     /// When each store is to be searched again; those that are not in it: now.
     pub(super) next_sweep: BTreeMap<String, Instant>,
     /// Searches, orphans and removals so far.
@@ -79,26 +80,43 @@ impl Collector {
     pub(super) fn new(holdings: Arc<Holdings>, config: ReaperConfig) -> Self {
         Self {
             duty: Duty::new(Reaper::NAME, holdings.lease()),
+            failed: Retries::new(&WorkersConfig {
+                first_backoff: config.first_backoff,
+                max_backoff: config.max_backoff,
+                quarantine: config.max_backoff,
+                max_failing: config.max_failures,
+                ..holdings.config.clone()
+            }),
+            spent: 0,
             holdings,
             config,
             store: None,
-            failed: BTreeMap::new(),
             done: BTreeSet::new(),
             resume: 0,
             warned: None,
             censuses: BTreeMap::new(),
-            attempts: BTreeSet::new(),
-            next_attempts: Instant::now(),
             next_sweep: BTreeMap::new(),
             totals: Report::default(),
         }
     }
 
-    /// Asked before each removal: who pauses it wants to save what is next in a long queue.
-    pub(super) fn may_remove(&self) -> bool {
+    /// By an operator.
+    pub(super) fn is_held_back(&self) -> bool {
         let registry = &self.holdings.registry;
-        !notes::is_paused(registry, Reaper::NAME)
-            && !notes::settings(registry, Reaper::NAME).dry_run
+        notes::is_paused(registry, Reaper::NAME) || notes::settings(registry, Reaper::NAME).dry_run
+    }
+
+    /// Asked before each removal: a step has a batch of them, and who pauses it wants to save what is next in a long queue.
+    pub(super) fn may_remove(&self) -> bool {
+        self.spent < self.config.batch && !self.is_held_back()
+    }
+
+    /// Says what it has done; the next one has a batch of its own.
+    pub(crate) fn end_step(&mut self) -> Progress {
+        match std::mem::take(&mut self.spent) as u64 {
+            0 => Progress::Idle,
+            items => Progress::Did(Work { bytes: 0, items }),
+        }
     }
 
     pub(crate) fn sees_to(&self, store: &str) -> bool {
@@ -107,7 +125,7 @@ impl Collector {
 
     /// No grace is cut short by it.
     pub(super) fn hurry(&mut self) {
-        self.failed.clear();
+        self.failed.hurry();
         self.next_sweep.clear();
     }
 
@@ -115,6 +133,12 @@ impl Collector {
         let mut report = self.totals.clone();
         // Else it says nothing of the queue.
         drop(self.tell_of_queue(&mut report));
+        self.failed.tell(&mut report, |(_, image)| {
+            format!("deleted data of image {image}")
+        });
+        let next = self.next_sweep.values().min();
+        let left = next.map(|next| next.saturating_duration_since(Instant::now()));
+        report.next_pass = left.map(|left| self.holdings.registry.clock().plus(left));
         for (store, census) in &self.censuses {
             report.findings.extend(census.findings(store, &self.config));
         }

@@ -17,14 +17,8 @@ use crate::{
     data::objects,
     outbound::shown,
     stores::healing,
-    workers::{Finding, Report, StepError, Worker as _, backoff, holdings::Holdings},
+    workers::{Finding, Report, StepError, Worker as _, holdings::Holdings},
 };
-
-/// A removal that is put off.
-pub(super) struct Failed {
-    failures: u32,
-    not_before: Instant,
-}
 
 /// What is to be done about an entry of the queue.
 enum Errand<'a> {
@@ -75,15 +69,18 @@ impl Collector {
             let view = holdings.registry.read_local();
             let queue = view.pending_deletes(after, self.config.batch)?;
             drop(view);
+            if after == 0 {
+                // Another node has seen to those.
+                let first = queue.first().map_or(u64::MAX, |first| first.sequence);
+                self.failed.retain(|(sequence, _)| *sequence >= first);
+            }
             let Some(last) = queue.last() else {
                 return self.reaped().await;
             };
             after = last.sequence;
             for pending in &queue {
-                let waiting = self
-                    .failed
-                    .get(&pending.sequence)
-                    .is_some_and(|failed| failed.not_before > Instant::now());
+                let entry = (pending.sequence, pending.image_id);
+                let waiting = !self.failed.is_due(&entry);
                 let location = &pending.location;
                 let place = (location.store.clone(), location.holder().map(str::to_owned));
                 if waiting || down.contains(&place) || self.done.contains(&pending.sequence) {
@@ -115,7 +112,9 @@ impl Collector {
                 match removed {
                     Ok(()) => {
                         self.totals.healed += 1;
+                        self.spent += 1;
                         self.done.insert(pending.sequence);
+                        self.failed.forget(&entry);
                     }
                     Err(error) => {
                         if is_one
@@ -173,28 +172,22 @@ impl Collector {
     /// Remembers a failure, so that it is not tried again before a pause. `false`: there is no
     /// room for another.
     fn put_off(&mut self, pending: &PendingDelete, error: &StoreError) -> bool {
-        let config = &self.config;
-        let room = self.failed.len() < config.max_failures;
-        if !room && !self.failed.contains_key(&pending.sequence) {
-            tracing::debug!(image.id = %pending.image_id, %error, "deleted data could not be removed");
-            return false;
+        let is_remembered = self
+            .failed
+            .failed((pending.sequence, pending.image_id), error);
+        match is_remembered {
+            true => tracing::warn!(
+                image.id = %pending.image_id,
+                store = pending.location.store,
+                url = shown(&pending.location.url),
+                %error,
+                "deleted data could not be removed"
+            ),
+            false => {
+                tracing::debug!(image.id = %pending.image_id, %error, "deleted data could not be removed")
+            }
         }
-        let failed = self.failed.entry(pending.sequence).or_insert(Failed {
-            failures: 0,
-            not_before: Instant::now(),
-        });
-        let pause = backoff(failed.failures, config.first_backoff, config.max_backoff);
-        failed.failures = failed.failures.saturating_add(1);
-        failed.not_before = Instant::now() + pause;
-        tracing::warn!(
-            image.id = %pending.image_id,
-            store = pending.location.store,
-            url = shown(&pending.location.url),
-            %error,
-            again_in = ?pause,
-            "deleted data could not be removed"
-        );
-        true
+        is_remembered
     }
 
     /// Tells the registry what is gone.
@@ -212,9 +205,7 @@ impl Collector {
             Ok(()) | Err(Error::Rejected(Rejection::DutyHeld)) => {}
             Err(error) => return Err(error.into()),
         }
-        for sequence in std::mem::take(&mut self.done) {
-            self.failed.remove(&sequence);
-        }
+        self.done.clear();
         Ok(())
     }
 
@@ -246,13 +237,27 @@ impl Collector {
         }
     }
 
-    /// Adds the head of the queue to a report: what is overdue, and all of it while nothing may be removed.
+    /// Adds the head of the queue to a report.
     pub(super) fn tell_of_queue(&self, report: &mut Report) -> Result<(), Error> {
         let head = self.head()?;
         report.backlog = head.len() as u64;
         report.backlog_since = head.first().map(|oldest| oldest.queued_at);
-        let is_held_back = !head.is_empty() && !self.may_remove();
-        for pending in &head {
+        report.cursor = head
+            .first()
+            .map(|oldest| format!("removal {}", oldest.sequence));
+        report.findings.extend(self.findings(&head));
+        Ok(())
+    }
+
+    /// For who has done no step.
+    pub(super) fn waiting(&self) -> Result<Vec<Finding>, Error> {
+        Ok(self.findings(&self.head()?))
+    }
+
+    /// What is overdue, and all of it while nothing may be removed.
+    fn findings(&self, head: &[PendingDelete]) -> Vec<Finding> {
+        let (mut findings, is_held_back) = (Vec::new(), !head.is_empty() && self.is_held_back());
+        for pending in head {
             let (wrong, remedy) = match self.is_overdue(pending) {
                 true => (
                     "deleted, and overdue for removal",
@@ -262,8 +267,8 @@ impl Collector {
                 false => break,
             };
             let subject = Finding::of_copy(pending.image_id, &pending.location.store);
-            report.findings.push(Finding::new(subject, wrong, remedy));
+            findings.push(Finding::new(subject, wrong, remedy));
         }
-        Ok(())
+        findings
     }
 }

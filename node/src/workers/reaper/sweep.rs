@@ -3,16 +3,17 @@
 use std::sync::Arc;
 
 use glimpse_registry::image::ImageId;
+use glimpse_store::Listed;
 use tokio::time::Instant;
 
 use super::{
     Collector,
-    census::{Census, Suspect, object},
+    census::{Census, Suspect, Thing},
     decide::{self, Object, OrphanFate},
 };
 use crate::{
     app::{App, NamedStore},
-    data::objects,
+    data::{objects, staging},
     workers::{Finding, StepError, holdings::Holdings},
 };
 
@@ -32,71 +33,36 @@ impl Collector {
         let holdings = Arc::clone(&self.holdings);
         for (name, named) in &holdings.stores.by_name {
             let theirs = named.elsewhere.is_some() != (part == Part::Own);
-            let due = self.next_sweep.get(name);
-            if theirs
-                || !self.sees_to(name)
-                || !named.store.capabilities().writable
-                || due.is_some_and(|due| *due > Instant::now())
-            {
+            if theirs || !self.sees_to(name) || !named.store.capabilities().writable {
                 continue;
             }
-            let result = match named.health.check() {
-                Ok(()) => (self.sweep_attempts(named).await).and(self.sweep_store(named).await),
-                Err(error) => Err(StepError::store(name, error)),
-            };
-            let pause = match result {
-                Ok(()) => self.config.sweep_interval,
-                Err(_) => self.config.sweep_interval.min(self.config.max_backoff),
-            };
-            self.next_sweep.insert(name.clone(), Instant::now() + pause);
-            outcome = outcome.and(result);
+            if self
+                .next_sweep
+                .get(name)
+                .is_none_or(|due| *due <= Instant::now())
+            {
+                let result = self.search(named).await;
+                let pause = match result {
+                    Ok(()) => self.config.sweep_interval,
+                    Err(_) => self.config.sweep_interval.min(self.config.max_backoff),
+                };
+                self.next_sweep.insert(name.clone(), Instant::now() + pause);
+                outcome = outcome.and(result);
+            }
+            if let Some(mut census) = self.censuses.remove(name) {
+                outcome = outcome.and(self.remove_orphans(named, &mut census).await);
+                self.censuses.insert(name.clone(), census);
+            }
         }
         outcome
     }
 
-    /// Removes what uploads left on a server that was away when they failed.
-    async fn sweep_attempts(&mut self, named: &NamedStore) -> Result<(), StepError> {
-        if self.next_attempts > Instant::now() {
-            return Ok(());
-        }
-        let (name, store) = (&named.name, named.own());
-        let failed = |error| StepError::store(name, error);
-        let attempts = store.attempts(None).await.map_err(failed)?;
-        if !attempts.is_empty() {
-            self.next_attempts =
-                Instant::now() + self.config.sweep_interval.min(self.config.max_backoff);
-            // After the listing: an upload is recorded before it begins, so one that is not any more has ended.
-            drop(self.holdings.registry.read().await?);
-        }
-        let mut outcome = Ok(());
-        // Only what two searches have seen: the clone that Nova is just making for an image looks the same for a moment.
-        let before = std::mem::replace(&mut self.attempts, attempts.into_iter().collect());
-        for attempt in self.attempts.intersection(&before) {
-            // Beside an image's data nothing is touched: a server that is behind may not know that they belong together.
-            let about = object(
-                &self.holdings.registry.read_local(),
-                None,
-                name,
-                &attempt.key,
-            )?;
-            if about == Object::Leftover && self.may_remove() {
-                tracing::info!(
-                    image.id = attempt.key,
-                    store = name,
-                    "removing an unfinished upload"
-                );
-                outcome = outcome.and(store.discard(attempt).await);
-            }
-        }
-        outcome.map_err(failed)
-    }
-
-    /// Removes what unfinished puts left in one store, those of earlier processes and those that
-    /// failed to clean up after themselves; then its orphans.
-    async fn sweep_store(&mut self, named: &NamedStore) -> Result<(), StepError> {
+    /// Removes what unfinished puts left where the store itself knows that their writer is gone, and counts the rest.
+    async fn search(&mut self, named: &NamedStore) -> Result<(), StepError> {
         let name = &named.name;
         let failed = |error| StepError::store(name, error);
-        if self.may_remove() {
+        named.health.check().map_err(failed)?;
+        if !self.is_held_back() {
             let removed = named.own().remove_unfinished().await.map_err(failed)?;
             if removed > 0 {
                 tracing::info!(store = name, removed, "removed unfinished uploads");
@@ -104,23 +70,23 @@ impl Collector {
         }
         // What it knew before is forgotten only when the whole store has been seen.
         let before = self.censuses.get(name);
-        let mut census = Census::take(&self.holdings, named, before, &self.config).await?;
+        let census = Census::take(&self.holdings, named, before, &self.config).await?;
         let is_new =
-            |key: &&String| before.is_none_or(|before| !before.suspects.contains_key(*key));
+            |thing: &&Thing| before.is_none_or(|before| !before.suspects.contains_key(*thing));
         self.totals.found += census.suspects.keys().filter(is_new).count() as u64;
-        let outcome = self.remove_orphans(named, &mut census).await;
+        self.raise_alarm(name, &census);
         self.censuses.insert(name.clone(), census);
         self.totals.passes += 1;
         self.totals.last_pass = Some(self.holdings.registry.clock());
-        outcome
+        Ok(())
     }
 
-    /// Up to when suspects have to have been seen first to be removed; `None`: none may be.
-    fn released(&self, store: &str, census: &Census) -> Option<Instant> {
+    /// If too much looks orphaned; else it ends.
+    fn raise_alarm(&self, store: &str, census: &Census) {
         let mut alarms = self.holdings.tidings.alarms.lock();
         if !census.is_too_much(&self.config) {
             alarms.remove(store);
-            return Some(Instant::now());
+            return;
         }
         let confirmed = *alarms.entry(store.to_owned()).or_default();
         let is_covered = |one: &Suspect| confirmed.is_some_and(|at| one.since <= at);
@@ -135,55 +101,86 @@ impl Collector {
                 "too much looks orphaned: it stays until `glimpse worker confirm reaper`"
             );
         }
-        confirmed
     }
 
+    /// Tries each that is ripe once, over as many steps as that takes.
     async fn remove_orphans(
         &mut self,
         named: &NamedStore,
         census: &mut Census,
     ) -> Result<(), StepError> {
-        let Some(released) = self.released(&named.name, census) else {
-            return Ok(());
-        };
-        let ripe = census
-            .suspects
-            .iter()
-            .filter(|(_, one)| one.is_ripe && one.since <= released);
-        for (key, suspect) in Vec::from_iter(ripe.map(|(key, one)| (key.clone(), one.clone()))) {
-            if self.remove_orphan(named, &key, suspect).await? {
-                census.strike(&key);
-                self.totals.healed += 1;
+        let alarm = self
+            .holdings
+            .tidings
+            .alarms
+            .lock()
+            .get(&named.name)
+            .copied();
+        let is_released =
+            |one: &Suspect| alarm.is_none_or(|confirmed| Some(one.since) <= confirmed);
+        let (mut gone, mut outcome) = (Vec::new(), Ok(()));
+        for (thing, suspect) in &mut census.suspects {
+            if !suspect.is_ripe || !is_released(suspect) {
+                continue;
+            }
+            if !self.may_remove() || named.health.check().is_err() {
+                break;
+            }
+            suspect.is_ripe = false;
+            self.spent += 1;
+            match self.remove_orphan(named, thing, *suspect).await {
+                Ok(is_gone) => gone.extend(is_gone.then(|| thing.clone())),
+                Err(error) => {
+                    outcome = Err(error);
+                    break;
+                }
             }
         }
-        Ok(())
+        self.totals.healed += gone.len() as u64;
+        gone.iter().for_each(|thing| census.strike(thing));
+        outcome
     }
 
     /// Whether it is dealt with.
     async fn remove_orphan(
         &self,
         named: &NamedStore,
-        key: &str,
+        thing: &Thing,
         suspect: Suspect,
     ) -> Result<bool, StepError> {
-        let (name, store) = (&named.name, named.own());
+        let (name, store, key) = (&named.name, named.own(), thing.key());
         // The last look asks the group, not only this node.
         let view = self.holdings.registry.read().await?;
-        let about = object(&view, Some(&self.holdings.roster(&view)?), name, key)?;
+        let about = thing.about(&view, &self.holdings.roster(&view)?, name)?;
         let fate = decide::orphan(
             &about,
             Some(suspect.since.elapsed()),
             self.config.orphan_grace,
         );
-        let (Ok(id), OrphanFate::Remove, true) = (key.parse::<ImageId>(), fate, self.may_remove())
+        let (Ok(id), OrphanFate::Remove, false) =
+            (key.parse::<ImageId>(), fate, self.is_held_back())
         else {
             return Ok(false);
+        };
+        let url = match thing {
+            Thing::Object { url, .. } => url,
+            Thing::Attempt(attempt) => {
+                tracing::info!(
+                    image.id = key,
+                    store = name,
+                    "removing an unfinished upload"
+                );
+                let discarded = store.discard(attempt).await.inspect_err(|error| {
+                    tracing::warn!(image.id = key, store = name, %error, "an unfinished upload stays");
+                });
+                return Ok(discarded.is_ok());
+            }
         };
         if about == Object::Stray {
             // The replicator reads the other copies first.
             let mut strays = self.holdings.tidings.strays.lock();
             let has_room = strays.len() < self.config.max_failures;
-            strays.extend(has_room.then(|| ((id, name.clone()), suspect.url)));
+            strays.extend(has_room.then(|| ((id, name.clone()), url.clone())));
             return Ok(has_room);
         }
         // Another node may search the same directory, and an image without data may get some meanwhile: an upload of
@@ -194,12 +191,12 @@ impl Collector {
             let urls = store
                 .urls(key)
                 .map_err(|error| StepError::store(name, error));
-            let is_in_the_way = store.projects().is_none() || urls?.contains(&suspect.url);
+            let is_in_the_way = store.projects().is_none() || urls?.contains(url);
             return Ok(is_in_the_way && self.leftover(name, id).await?);
         }
         drop(view);
         // Where it was found: the place of a key may go by an owner, and it has none any more.
-        match objects::remove_put(named, &suspect.url).await {
+        match objects::remove_put(named, url).await {
             Ok(removed) => {
                 if removed {
                     self.holdings.counters.orphans_reaped.add(1);
@@ -215,7 +212,7 @@ impl Collector {
     }
 }
 
-/// One look at all that the stores have, as far as this node reaches it.
+/// One look at all that the stores and staging have, as far as this node reaches it, and at what is overdue for removal.
 pub(crate) async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
     let (holdings, config, mut findings) =
         (Holdings::of(app), &app.config.workers.reaper, Vec::new());
@@ -226,5 +223,19 @@ pub(crate) async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
             findings.extend(census.findings(name, config));
         }
     }
+    for collector in Collector::all(&holdings) {
+        findings.extend(collector.waiting()?);
+    }
+    let staged = staging::unwanted(app.staging.named.store.as_ref(), || {
+        app.registry.read_local()
+    });
+    let staged = staged.await?.into_iter().map(|Listed { key, .. }| {
+        Finding::new(
+            format!("staged file {key}"),
+            "no image needs it",
+            "the importer removes it",
+        )
+    });
+    findings.extend(staged);
     Ok(findings)
 }

@@ -12,11 +12,13 @@ use glimpse_registry::{
 use tokio::{
     sync::oneshot,
     task::JoinHandle,
-    time::{Instant, sleep_until, timeout},
+    time::{sleep_until, timeout},
 };
 
 pub use self::suspects::Suspects;
-use super::{Finding, Pace, Progress, Report, StepError, Work, Worker, notes};
+use super::{
+    Finding, Pace, Progress, Report, StepError, Work, Worker, checkpoint::Checkpoint, notes,
+};
 use crate::app::App;
 
 /// The worker.
@@ -24,10 +26,9 @@ pub struct RegistryAuditor {
     app: Arc<App>,
     suspects: Suspects,
     look: Option<Parked>,
-    /// Of the look that is under way,
+    /// Of the look that is under way.
     bookmark: Option<Bookmark>,
-    /// and when that was last noted.
-    noted_at: Instant,
+    checkpoint: Checkpoint<Option<Bookmark>>,
 }
 
 /// What a step goes on with.
@@ -56,17 +57,14 @@ impl Parked {
 impl RegistryAuditor {
     /// One that has not looked yet.
     pub fn new(app: Arc<App>) -> Self {
+        let interval = app.config.workers.registry_auditor.checkpoint_interval;
         Self {
             suspects: Suspects::new(&app.config.workers),
+            checkpoint: Checkpoint::of_node(&app.registry, Self::NAME, interval),
             app,
             look: None,
             bookmark: None,
-            noted_at: Instant::now(),
         }
-    }
-
-    fn key(&self) -> String {
-        format!("{}/{}", Self::NAME, self.app.registry.node())
     }
 
     /// The look that is under way, in this process or the one before, or else a new one if that is due.
@@ -81,8 +79,8 @@ impl RegistryAuditor {
             Some(_) => registry.read().await?,
             None if self.suspects.is_due() => {
                 let view = self.suspects.begin(registry).await?;
-                (self.bookmark, self.noted_at) =
-                    (notes::read(registry, &self.key()), Instant::now());
+                self.checkpoint.reload();
+                self.bookmark = self.checkpoint.kept();
                 view
             }
             None => return Ok(None),
@@ -94,21 +92,17 @@ impl RegistryAuditor {
         let config = &self.app.config.workers.registry_auditor;
         self.bookmark = Some(audit.bookmark());
         self.look = Some(Parked::new(audit, config.max_hold));
-        if self.noted_at.elapsed() >= config.checkpoint_interval {
-            let noted = notes::checkpoint(&self.app.registry, &self.key(), &self.bookmark).await;
-            if let Err(error) = noted {
-                tracing::warn!(%error, "how far the audit of the registry is, is not noted");
-            }
-            self.noted_at = Instant::now();
+        if self.checkpoint.is_due()
+            && let Err(error) = self.checkpoint.keep(&self.bookmark).await
+        {
+            tracing::warn!(%error, "how far the audit of the registry is, is not noted");
         }
     }
 
     async fn conclude(&mut self, flaws: Vec<Flaw>) -> Result<(), Error> {
         let registry = &self.app.registry;
         // First: the next look must not take this one's flaws for its own.
-        if registry.has_note(&self.key())? {
-            registry.put_note(&self.key(), None).await?;
-        }
+        self.checkpoint.keep(&None).await?;
         self.bookmark = None;
         let dry_run = notes::settings(registry, Self::NAME).dry_run;
         self.suspects.conclude(registry, flaws, dry_run).await;

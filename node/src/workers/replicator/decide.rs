@@ -6,7 +6,10 @@
 use glimpse_registry::image::{ImageId, Location};
 use glimpse_replication::planted::is_planted;
 
-use crate::workers::roster::{Member, Roster};
+use crate::workers::{
+    roster::{Member, Roster},
+    wants::{self, Choice, Want},
+};
 
 /// What is known.
 pub(super) struct Facts<'a> {
@@ -15,8 +18,8 @@ pub(super) struct Facts<'a> {
     pub(super) store: &'a str,
     /// Those in that store, as the record has them.
     pub(super) copies: Vec<Location>,
-    /// How many the rules want there; `None`: none is about it.
-    pub(super) wanted: Option<usize>,
+    /// What the rules want there that are about it.
+    pub(super) wanted: Vec<Want<'a>>,
     /// An object on this node's disk that is not among the copies.
     pub(super) stray: Option<Location>,
     /// This node may have the image in its spool.
@@ -38,8 +41,18 @@ pub(super) enum Errand {
     Unspool,
 }
 
+/// Those for one image, each with its store. It leaves the spool last.
+pub(super) fn errands<'a>(facts: &[Facts<'a>], may_unspool: bool) -> Vec<(&'a str, Errand)> {
+    let decided = |facts: &Facts<'a>| Some((facts.store, errand(facts)?));
+    let mut errands = Vec::from_iter(facts.iter().filter_map(decided));
+    if errands.is_empty() && may_unspool {
+        errands.extend(facts.first().map(|facts| (facts.store, Errand::Unspool)));
+    }
+    errands
+}
+
 /// `None`: nothing, or nothing yet.
-pub(super) fn errand(facts: &Facts) -> Option<Errand> {
+fn errand(facts: &Facts) -> Option<Errand> {
     match facts.roster.has_parts(facts.store) {
         true => among_parts(facts),
         false => in_one_place(facts),
@@ -50,7 +63,7 @@ pub(super) fn errand(facts: &Facts) -> Option<Errand> {
 fn in_one_place(facts: &Facts) -> Option<Errand> {
     let Facts { roster, copies, .. } = facts;
     if copies.is_empty() {
-        let is_mine = facts.wanted.is_some() && roster.owns(facts.image);
+        let is_mine = !facts.wanted.is_empty() && roster.owns(facts.image);
         return is_mine.then_some(Errand::Make(None));
     }
     // One object was taken for two, before both nodes had told that they mount the same directory.
@@ -74,7 +87,7 @@ fn in_one_place(facts: &Facts) -> Option<Errand> {
 /// In a store of which each node has a part.
 fn among_parts(facts: &Facts) -> Option<Errand> {
     let Facts { roster, copies, .. } = facts;
-    let matters = facts.wanted.is_some() || roster.members.iter().any(|one| one.is_draining);
+    let matters = !facts.wanted.is_empty() || roster.members.iter().any(|one| one.is_draining);
     // Made while the node was alone. Until it has said so, nobody knows how many copies there are.
     if let Some(copy) = copies.iter().find(|copy| copy.holder().is_none()) {
         let claim = (matters && copy.defect().is_none()).then(|| Errand::Claim(copy.clone()));
@@ -82,7 +95,7 @@ fn among_parts(facts: &Facts) -> Option<Errand> {
     }
     let held_by = |node: &str| copies.iter().find(|copy| copy.holder() == Some(node));
     let sound_at = |node: &&str| held_by(node).filter(|copy| copy.defect().is_none());
-    let (me, holders) = (roster.me.as_deref()?, holders(facts));
+    let (me, Choice { holders, missing }) = (roster.me.as_deref()?, choice(facts));
     let mine = held_by(me);
     if holders.contains(&me) {
         if sound_at(&me).is_none() {
@@ -115,7 +128,7 @@ fn among_parts(facts: &Facts) -> Option<Errand> {
             .cloned()
             .map(Location::exact),
     );
-    let is_enough = kept.len() >= facts.wanted.unwrap_or(1).max(holders.len())
+    let is_enough = kept.len() >= (holders.len() + missing).max(1)
         || is_planted("a copy is given up before the others are made") && !kept.is_empty();
     // Who has not told its disks may mount this node's.
     let has_told = |node: &str| {
@@ -128,7 +141,7 @@ fn among_parts(facts: &Facts) -> Option<Errand> {
 }
 
 /// The nodes that are to hold the image. Without a rule it stays with those who have it and stay.
-pub(super) fn holders<'a>(facts: &'a Facts) -> Vec<&'a str> {
+pub(super) fn choice<'a>(facts: &'a Facts) -> Choice<'a> {
     let roster = facts.roster;
     let stays = |node: &&str| roster.member(node).is_some_and(|one| !one.is_draining);
     let staying = Vec::from_iter(
@@ -138,8 +151,11 @@ pub(super) fn holders<'a>(facts: &'a Facts) -> Vec<&'a str> {
             .filter_map(Location::holder)
             .filter(stays),
     );
-    if facts.wanted.is_none() && (facts.copies.is_empty() || !staying.is_empty()) {
-        return staying;
+    if facts.wanted.is_empty() && (facts.copies.is_empty() || !staying.is_empty()) {
+        return Choice {
+            holders: staying,
+            missing: 0,
+        };
     }
     let mut best = roster.candidates(facts.image, facts.store);
     // Who has no room comes last, and keeps what it has.
@@ -148,8 +164,7 @@ pub(super) fn holders<'a>(facts: &'a Facts) -> Vec<&'a str> {
         let is_full = |one: &Member| one.full.contains(facts.store);
         roster.member(node).is_some_and(is_full) && !facts.copies.iter().any(has_it)
     });
-    best.truncate(facts.wanted.unwrap_or(1));
-    best
+    wants::choose(&facts.wanted, &best)
 }
 
 #[cfg(test)]
@@ -193,6 +208,7 @@ mod tests {
         Nothing,
         Stray,
         Spooled,
+        SpooledLong,
     }
 
     /// What all nodes do with an image for which they rank as the alphabet has them, and that is `a`'s.
@@ -203,16 +219,17 @@ mod tests {
             |id: &ImageId| all.owns(*id) && all.candidates(*id, "local") == ["a", "b", "c", "d"];
         let image = images.find(is_it).unwrap();
         let does = |me: &str| {
-            let errand = errand(&Facts {
+            let facts = Facts {
                 roster: &roster(me, nodes),
                 image,
                 store: "local",
                 copies: copies.split_whitespace().map(copy).collect(),
-                wanted,
+                wanted: Vec::from_iter(wanted.map(|copies| Want { copies, among: &[] })),
                 stray: (has == Has::Stray).then(|| copy(me)),
-                is_spooled: has == Has::Spooled,
-            });
-            Some(format!("{me} {}", told(&errand?)))
+                is_spooled: matches!(has, Has::Spooled | Has::SpooledLong),
+            };
+            let (_, errand) = errands(&[facts], has == Has::SpooledLong).pop()?;
+            Some(format!("{me} {}", told(&errand)))
         };
         let present = nodes.split(' ').filter(|word| !word.contains('?'));
         Vec::from_iter(present.filter_map(|word| does(&word[..1]))).join(", ")
@@ -286,6 +303,12 @@ mod tests {
             let done = all_do(nodes, copies, wanted, Has::Spooled);
             assert_eq!(done, expected, "{nodes} with {copies}");
         }
+    }
+
+    #[test]
+    fn the_spool_is_given_up_when_nothing_else_is_to_do() {
+        let done = all_do("a b", "a", Some(2), Has::SpooledLong);
+        assert_eq!(done, "a unspools, b makes");
     }
 
     #[test]

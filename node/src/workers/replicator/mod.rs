@@ -78,8 +78,8 @@ pub(crate) struct Replicator {
     running: Option<Running>,
     /// By name.
     duties: BTreeMap<String, Duty>,
-    /// It has looked what an earlier process has spooled.
-    knows_spool: bool,
+    /// The pass in which it has last listed the spool.
+    spool_listed: Option<u64>,
     lacks: Lacks,
     /// What a dry run would have done.
     announced: Option<BTreeMap<Item, Finding>>,
@@ -102,7 +102,7 @@ impl Replicator {
             next_poll: Instant::now(),
             running: None,
             duties: BTreeMap::new(),
-            knows_spool: false,
+            spool_listed: None,
             lacks: Lacks::default(),
             announced: None,
             last_failure: None,
@@ -113,14 +113,10 @@ impl Replicator {
 
     /// What is to be done for the image, of which those are the facts.
     fn errands(&self, image: &Image, facts: &[Facts]) -> Vec<(Item, Errand)> {
-        let item = |facts: &Facts| (image.id, facts.store.to_owned());
-        let decided = |facts| Some((item(facts), decide::errand(facts)?));
-        let mut errands = Vec::from_iter(facts.iter().filter_map(decided));
         let is_whole = image.copies().all(|copy| copy.defect().is_none());
-        if errands.is_empty() && is_whole && self.holdings.is_spooled_too_long(image.id) {
-            errands.extend(facts.first().map(|facts| (item(facts), Errand::Unspool)));
-        }
-        errands
+        let may_unspool = is_whole && self.holdings.is_spooled_too_long(image.id);
+        let errands = decide::errands(facts, may_unspool).into_iter();
+        Vec::from_iter(errands.map(|(store, errand)| ((image.id, store.to_owned()), errand)))
     }
 
     /// Fills the queue; says how many records it has read for that.
@@ -157,9 +153,13 @@ impl Replicator {
 
     async fn look_at_spool(&mut self) -> Result<(), Failure> {
         let holdings = Arc::clone(&self.holdings);
-        if !self.knows_spool {
+        let pass = match is_planted("the spool is listed only once") {
+            true => Some(0),
+            false => Some(self.picker.pass().0),
+        };
+        if self.spool_listed != pass {
             holdings.list_spool().await?;
-            self.knows_spool = true;
+            self.spool_listed = pass;
         }
         let spooled = Vec::from_iter(holdings.tidings.spooled.lock().keys().copied());
         if spooled.is_empty() {

@@ -10,7 +10,7 @@ use glimpse_replication::planted::is_planted;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::workers::{Report, holdings::Holdings, notes};
+use crate::workers::{Report, checkpoint::Checkpoint, holdings::Holdings};
 
 /// Records that are read in one step, of either kind.
 const PAGE: usize = 32;
@@ -26,9 +26,8 @@ struct Note {
 /// See the module.
 pub(super) struct Picker {
     holdings: Arc<Holdings>,
-    key: String,
     now: Note,
-    saved: (Note, Instant),
+    checkpoint: Checkpoint<Note>,
     /// Changes up to this were seen, or will be by a pass.
     seen_until: Timestamp,
     /// When the next pass begins, if none is under way then.
@@ -43,14 +42,13 @@ impl Picker {
     /// It ends the pass that its last note speaks of, and then makes a whole one: for what has changed meanwhile.
     pub(super) fn new(holdings: Arc<Holdings>, worker: &str) -> Self {
         let registry = &holdings.registry;
-        let key = format!("{worker}/{}", registry.node());
-        let now = notes::read(registry, &key);
+        let interval = holdings.config.replicator.checkpoint_interval;
+        let checkpoint = Checkpoint::of_node(registry, worker, interval);
         Self {
             seen_until: registry.time(),
             holdings,
-            key,
-            now,
-            saved: (now, Instant::now()),
+            now: checkpoint.kept(),
+            checkpoint,
             next_pass: Instant::now(),
             begun: 0,
             passes: 0,
@@ -96,13 +94,8 @@ impl Picker {
 
     /// Keeps how far a pass is that lasts long.
     pub(super) async fn save(&mut self) -> Result<(), Error> {
-        let (saved, at) = self.saved;
-        if saved == self.now {
-            self.saved.1 = Instant::now();
-        } else if at.elapsed() >= self.holdings.config.replicator.checkpoint_interval
-            && notes::checkpoint(&self.holdings.registry, &self.key, &self.now).await?
-        {
-            self.saved = (self.now, Instant::now());
+        if self.checkpoint.is_due() {
+            self.checkpoint.keep(&self.now).await?;
         }
         Ok(())
     }

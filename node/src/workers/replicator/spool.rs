@@ -15,7 +15,7 @@ use super::act::{Act, Done, Failure};
 use crate::{data::objects, workers::holdings::Holdings};
 
 impl Holdings {
-    /// Learns what an earlier process has spooled.
+    /// Learns what an earlier process has spooled, and clears away what was not finished.
     pub(super) async fn list_spool(&self) -> Result<(), StoreError> {
         let Some(spool) = self.machine.spool(false).await? else {
             return Ok(());
@@ -24,7 +24,8 @@ impl Holdings {
         let mut listing = spool.list().await?;
         while let Some(object) = listing.try_next().await? {
             if let Ok(id) = object.key.parse() {
-                self.needs_spool(id);
+                let mut spooled = self.tidings.spooled.lock();
+                spooled.entry(id).or_insert_with(Instant::now);
             }
         }
         Ok(())
@@ -43,7 +44,10 @@ impl Holdings {
     /// Whether the image is in the spool, and has not needed that for long enough.
     pub(super) fn is_spooled_too_long(&self, id: ImageId) -> bool {
         let needed = self.tidings.spooled.lock().get(&id).copied();
-        needed.is_some_and(|at| at.elapsed() >= self.config.replicator.keep_spooled)
+        needed.is_some_and(|at| {
+            at.elapsed() >= self.config.replicator.keep_spooled
+                || is_planted("the spool is not kept")
+        })
     }
 
     pub(super) async fn unspool(&self, id: ImageId) -> Result<(), StoreError> {

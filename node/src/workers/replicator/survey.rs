@@ -7,8 +7,13 @@ use glimpse_registry::image::{Image, Location};
 use super::decide::{self, Errand, Facts};
 use crate::{
     app::App,
-    stores::healing::has_no_driver,
-    workers::{Finding, Report, StepError, holdings::Holdings, roster::Roster},
+    stores::healing::store_at,
+    workers::{
+        Finding, Report, StepError,
+        holdings::Holdings,
+        roster::Roster,
+        wants::{self, Want},
+    },
 };
 
 /// Records that are read in one go.
@@ -20,10 +25,15 @@ pub(super) fn facts<'a>(
     roster: &'a Roster,
     image: &'a Image,
 ) -> Vec<Facts<'a>> {
-    // Its store may be one that is here under another name, and a second location would be the same object.
-    let is_astray =
-        |at: &Location| holdings.stores.get(&at.store).is_none() && !has_no_driver(&at.url);
-    if !image.is_at_rest() || image.locations.is_empty() || image.locations.iter().any(is_astray) {
+    // A store that has gone may be here under another name, and a second location would be the same object. The updater
+    // sees to that first.
+    let is_known = |at: &Location| holdings.stores.get(&at.store).is_some();
+    let is_renamed = |at: &Location| {
+        !is_known(at)
+            && store_at(&holdings.stores, &at.url).is_some_and(|new| !image.is_in(&new.name))
+    };
+    let locations = &image.locations;
+    if !image.is_at_rest() || !locations.iter().any(is_known) || locations.iter().any(is_renamed) {
         return Vec::new();
     }
     let wanted = holdings.wanted(image);
@@ -46,7 +56,7 @@ pub(super) fn facts<'a>(
             image: image.id,
             store,
             copies: image.copies().filter(|copy| copy.store == store).collect(),
-            wanted: wanted.get(store).copied(),
+            wanted: wanted.get(store).cloned().unwrap_or_default(),
             stray: stray.map(|url| named.location(url)),
             is_spooled: holdings.is_spooled(image.id),
         })
@@ -88,17 +98,28 @@ pub(super) fn shortfall(facts: &Facts) -> Option<(String, &'static str)> {
     let sound = copies
         .iter()
         .filter(is_there)
-        .filter(|copy| copy.defect().is_none())
-        .count();
-    let wanted = facts.wanted.unwrap_or(1);
+        .filter(|copy| copy.defect().is_none());
+    let count = |want: &Want| {
+        let counts =
+            |copy: &&Location| !has_parts || copy.holder().is_none_or(|at| want.admits(at));
+        sound.clone().filter(counts).count()
+    };
+    let want = wants::or_one(&facts.wanted)
+        .iter()
+        .find(|want| count(want) < want.copies)?;
+    let (sound, wanted) = (count(want), want.copies);
     let remedy = match has_parts {
-        false if wanted > 1 && sound > 0 => {
+        false if sound > 0 => {
             "more than one takes a cluster in which each node has its own directory"
         }
-        true if decide::holders(facts).len() < wanted => "add nodes, or bring them back",
+        true if decide::choice(facts).missing > 0 => "add nodes, or bring them back",
         _ => "the replicator makes them, from any copy or cache that it reaches",
     };
-    (sound < wanted).then(|| (format!("sound copies: {sound} of {wanted}"), remedy))
+    let place = match want.among {
+        [] => String::new(),
+        nodes => format!(" on {}", nodes.join(", ")),
+    };
+    Some((format!("sound copies: {sound} of {wanted}{place}"), remedy))
 }
 
 /// Nodes that hold no copies for now; images that are lost, or have fewer copies than they are to have.

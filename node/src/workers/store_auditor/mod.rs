@@ -22,6 +22,7 @@ use self::{
 };
 use super::{
     Finding, Pace, Progress, Report, StepError, Work, Worker,
+    checkpoint::Checkpoint,
     holdings::Holdings,
     look::{Defect, Look, Seen},
     notes,
@@ -46,12 +47,10 @@ pub(crate) struct Auditor<const READS: bool> {
     holdings: Arc<Holdings>,
     config: StoreAuditorConfig,
     ledger: Ledger,
-    /// The ledger as the registry has it, and when that was made sure of.
-    saved: Ledger,
-    saved_at: Instant,
+    checkpoint: Checkpoint<Ledger>,
     /// What is left to do for one image; the last one is under way.
     looks: Vec<Look>,
-    /// Whether those are of the pass, and not a second look.
+    /// Whether those are of the pass, and not out of turn.
     is_of_pass: bool,
     is_hurried: bool,
     /// When the last pass began, or this process, by a clock that nobody sets.
@@ -63,13 +62,14 @@ pub(crate) struct Auditor<const READS: bool> {
 impl<const READS: bool> Auditor<READS> {
     /// That of this node, which goes on from its last note.
     pub(crate) fn new(holdings: Arc<Holdings>) -> Self {
-        let ledger: Ledger = notes::read(&holdings.registry, &Self::key(&holdings));
+        let config = holdings.config.store_auditor.clone();
+        let checkpoint =
+            Checkpoint::of_node(&holdings.registry, Self::NAME, config.checkpoint_interval);
         let auditor = Self {
-            config: holdings.config.store_auditor.clone(),
+            config,
             holdings,
-            saved: ledger.clone(),
-            saved_at: Instant::now(),
-            ledger,
+            ledger: checkpoint.kept(),
+            checkpoint,
             looks: Vec::new(),
             is_of_pass: false,
             is_hurried: false,
@@ -78,10 +78,6 @@ impl<const READS: bool> Auditor<READS> {
         };
         auditor.observe();
         auditor
-    }
-
-    fn key(holdings: &Holdings) -> String {
-        format!("{}/{}", Self::NAME, holdings.registry.node())
     }
 
     fn interval(&self) -> Duration {
@@ -191,13 +187,13 @@ impl<const READS: bool> Auditor<READS> {
         if suspect.is_none() && !is_doubted || !self.is_of_pass {
             self.walk(&view, now)?;
         }
-        self.is_of_pass = !self.looks.is_empty();
-        match suspect {
-            _ if self.is_of_pass => {}
-            None if is_doubted => self.looks.extend(self.doubted(&view)?),
-            suspect => self.looks.extend(suspect),
-        }
-        self.is_of_pass |= self.looks.is_empty();
+        let out_of_turn = match suspect {
+            _ if !self.looks.is_empty() => None,
+            None if is_doubted => self.doubted(&view)?,
+            suspect => suspect,
+        };
+        self.is_of_pass = out_of_turn.is_none();
+        self.looks.extend(out_of_turn);
         Ok(())
     }
 
@@ -385,12 +381,7 @@ impl<const READS: bool> Auditor<READS> {
                 Err(_) => true,
             });
         drop(view);
-        self.saved_at = Instant::now();
-        let (registry, key) = (&self.holdings.registry, Self::key(&self.holdings));
-        if self.saved != self.ledger && notes::checkpoint(registry, &key, &self.ledger).await? {
-            self.saved.clone_from(&self.ledger);
-        }
-        Ok(())
+        self.checkpoint.keep(&self.ledger).await
     }
 
     fn observe(&self) {
@@ -442,8 +433,7 @@ impl<const READS: bool> Worker for Auditor<READS> {
             None if self.ledger.pass != before => Progress::Busy,
             None => Progress::Idle,
         };
-        if progress == Progress::Idle || self.saved_at.elapsed() >= self.config.checkpoint_interval
-        {
+        if progress == Progress::Idle || self.checkpoint.is_due() {
             self.save().await?;
         }
         self.observe();

@@ -11,10 +11,13 @@ use glimpse_registry::{
 };
 use glimpse_store::StoreError;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use self::decide::{Errand, Facts};
-use super::{Finding, Pace, Progress, Report, Retries, StepError, Work, Worker, duty::Duty, notes};
+use super::{
+    Finding, Pace, Progress, Report, Retries, StepError, Work, Worker, checkpoint::Checkpoint,
+    duty::Duty, notes,
+};
 use crate::{
     app::App,
     config::UpdaterConfig,
@@ -49,9 +52,7 @@ pub struct Updater {
     config: UpdaterConfig,
     duty: Duty,
     ledger: Ledger,
-    /// The note as it was last seen, and when it was written.
-    saved: Ledger,
-    saved_at: Instant,
+    checkpoint: Checkpoint<Ledger>,
     reading: Option<Describing>,
     waiting: BTreeMap<ImageId, Waiting>,
     retries: Retries<ImageId>,
@@ -63,12 +64,13 @@ pub struct Updater {
 impl Updater {
     /// That of this node.
     pub fn new(app: Arc<App>) -> Self {
+        let config = app.config.workers.updater.clone();
+        let checkpoint = Checkpoint::of_all(&app.registry, Self::NAME, config.checkpoint_interval);
         Self {
-            config: app.config.workers.updater.clone(),
+            config,
             duty: Duty::on(&app.config, Self::NAME),
-            ledger: Ledger::default(),
-            saved: Ledger::default(),
-            saved_at: Instant::now(),
+            ledger: checkpoint.kept(),
+            checkpoint,
             reading: None,
             waiting: BTreeMap::new(),
             retries: Retries::new(&app.config.workers),
@@ -245,16 +247,6 @@ impl Updater {
             *row = row.saturating_add(1);
         }
     }
-
-    async fn save(&mut self) -> Result<(), Error> {
-        self.saved_at = Instant::now();
-        if self.saved != self.ledger
-            && notes::checkpoint(&self.app.registry, Self::NAME, &self.ledger).await?
-        {
-            self.saved.clone_from(&self.ledger);
-        }
-        Ok(())
-    }
 }
 
 impl Worker for Updater {
@@ -266,10 +258,9 @@ impl Worker for Updater {
     async fn step(&mut self) -> Result<Progress, StepError> {
         let app = Arc::clone(&self.app);
         let (registry, now) = (&app.registry, app.registry.clock());
-        let noted: Ledger = notes::read(registry, Self::NAME);
-        if noted != self.saved {
+        if let Some(noted) = self.checkpoint.reload() {
             // Another node or process has gone on, and knows what is left.
-            (self.ledger, self.saved, self.reading) = (noted.clone(), noted, None);
+            (self.ledger, self.reading) = (noted, None);
             self.waiting.clear();
             self.retries.retain(|_| false);
         }
@@ -293,9 +284,8 @@ impl Worker for Updater {
             (self.ledger.pass, self.is_hurried) = (Some((now, 0)), false);
         }
         let work = self.advance().await?;
-        if self.ledger.pass.is_none() || self.saved_at.elapsed() >= self.config.checkpoint_interval
-        {
-            self.save().await?;
+        if self.ledger.pass.is_none() || self.checkpoint.is_due() {
+            self.checkpoint.keep(&self.ledger).await?;
         }
         Ok(Progress::Did(work))
     }
