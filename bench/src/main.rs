@@ -7,6 +7,7 @@
 //! the exit code is 1.
 
 mod api;
+mod awake;
 mod etcd;
 mod glimpse;
 mod harness;

@@ -26,7 +26,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         Worker(&node, STORE_AUDITOR),
         IMAGES * options.object_bytes(),
     );
-    auditor.bound("0")?;
+    auditor.unbind()?;
     let (mut ours, mut peer) = (Vec::new(), Vec::new());
     for _ in 0..options.rounds {
         drop_pages(&files)?;

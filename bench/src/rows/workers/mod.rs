@@ -60,11 +60,11 @@ impl Worker<'_> {
         count.with_context(|| format!("{} tells no {pointer}", self.1))
     }
 
-    /// Sets the bounds that it has: "0" for none, "" for those of the configuration.
-    fn bound(self, value: &str) -> Result<()> {
+    /// Lifts the bounds that it has.
+    fn unbind(self) -> Result<()> {
         for bound in ["rate", "items_per_second"] {
             if !self.status()?["pace"][bound].is_null() {
-                self.order(&format!("set?{bound}={value}"))?;
+                self.order(&format!("set?{bound}=0"))?;
             }
         }
         Ok(())

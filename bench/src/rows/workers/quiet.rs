@@ -1,5 +1,6 @@
 //! `quiet`: what clients feel of the workers. Requests come at half of the node's peak, whatever it does, while all
-//! workers are paused, and while each is told to run again and again: within its default bounds, and without any.
+//! workers are paused, and while each is told to run again and again. A second series with all of them paused shows how
+//! far two of the same lie apart on this machine.
 //!
 //! The node is alone. The auditor reads a large image, and the replicator copies it to a second store, from which it is
 //! deleted whenever it is there.
@@ -11,6 +12,7 @@ use anyhow::{Result, anyhow, ensure};
 use super::{STORE_AUDITOR, Worker, pausable, until, uploaded};
 use crate::{
     Options,
+    awake::Awake,
     glimpse::Glimpse,
     load::{self, Ask},
     row::{Bar, Row, median},
@@ -22,18 +24,16 @@ const RANGE: u64 = 64 << 10;
 /// Of the object, from its start: what the memory tier holds.
 const READ: u64 = 128 << 20;
 const REPLICATOR: &str = "replicator";
-/// Of a run: short, so that some are calm.
-const SECONDS: f64 = 1.0;
-/// A run of which the host has taken more is tried again, so often at most.
-const CALM: f64 = 0.011;
-const TRIES: usize = 8;
+/// Of a run,
+const SECONDS: f64 = 3.0;
+/// and of the same load before it, under which the workers are set. Without clients they go at full speed.
+const WARM_UP: f64 = 1.5;
 const RUN_EVERY: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, PartialEq)]
 enum Workers {
     Paused,
-    Bounded,
-    Unbounded,
+    Busy,
 }
 
 struct Run {
@@ -42,19 +42,6 @@ struct Run {
     bytes: [u64; 2],
     /// The part of the processors' time that the machine's host has given to others.
     stolen: f64,
-}
-
-/// The first run in which the machine had its processors, or else the one that came nearest. A host that takes one away
-/// for some milliseconds decides a 99th percentile, whatever the workers do.
-fn calmest(mut run: impl FnMut() -> Result<Run>) -> Result<Run> {
-    let mut best = run()?;
-    for _ in 1..TRIES {
-        if best.stolen <= CALM {
-            break;
-        }
-        best = std::cmp::min_by(best, run()?, |a, b| a.stolen.total_cmp(&b.stolen));
-    }
-    Ok(best)
 }
 
 /// Megabytes in a second that were audited, and copied.
@@ -111,43 +98,60 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let (names, server) = (pausable(&node)?, [(node.process.pid(), node.api)]);
     let bytes = |name| Worker(&node, name).count("/done/bytes");
     let done = || anyhow::Ok([bytes(STORE_AUDITOR)?, bytes(REPLICATOR)?]);
-    let mut rows = Vec::new();
+    let (mut rows, _awake) = (Vec::new(), Awake::new()?);
     for (kind, ask) in [("ranges", ranges), ("shows", shows)] {
         set(&node, &names, Workers::Paused)?;
-        let peak = || load::spread(&server, CONNECTIONS, SECONDS, &ask);
+        let peak = || load::spread(&server, CONNECTIONS, 1.0, &ask);
         // The first fills the cache, and the host may take a part of any.
         let mut rate = 0.0_f64;
-        for _ in 0..TRIES {
+        for _ in 0..5 {
             rate = rate.max(peak()?.requests_per_second() / 2.0);
         }
-        let mut runs = [const { Vec::new() }; 3];
-        for _ in 0..options.rounds {
-            let all = [Workers::Paused, Workers::Bounded, Workers::Unbounded];
-            for (workers, runs) in all.into_iter().zip(&mut runs) {
+        let load = |seconds| load::paced(&server, CONNECTIONS, rate, seconds, &ask);
+        let run = |workers| {
+            let measure = || {
+                load(WARM_UP)?;
+                let (before, ticks) = (done()?, Ticks::now()?);
+                let p99 = load(SECONDS)?.p99;
+                let (stolen, after) = (ticks.stolen_since()?, done()?);
+                let bytes = [0, 1].map(|worker| after[worker] - before[worker]);
+                Ok(Run { p99, bytes, stolen })
+            };
+            let prepare = || {
                 set(&node, &names, workers)?;
-                runs.push(calmest(|| {
-                    if workers != Workers::Paused {
-                        // 404 while it is not there yet.
-                        let copy = format!("/v2/stores/second/{id}");
-                        drop(node.api.exchange("DELETE", &copy, "", b""));
-                    }
-                    let (before, ticks) = (done()?, Ticks::now()?);
-                    let load = || load::paced(&server, CONNECTIONS, rate, SECONDS, &ask);
-                    let p99 = driven(&node, &names, load)?.p99;
-                    let (stolen, after) = (ticks.stolen_since()?, done()?);
-                    let bytes = [0, 1].map(|worker| after[worker] - before[worker]);
-                    Ok(Run { p99, bytes, stolen })
-                })?);
+                if workers != Workers::Paused {
+                    // 404 while it is not there yet.
+                    let copy = format!("/v2/stores/second/{id}");
+                    drop(node.api.exchange("DELETE", &copy, "", b""));
+                }
+                Ok(())
+            };
+            driven(&node, &names, prepare, measure)
+        };
+        let mut runs = [const { Vec::new() }; 3];
+        for round in 0..options.rounds {
+            // None always comes after the same other one.
+            for turn in 0..3 {
+                let which = if round % 2 == 0 { turn } else { 2 - turn };
+                let workers = [Workers::Paused, Workers::Busy, Workers::Paused][which];
+                runs[which].push(run(workers)?);
             }
         }
-        let [paused, bounded, unbounded] = runs;
-        ensure!(speeds(&paused) == [0.0; 2], "paused workers have worked");
+        let [paused, busy, control] = runs;
+        ensure!(
+            speeds(&busy).iter().all(|speed| *speed > 0.0),
+            "busy workers have not worked"
+        );
+        // A step that is held may end after the warm-up.
+        ensure!(
+            speeds(&paused).iter().sum::<f64>() < 0.5,
+            "paused workers have worked"
+        );
         for (how, busy, bar) in [
-            ("busy", bounded, Bar::AtMost(1.15)),
-            ("unbounded", unbounded, Bar::Shown),
+            ("busy", busy, Bar::AtMost(1.15)),
+            ("paused", control, Bar::Shown),
         ] {
             let [read, copied] = speeds(&busy);
-            ensure!(read > 0.0 && copied > 0.0, "{how} workers have not worked");
             let both = Vec::from_iter(busy.iter().chain(&paused).map(|run| 100.0 * run.stolen));
             let stolen = median(&both).unwrap_or_default();
             let what = format!(
@@ -172,11 +176,6 @@ fn set(node: &Glimpse, names: &[String], workers: Workers) -> Result<()> {
         } else {
             "resume"
         })?;
-        worker.bound(if workers == Workers::Unbounded {
-            "0"
-        } else {
-            ""
-        })?;
     }
     for name in [STORE_AUDITOR, REPLICATOR] {
         until("a worker to heed its order", || {
@@ -187,14 +186,16 @@ fn set(node: &Glimpse, names: &[String], workers: Workers) -> Result<()> {
     Ok(())
 }
 
-/// Has all of them run again and again for as long as `load` takes. Paused ones are asked as often, and refuse.
+/// While `load` goes on: `prepare`, and then all of them run again and again. Paused ones are asked as often, and refuse.
 fn driven<T: Send>(
     node: &Glimpse,
     names: &[String],
+    prepare: impl FnOnce() -> Result<()>,
     load: impl FnOnce() -> Result<T> + Send,
 ) -> Result<T> {
     std::thread::scope(|threads| {
         let load = threads.spawn(load);
+        prepare()?;
         while !load.is_finished() {
             for name in names {
                 drop(Worker(node, name).order("run"));
