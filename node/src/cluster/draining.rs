@@ -95,7 +95,7 @@ async fn count(holdings: &Holdings, node: &str) -> Result<Left, Error> {
                 left.obstacle = Some(format!("image {id} has no sound copy"));
             } else if takers < wanted {
                 let why = format!(
-                    "image {id} needs {wanted} nodes in store {store}, and {takers} are left: add a node, or lower `copies`"
+                    "image {id} needs {wanted} nodes in store {store}, and {takers} are left: add a node, or change `copies` or `nodes` in its rules"
                 );
                 left.obstacle = Some(why);
             }

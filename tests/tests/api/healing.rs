@@ -428,7 +428,9 @@ async fn a_dry_reaper_names_what_it_would_remove_and_what_is_overdue() {
 
 #[tokio::test]
 async fn the_doctor_names_all_that_is_left_behind_or_missing_and_changes_nothing() {
-    let setup = brisk(Setup::new()).set("workers.reaper.overdue", "1ms");
+    let setup = brisk(Setup::new())
+        .set("workers.reaper.overdue", "1ms")
+        .set("workers.reaper.max_orphans", 0);
     let node = setup.start().await;
     for worker in ["reaper", "importer"] {
         order(&node, &format!("worker pause {worker}")).await;

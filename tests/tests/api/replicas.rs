@@ -157,7 +157,9 @@ async fn a_copy_that_rots_on_one_node_is_made_anew_from_another() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sole_copy_is_made_anew_from_the_cache_of_another_node() {
-    let mut nodes = start_each(2, || brisk(patient(Setup::new()))).await;
+    // Without it the other node takes the image over if this one is killed before the registry has heard of it.
+    let rule = json!([{"store": "local", "nodes": ["node-0"]}]);
+    let mut nodes = start_each(2, || placing(brisk(patient(Setup::new())), rule.clone())).await;
     let (id, data) = &upload(&nodes, 1).await[0];
     nodes[1].client().download(id).await.expect(200);
     nodes[0].kill();
@@ -172,11 +174,13 @@ async fn a_sole_copy_is_made_anew_from_the_cache_of_another_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rules_that_name_nodes_put_a_copy_into_each_rack() {
     let rack = |nodes: &[&str]| json!({"store": "local", "nodes": nodes});
-    let rules = json!([rack(&["node-0", "node-1"]), rack(&["node-2"])]);
+    let rules = json!([rack(&["node-0", "node-1"]), rack(&["node-2", "nod-3"])]);
     let nodes = start_each(3, || placing(twice(Setup::new()), rules.clone())).await;
     let images = upload(&nodes, 9).await;
     settled(&nodes, &images, 2).await;
     assert_eq!(held_by(&nodes[2]).len(), images.len());
+    let told = nodes[0].command(&["doctor", "copies"]).await.stdout;
+    assert!(told.contains(r#""nod-3" is no member"#), "{told}");
     eventually("the last of a rack is not drained", async || {
         let drain = ["cluster", "drain", "node-2", "--no-wait"];
         let told = nodes[0].command(&drain).await;

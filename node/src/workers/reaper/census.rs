@@ -228,11 +228,12 @@ impl Census {
                 "they stay, since one place may have two names: if this one has not, remove them by hand",
             ));
         }
-        if let Tally(count @ 1.., key) = &self.foreign {
+        let Tally(count, key) = &self.foreign;
+        if decide::is_too_much(*count, self.objects, config) {
             findings.push(Finding::new(
                 &subject,
                 format!("{count} objects, such as {key}, are of images that this registry has never had"),
-                "they stay: another service may share the store, or the registry is older than the store",
+                "they stay: unless another service shares the store, it is the wrong one, or newer than the registry",
             ));
         }
         let orphan = |thing: &Thing| {

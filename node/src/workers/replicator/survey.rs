@@ -122,7 +122,7 @@ pub(super) fn shortfall(facts: &Facts) -> Option<(String, &'static str)> {
     Some((format!("sound copies: {sound} of {wanted}{place}"), remedy))
 }
 
-/// Nodes that hold no copies for now; images that are lost, or have fewer copies than they are to have.
+/// Nodes that hold no copies for now, or that only a rule knows; images that are lost, or have fewer copies than they are to have.
 pub(crate) async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
     let (holdings, view) = (Holdings::of(app), app.registry.read().await?);
     let roster = holdings.roster(&view)?;
@@ -137,6 +137,17 @@ pub(crate) async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
             (false, false) => continue,
         };
         lost.push(Finding::new(format!("node {}", node.name), wrong, remedy));
+    }
+    for (index, rule) in holdings.placement.iter().enumerate() {
+        for node in &rule.nodes {
+            if holdings.node.is_some() && roster.member(node).is_none() {
+                lost.push(Finding::new(
+                    format!("placement[{index}].nodes"),
+                    format!("{node:?} is no member of the cluster"),
+                    "correct the name, or have that node join",
+                ));
+            }
+        }
     }
     for page in view.pages(PAGE) {
         for image in page? {
