@@ -133,6 +133,11 @@ async fn a_writer_that_the_cluster_has_given_up_fails_and_connects_anew() {
     pool.evict_writer("image").await;
     fails!(write.finish(), StoreError::Unavailable(_));
     recovers(&*store).await;
+    // A writer tries once to take its image back. Where that fails, it has to be an attempt, which the reaper discards.
+    eventually("nothing is left of it", || async {
+        discard_attempts(&*store, "image").await.ok()
+    })
+    .await;
     pool.assert_empty().await;
 }
 
