@@ -47,8 +47,9 @@ pub use sections::{
     OutboundConfig, Placement, PrefetcherConfig, ReaperConfig, RegistryConfig, ReplicatorConfig,
     SiteConfig, SiteReplicatorConfig, StoreAuditorConfig, StoreCache, StoreConfig, WorkersConfig,
 };
+pub use sections::{BootSetsConfig, EdgeConfig, EdgeSiteConfig, LinkConfig, Unverified};
 pub use sections::{PurgerConfig, RegistryAuditorConfig, UpdaterConfig};
-pub use unbuilt::{EdgeConfig, UriFilter};
+pub use unbuilt::UriFilter;
 
 /// The whole configuration.
 #[derive(Debug, Clone, Serialize, Deserialize)]

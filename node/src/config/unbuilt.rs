@@ -6,14 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use super::values::strings;
 
-/// `[edge]`
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct EdgeConfig {
-    /// The Image API endpoint that this node is an edge of; empty: none.
-    pub upstream: String,
-}
-
 /// `[import.uri_filter]`: on each level a non-empty allow list wins (image-api 3.6).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
