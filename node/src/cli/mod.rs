@@ -7,6 +7,7 @@ mod check;
 mod client;
 mod cluster;
 mod doctor;
+mod edge;
 mod from_glance;
 mod image;
 mod man;
@@ -79,6 +80,9 @@ enum Command {
     /// Show the nodes of a cluster, and say who is to be one
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    /// Set up an edge before another Image API, show how it is, and have it fetch images ahead
+    #[command(subcommand)]
+    Edge(edge::EdgeCommand),
     /// List the policy's rules, check a policy, or explain what a rule decides and why
     #[command(subcommand)]
     Policy(policy::PolicyCommand),
@@ -163,6 +167,7 @@ pub fn run(cli: &Cli) -> ExitCode {
         Command::Status { config, output } => status::run(config.load(), output.output),
         Command::Reload { config, output } => reload::run(config.load(), output.output),
         Command::Cluster(command) => cluster::run(command),
+        Command::Edge(command) => edge::run(command),
         Command::Policy(command) => policy::run(command),
         Command::Image(command) => image::run(command),
         Command::Cache(command) => cache::run(command),

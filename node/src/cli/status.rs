@@ -10,7 +10,7 @@ use std::{
 use serde_json::{Value, json};
 
 use super::{
-    USAGE,
+    USAGE, edge,
     output::{Output, fail, plain, print, print_json},
 };
 use crate::config::{Config, ConfigError};
@@ -22,6 +22,15 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 const ANSWER_BYTES: u64 = 1 << 20;
 
 pub(super) fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCode {
+    show(loaded, output, look)
+}
+
+/// Shows what `look` finds.
+pub(super) fn show(
+    loaded: Result<Config, ConfigError>,
+    output: Output,
+    look: impl Fn(&Config) -> Result<Value, String>,
+) -> ExitCode {
     let status = match loaded {
         Ok(config) => look(&config).map_err(|cause| (1, cause)),
         Err(error) => Err((USAGE, error.to_string())),
@@ -31,6 +40,9 @@ pub(super) fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCo
             let code = if is_ready(&status) { 0 } else { 1 };
             match output {
                 Output::Json => print_json(&status, code),
+                Output::Table if edge::status::is_of_edge(&status) => {
+                    print(edge::status::table(&status).as_bytes(), code)
+                }
                 Output::Table => print(table(&status).as_bytes(), code),
             }
         }
@@ -42,7 +54,7 @@ pub(super) fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCo
 }
 
 /// What the node says, with `ready` in front, or why there is no answer.
-fn look(config: &Config) -> Result<Value, String> {
+pub(super) fn look(config: &Config) -> Result<Value, String> {
     let mut status = match call(config, "GET /status", PATIENCE)? {
         (200, status) => status,
         (other, _) => return Err(format!("{} answered {other}", config.admin.listen)),
@@ -54,6 +66,7 @@ fn look(config: &Config) -> Result<Value, String> {
     if let Some(fields) = status.as_object_mut() {
         fields.insert("ready".to_owned(), ready.into());
     }
+    edge::status::add_hit_ratio(&mut status);
     Ok(status)
 }
 

@@ -1,0 +1,26 @@
+//! `glimpse edge`: sets an edge up, shows how it is, and has it fetch images before they are asked for.
+
+pub(super) mod status;
+
+use std::process::ExitCode;
+
+use clap::Subcommand;
+
+use super::{ConfigFile, OutputFormat};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum EdgeCommand {
+    /// Ask a running edge, through its admin listener, how its link and its cache are; exit code 1 if it is not ready
+    Status {
+        #[command(flatten)]
+        config: ConfigFile,
+        #[command(flatten)]
+        output: OutputFormat,
+    },
+}
+
+pub(super) fn run(command: &EdgeCommand) -> ExitCode {
+    match command {
+        EdgeCommand::Status { config, output } => status::run(config.load(), output.output),
+    }
+}
