@@ -229,6 +229,8 @@ metrics! {
         "Listings and PATCHes that were answered 503 because their turn did not come within limits.turn_timeout";
     http_refused_creates: Counter = "http_refused_creates_total",
         "Images that were not made because their project makes them faster than limits.create_rate, answered 429";
+    http_event_streams: Gauge = "http_event_streams",
+        "Streams by which edges hear of changes to images (api.events.max_streams)";
     http_received_bytes: Counter = "http_received_bytes_total",
         "Bytes read from connections to the API, heads included";
     http_sent_bytes: Counter = "http_sent_bytes_total",

@@ -226,7 +226,7 @@ impl Node {
             let runs = cluster.run(listener, Arc::clone(&app), Arc::clone(&service));
             AbortOnDropHandle::new(tokio::spawn(runs))
         });
-        let stopping = CancellationToken::new();
+        let stopping = service.stopping();
         let workers = workers::spawn_all(&app, &stopping);
         let admin = admin.map(|server| {
             let routes = Admin {

@@ -17,7 +17,12 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use percent_encoding::percent_decode_str;
 
 use crate::{
-    api::{authorize, cache_status, error::ApiError, images, precondition, staleness},
+    api::{
+        authorize, cache_status,
+        chunks::tickets::{self, Issuer},
+        error::ApiError,
+        images, precondition, staleness,
+    },
     app::{App, NamedStore},
     auth::Context,
     data::{
@@ -42,7 +47,7 @@ use crate::{
 };
 
 /// Who wants no more than this of an image waits for it; more is a copy of its data.
-const SMALL_PART: u64 = 8 << 20;
+pub(super) const SMALL_PART: u64 = 8 << 20;
 
 /// `PUT /v2/images/{id}/file`
 pub(crate) async fn upload(
@@ -227,8 +232,12 @@ pub(crate) async fn download(
     };
     let (view, age) = staleness::read(app, &request.headers).await?;
     let image = authorize::find(&view, context, id)?;
+    let issuer = tickets::is_asked(app, &request.headers).then(|| Issuer::new(app, view));
     check(app, context, &image, rules)?;
-    drop(view);
+    let ticket = match issuer {
+        Some(issuer) => issuer?.header(image.id)?,
+        None => None,
+    };
     let image = healing::heal(app, image).await;
     check_not_withheld(context, &image)?;
     if let Some(unknown) = prefer.iter().find(|name| app.stores.get(name).is_none()) {
@@ -256,7 +265,10 @@ pub(crate) async fn download(
             tracing::error!(image.id = %image.id, %error, "no manifest");
         }
     })?;
-    let response = answer(app, context, &image, names, &prefer, &request, slot).await?;
+    let mut response = answer(app, context, &image, names, &prefer, &request, slot).await?;
+    if let Some(ticket) = ticket {
+        response.headers_mut().insert(tickets::HEADER, ticket);
+    }
     Ok(age.told(response))
 }
 
@@ -373,12 +385,9 @@ async fn answer(
         if let Wanted::Part(_) = wanted {
             body = body.of_part();
         }
-        body.first().await.map_err(|error| {
-            let no_room = error == glimpse_cache::Error::NoRoom;
-            app.metrics
-                .refuse_download(if no_room { "cache" } else { "unreadable" });
-            ApiError::unavailable(format!("the image data cannot be read now: {error}"))
-        })?;
+        body.first()
+            .await
+            .map_err(|error| unreadable(app, &error))?;
         Body::new(body)
     };
     let mut response = Response::new(body);
@@ -404,6 +413,14 @@ async fn answer(
         out.insert(header::CONTENT_RANGE, range::content_range(part, length));
     }
     Ok(response)
+}
+
+/// The refusal of a download whose first chunk cannot be had.
+pub(super) fn unreadable(app: &App, error: &glimpse_cache::Error) -> ApiError {
+    let no_room = *error == glimpse_cache::Error::NoRoom;
+    app.metrics
+        .refuse_download(if no_room { "cache" } else { "unreadable" });
+    ApiError::unavailable(format!("the image data cannot be read now: {error}"))
 }
 
 /// These bytes from a store that is trusted. Where it does not give them, the image may lie in another one.

@@ -9,11 +9,14 @@ use futures_util::FutureExt as _;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header};
 use percent_encoding::percent_decode_str;
 use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
 
 use crate::{
     api::{
         access::Line,
-        caller, cors,
+        caller,
+        chunks::Edges,
+        cors,
         error::ApiError,
         framing, healthcheck,
         images::{self, Turns},
@@ -44,6 +47,8 @@ pub struct Api {
     pub(super) turns: Turns,
     /// Pages that cost more than reading their images.
     pub(super) pages: Arc<Semaphore>,
+    /// What is offered to edges.
+    pub(super) edges: Arc<Edges>,
     /// Where lines of requests go.
     log: &'static AccessLog,
 }
@@ -56,6 +61,7 @@ impl Api {
         let pages = app.config.limits.concurrent_pages;
         let description = openapi::document(&app.config, &schemas);
         Self {
+            edges: Arc::new(Edges::new(&app.config.api.events)),
             app,
             schemas,
             description,
@@ -63,6 +69,11 @@ impl Api {
             pages: Arc::new(Semaphore::new(pages.min(Semaphore::MAX_PERMITS))),
             log: telemetry::access_log(),
         }
+    }
+
+    /// To be cancelled when the node stops: answers that have no end of their own end then.
+    pub fn stopping(&self) -> CancellationToken {
+        self.edges.stopping.clone()
     }
 
     /// The base of absolute URLs, without a slash at its end: as configured, or as the client
@@ -327,7 +338,8 @@ async fn answer(
             Ok(response)
         }
         Asked::Resource(_) => {
-            if matches!(resource, Some(Resource::File(_))) && *request.method() == Method::GET {
+            let is_data = matches!(resource, Some(Resource::File(_) | Resource::Chunks(_)));
+            if is_data && *request.method() == Method::GET {
                 // Before anything is done for it that costs.
                 let most = api.app.config.limits.max_lateness;
                 if api.app.overload.refuses(most) {
@@ -343,7 +355,11 @@ async fn answer(
                 path: &path,
                 headers: request.headers(),
             };
-            let context = caller::identify(&api.app, &call).await?;
+            let context = match resource {
+                // Its tickets are all that it asks for.
+                Some(Resource::Events) => Arc::default(),
+                _ => caller::identify(&api.app, &call).await?,
+            };
             line.caller = Some(Arc::clone(&context));
             router::call(api, context, resource, request).await
         }

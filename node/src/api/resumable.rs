@@ -215,7 +215,8 @@ async fn append(
     let offset = fields::integer(&head.headers, &OFFSET);
     let part = Part::of(&head, offset.unwrap_or(0));
     let accepted = async {
-        if !part.is_delta && !is_sent_as(&head.headers, MEDIA_TYPE) {
+        let is_delta = part.is_delta && app.config.api.chunks;
+        if !is_delta && !is_sent_as(&head.headers, MEDIA_TYPE) {
             let error = ApiError::new(
                 StatusCode::UNSUPPORTED_MEDIA_TYPE,
                 format!("a part must be sent as Content-Type {MEDIA_TYPE}"),

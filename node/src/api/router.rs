@@ -17,6 +17,7 @@ use crate::{
         layers::Api, locations, members, metadefs, resumable, tags, tasks,
     },
     auth::Context,
+    config::Config,
     stores::projects::entrust_holders,
 };
 
@@ -29,6 +30,9 @@ pub(super) enum Resource<'p> {
     Upload(&'p str, &'p str),
     Manifest(&'p str),
     Delta(&'p str),
+    Chunks(&'p str),
+    BootSet(&'p str),
+    Events,
     Stage(&'p str),
     Import(&'p str),
     ImageTasks(&'p str),
@@ -93,6 +97,11 @@ routes! { path;
         => Resource::Manifest(id),
     "images/{id}/glimpse/v1/delta" => ["images", id, "glimpse", "v1", "delta"]
         => Resource::Delta(id),
+    "images/{id}/glimpse/v1/chunks" => ["images", id, "glimpse", "v1", "chunks"]
+        => Resource::Chunks(id),
+    "images/{id}/glimpse/v1/bootset" => ["images", id, "glimpse", "v1", "bootset"]
+        => Resource::BootSet(id),
+    "glimpse/v1/events" => ["glimpse", "v1", "events"] => Resource::Events,
     "images/{id}/stage" => ["images", id, "stage"] => Resource::Stage(id),
     "images/{id}/import" => ["images", id, "import"] => Resource::Import(id),
     "images/{id}/tasks" => ["images", id, "tasks"] => Resource::ImageTasks(id),
@@ -178,6 +187,9 @@ impl<'p> Resource<'p> {
             Self::Upload(..) => "/v2/images/{id}/uploads/{upload}",
             Self::Manifest(_) => "/v2/images/{id}/glimpse/v1/manifest",
             Self::Delta(_) => "/v2/images/{id}/glimpse/v1/delta",
+            Self::Chunks(_) => "/v2/images/{id}/glimpse/v1/chunks",
+            Self::BootSet(_) => "/v2/images/{id}/glimpse/v1/bootset",
+            Self::Events => "/v2/glimpse/v1/events",
             Self::Stage(_) => "/v2/images/{id}/stage",
             Self::Import(_) => "/v2/images/{id}/import",
             Self::ImageTasks(_) => "/v2/images/{id}/tasks",
@@ -242,6 +254,8 @@ impl<'p> Resource<'p> {
             | Self::Upload(id, _)
             | Self::Manifest(id)
             | Self::Delta(id)
+            | Self::Chunks(id)
+            | Self::BootSet(id)
             | Self::Stage(id)
             | Self::Import(id)
             | Self::ImageTasks(id)
@@ -260,6 +274,7 @@ impl<'p> Resource<'p> {
             | Self::CachedImage(id)
             | Self::QueuedImage(id) => id.parse().ok(),
             Self::Images
+            | Self::Events
             | Self::DeletedImages
             | Self::Schema(_)
             | Self::InfoImport
@@ -286,6 +301,7 @@ impl<'p> Resource<'p> {
     pub(super) const fn allow(self) -> &'static str {
         match self {
             Self::Images
+            | Self::BootSet(_)
             | Self::Members(_)
             | Self::Locations(_)
             | Self::Tasks
@@ -295,6 +311,7 @@ impl<'p> Resource<'p> {
             Self::Upload(..) => "GET, HEAD, PATCH, DELETE",
             Self::Stage(_) | Self::Delta(_) => "PUT",
             Self::Import(_)
+            | Self::Events
             | Self::Deactivate(_)
             | Self::Reactivate(_)
             | Self::Restore(_)
@@ -303,6 +320,7 @@ impl<'p> Resource<'p> {
             | Self::CachePrune => "POST",
             Self::ImageTasks(_)
             | Self::Manifest(_)
+            | Self::Chunks(_)
             | Self::DeletedImages
             | Self::Schema(_)
             | Self::InfoImport
@@ -331,12 +349,17 @@ impl<'p> Resource<'p> {
         }
     }
 
-    /// Whether it is of the older interface to the cache, which is there only if it is asked for.
-    pub(super) const fn is_legacy_cache(self) -> bool {
-        matches!(
+    /// Whether the configuration has it not be there: the older interface to the cache, or ours to chunks.
+    pub(super) const fn is_switched_off(self, config: &Config) -> bool {
+        let is_legacy_cache = matches!(
             self,
             Self::CachedImages | Self::CachedImage(_) | Self::QueuedImages | Self::QueuedImage(_)
-        )
+        );
+        let is_of_chunks = matches!(
+            self,
+            Self::Manifest(_) | Self::Delta(_) | Self::Chunks(_) | Self::BootSet(_) | Self::Events
+        );
+        is_legacy_cache && !config.cache.legacy_api || is_of_chunks && !config.api.chunks
     }
 
     /// Whether the resource has the method.
@@ -359,6 +382,7 @@ impl<'p> Resource<'p> {
             Self::Schema(name) => !matches!(name, "task" | "tasks"),
             Self::ImageTasks(_)
             | Self::Manifest(_)
+            | Self::Chunks(_)
             | Self::Deactivate(_)
             | Self::Reactivate(_)
             | Self::Restore(_)
@@ -372,11 +396,12 @@ impl<'p> Resource<'p> {
             | Self::InfoStores
             | Self::InfoStoresDetail => true,
             Self::Namespace(_) => matches!(*method, Method::GET | Method::DELETE),
-            Self::NamespacePart(..) => *method == Method::GET,
+            Self::NamespacePart(..) | Self::BootSet(_) => *method == Method::GET,
             Self::NamespaceItem(_, part, _) => {
                 part != "properties" && matches!(*method, Method::GET | Method::DELETE)
             }
             Self::Images
+            | Self::Events
             | Self::Delta(_)
             | Self::Stage(_)
             | Self::Import(_)
@@ -404,10 +429,9 @@ pub(super) async fn call(
     request: Request<Body>,
 ) -> Result<Response, ApiError> {
     let method = request.method().clone();
-    let legacy_cache = api.app.config.cache.legacy_api;
     let unknown = |resource: &Resource<'_>| {
         matches!(resource, Resource::Schema(name) if api.schemas.get(name).is_none())
-            || resource.is_legacy_cache() && !legacy_cache
+            || resource.is_switched_off(&api.app.config)
     };
     let Some(resource) = resource.filter(|resource| !unknown(resource)) else {
         return Err(unroutable(&method));
@@ -425,8 +449,17 @@ pub(super) async fn call(
             "A body is not expected with this request.",
         ));
     }
+    if matches!(resource, Resource::File(_))
+        && chunks::tickets::is_asked(&api.app, request.headers())
+    {
+        Box::pin(chunks::tickets::prepare(&api.app.registry, &api.edges)).await;
+    }
+    let reads_data = matches!(
+        resource,
+        Resource::File(_) | Resource::Manifest(_) | Resource::Chunks(_)
+    );
     if api.app.stores.has_projects()
-        && (method != Method::GET || matches!(resource, Resource::File(_) | Resource::Manifest(_)))
+        && (method != Method::GET || reads_data)
         && let Some(id) = resource.image()
     {
         Box::pin(entrust_holders(&api.app, &context, request.headers(), id)).await;
@@ -479,6 +512,15 @@ async fn answer(
         (R::DeletedImages, GET) => Box::pin(deleted::list(app, caller, query)).await,
         (R::Manifest(id), GET) => Box::pin(chunks::manifest(app, caller, id, query)).await,
         (R::Delta(id), PUT) => Box::pin(chunks::delta(app, &context, id, request)).await,
+        (R::Chunks(id), GET) => {
+            let (request, _) = request.into_parts();
+            Box::pin(chunks::batch(app, &api.edges, caller, id, &request)).await
+        }
+        (R::BootSet(id), GET) => Box::pin(chunks::boots::show(app, caller, id)).await,
+        (R::BootSet(id), POST) => {
+            Box::pin(chunks::boots::add(app, &api.edges, caller, id, request)).await
+        }
+        (R::Events, POST) => Box::pin(chunks::events(app, &api.edges, request.into_body())).await,
         (R::Stage(id), PUT) => Box::pin(image_data::stage(app, caller, id, request)).await,
         (R::Import(id), POST) => Box::pin(import::start(app, caller, id, request)).await,
         (R::ImageTasks(id), GET) => tasks::of_image(app, caller, id).await,

@@ -48,7 +48,7 @@ pub use sections::{
     SiteConfig, SiteReplicatorConfig, StoreAuditorConfig, StoreCache, StoreConfig, WorkersConfig,
 };
 pub use sections::{BootSetsConfig, EdgeConfig, EdgeSiteConfig, LinkConfig, Unverified};
-pub use sections::{PurgerConfig, RegistryAuditorConfig, UpdaterConfig};
+pub use sections::{EventsConfig, PurgerConfig, RegistryAuditorConfig, UpdaterConfig};
 pub use unbuilt::UriFilter;
 
 /// The whole configuration.

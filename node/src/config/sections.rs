@@ -17,7 +17,7 @@ mod store;
 mod upkeep;
 mod workers;
 
-pub use api::ApiConfig;
+pub use api::{ApiConfig, EventsConfig};
 pub use auth::{AuthConfig, AuthMode};
 pub use cache::CacheConfig;
 pub use cluster::{ClusterConfig, ClusterTls};

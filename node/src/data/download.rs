@@ -113,6 +113,15 @@ impl ChunkBody {
         self
     }
 
+    /// Goes on with another range of the image, once all of the last one was given.
+    pub fn go_to(&mut self, range: Range<u64>) {
+        Range {
+            start: self.next,
+            end: self.end,
+        } = chunks_of(&range);
+        (self.range, self.goes_on) = (range, false);
+    }
+
     /// Waits until the first chunk is there, so that what fails at once still gets a status.
     pub async fn first(&mut self) -> Result<(), Error> {
         if !self.range.is_empty() {

@@ -14,10 +14,13 @@
 //! `reading` lets others read along; `learn` records what was so learned of data that came without, and `describe`
 //! what nobody reads;
 //! `borrow` asks others for manifests, and `once` has one node read for all;
-//! `runs` has chunks in a row come from one request;
+//! `runs` has chunks in a row come from one request; `batch` is how chunks go to an edge, `boot_set` and `kept_boots` which
+//! it needs first;
 //! `outages` spares servers what failed lately; `gather` has the pieces of a chunk; `said` keeps the log of damage short.
 
 mod ahead;
+pub(crate) mod batch;
+pub(crate) mod boot_set;
 mod borrow;
 pub mod cached;
 pub mod chunk_use;
@@ -26,6 +29,7 @@ pub(crate) mod describe;
 pub mod download;
 mod gather;
 pub mod hashes;
+pub(crate) mod kept_boots;
 pub mod learn;
 pub mod locations;
 pub mod manifests;

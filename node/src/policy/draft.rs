@@ -142,6 +142,7 @@ impl Draft {
             rules: rules.collect(),
             by_name: self.by_name,
             protections: None,
+            digest: std::sync::OnceLock::new(),
             warnings,
         })
     }

@@ -1,6 +1,6 @@
 //! The compiled rules: read-only, replaced as a whole when a file changes.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, sync::OnceLock};
 
 use super::{
     PolicyError, Target,
@@ -36,6 +36,7 @@ pub struct Rules {
     pub(super) protections: Option<Protections>,
     /// What is most likely a slip.
     pub(super) warnings: Vec<String>,
+    pub(super) digest: OnceLock<blake3::Hash>,
 }
 
 impl Rules {
@@ -90,6 +91,17 @@ impl Rules {
         Ok(Self {
             protections,
             ..rules
+        })
+    }
+
+    /// Of what the rules say, wherever and in whatever order they are written: alike on nodes with the same policy.
+    pub fn digest(&self) -> blake3::Hash {
+        *self.digest.get_or_init(|| {
+            let said =
+                |rule: &Rule| format!("{:?}", (&rule.name, &rule.text, rule.besides.is_some()));
+            let mut all: Vec<String> = self.rules.iter().map(said).collect();
+            all.sort_unstable();
+            blake3::hash(all.concat().as_bytes())
         })
     }
 

@@ -15,6 +15,7 @@ mod doctor;
 mod download;
 mod elsewhere;
 mod etag;
+mod for_edges;
 mod formats;
 mod from_glance;
 mod full_store;

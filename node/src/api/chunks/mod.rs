@@ -1,16 +1,28 @@
 //! `/v2/images/{id}/glimpse/v1/`: image data by its chunks, under the policies of `/file`.
 //!
 //! A name is never a right. Nothing here finds a chunk by its name: the caller names an image that it may download.
+//! Edges fetch chunks (`batch`), share boot sets (`boots`), and hear when rights may have ended (`tickets`, `events`).
 
+mod batch;
+pub(super) mod boots;
+mod events;
 mod expansion;
+pub(super) mod tickets;
 
-use std::sync::Arc;
+use std::{
+    num::NonZero,
+    sync::{Arc, Weak},
+    thread::available_parallelism,
+};
 
 use axum::{body::Body, response::Response};
 use glimpse_registry::{image::Image, status::Status};
 use http::{HeaderValue, Request, header};
+use tokio::sync::{Mutex, Semaphore};
+use tokio_util::sync::CancellationToken;
 
-pub(super) use self::expansion::Expansion;
+use self::events::LastLook;
+pub(super) use self::{batch::batch, events::events, expansion::Expansion};
 use crate::{
     api::{
         error::ApiError,
@@ -19,10 +31,47 @@ use crate::{
     },
     app::App,
     auth::Context,
+    config::EventsConfig,
     stores::healing,
 };
 
 const SIZE: &str = "x-openstack-image-size";
+
+/// What the requests of all edges share.
+pub(super) struct Edges {
+    config: EventsConfig,
+    /// Ends the streams of events.
+    pub(super) stopping: CancellationToken,
+    streams: Arc<Semaphore>,
+    /// It holds the registry's tables, and so goes with the last stream.
+    last_look: parking_lot::Mutex<Weak<LastLook>>,
+    /// A place for each processor: the threads that may block are those of the stores too.
+    compressing: Arc<Semaphore>,
+    adding_boot: Mutex<()>,
+    making_key: Mutex<()>,
+}
+
+impl Edges {
+    pub(super) fn new(config: &EventsConfig) -> Self {
+        let places = |count: usize| Arc::new(Semaphore::new(count.min(Semaphore::MAX_PERMITS)));
+        Self {
+            config: config.clone(),
+            stopping: CancellationToken::new(),
+            streams: places(config.max_streams),
+            last_look: parking_lot::Mutex::default(),
+            compressing: places(available_parallelism().map_or(1, NonZero::get)),
+            adding_boot: Mutex::default(),
+            making_key: Mutex::default(),
+        }
+    }
+
+    fn last_look(&self) -> Arc<LastLook> {
+        let mut shared = self.last_look.lock();
+        let look = shared.upgrade().unwrap_or_default();
+        *shared = Arc::downgrade(&look);
+        look
+    }
+}
 
 /// `GET .../manifest`: its body, and its name as the tag, which is that of the data too.
 pub(super) async fn manifest(

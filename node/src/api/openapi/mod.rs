@@ -32,8 +32,7 @@ const ALWAYS: [u16; 2] = [401, 503];
 pub(super) fn document(config: &Config, schemas: &Schemas) -> Bytes {
     let mut paths = Map::new();
     for path in PATHS {
-        let legacy = Resource::find(path).is_some_and(Resource::is_legacy_cache);
-        if legacy && !config.cache.legacy_api {
+        if Resource::find(path).is_some_and(|resource| resource.is_switched_off(config)) {
             continue;
         }
         let described = operations::all().filter(|op| op.path == *path);
@@ -104,6 +103,7 @@ fn content(body: Body) -> Option<Value> {
             reference("patch"),
         ),
         Body::Data => ("application/octet-stream", json!({})),
+        Body::Lines => ("text/plain", json!({"type": "string"})),
         Body::Part => ("application/partial-upload", json!({})),
     };
     Some(json!({ media: {"schema": schema} }))

@@ -35,6 +35,8 @@ pub(super) enum Body {
     Data,
     /// Some of it.
     Part,
+    /// Text that comes line by line.
+    Lines,
 }
 
 /// A parameter, its name and meaning. None is required.

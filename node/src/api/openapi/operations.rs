@@ -4,7 +4,7 @@
 mod metadefs;
 
 use super::operation::{
-    Body::{Data, Json, Nothing, Part, Patch},
+    Body::{Data, Json, Lines, Nothing, Part, Patch},
     Operation,
     Parameter::{self, Header, Integer, Query},
     op,
@@ -189,6 +189,42 @@ const OPERATIONS: &[Operation] = &[
     .takes(Data)
     .gives(204, Nothing)
     .fails(&[400, 403, 404, 408, 409, 410, 412, 413, 415]),
+    op(
+        GET,
+        "images/{id}/glimpse/v1/chunks",
+        "Get chunks of image data, each as index (u32), coding (u8: plain, zstd, zeros), length (u32) and bytes, little-endian",
+        "download_image",
+    )
+    .with(&[Query("at", "1 to 64 indexes, such as 3,4,9; 400 without it")])
+    .gives(200, Data)
+    .gives(204, Nothing)
+    .fails(&[400, 403, 404]),
+    op(
+        GET,
+        "images/{id}/glimpse/v1/bootset",
+        "Get the chunks that the last boots of an image have read",
+        "download_image",
+    )
+    .gives(200, Json("boot_set"))
+    .fails(&[400, 403, 404]),
+    op(
+        POST,
+        "images/{id}/glimpse/v1/bootset",
+        "Report the chunks that a boot has read",
+        "download_image",
+    )
+    .takes(Json("boot"))
+    .gives(200, Json("boot_set"))
+    .fails(&[400, 403, 404, 408, 409, 413]),
+    op(
+        POST,
+        "glimpse/v1/events",
+        "Hear the id of each image whose ticket (Glimpse-Ticket: ?1 on a download) is outdated, until none is left; needs no token",
+        "",
+    )
+    .takes(Json("tickets"))
+    .gives(200, Lines)
+    .fails(&[400, 408]),
     op(
         PUT,
         "images/{id}/stage",
@@ -563,6 +599,10 @@ const OPERATIONS: &[Operation] = &[
 ];
 
 const DOWNLOAD: &[Parameter] = &[
+    Header(
+        "Glimpse-Ticket",
+        "?1: the answer has a ticket for /v2/glimpse/v1/events",
+    ),
     Query("prefer", "Stores to read from first: a,b"),
     Header("Range", "One range of bytes"),
     Header("If-Range", "The tag that the range is of"),

@@ -21,10 +21,35 @@ pub(super) fn components(schemas: &Schemas) -> Value {
         }
         all.insert(name, schema);
     }
-    if let Value::Object(others) = others() {
-        all.extend(others);
+    for more in [others(), of_edges()] {
+        if let Value::Object(more) = more {
+            all.extend(more);
+        }
     }
     all.into()
+}
+
+fn of_edges() -> Value {
+    let index = json!({"type": "integer", "minimum": 0});
+    let chunks = json!({"type": "array", "items": index, "minItems": 1});
+    json!({
+        "boot": {"type": "object", "required": ["chunks"], "properties": {"chunks": chunks}},
+        "boot_set": {
+            "type": "object",
+            "required": ["boots"],
+            "properties": {"boots": {"type": "array", "items": chunks}},
+        },
+        "tickets": {
+            "type": "object",
+            "required": ["tickets"],
+            "properties": {"tickets": {
+                "type": "object",
+                "maxProperties": 1024,
+                "propertyNames": {"type": "string", "format": "uuid"},
+                "additionalProperties": {"type": "string"},
+            }},
+        },
+    })
 }
 
 fn deleted_images() -> Value {

@@ -1,6 +1,6 @@
 //! `[api]`: how the Image API is served.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
@@ -38,6 +38,34 @@ pub struct ApiConfig {
     pub show_multiple_locations: bool,
     /// The hash beside MD5 of every upload.
     pub hashing_algorithm: Algorithm,
+    /// Offer what is below `glimpse/v1/` to edges and other sites.
+    pub chunks: bool,
+    /// `[api.events]`
+    pub events: EventsConfig,
+}
+
+/// `[api.events]`: the streams by which edges hear of changes.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EventsConfig {
+    /// At once.
+    pub max_streams: usize,
+    /// Changes are looked for so often.
+    #[serde(with = "values::duration")]
+    pub interval: Duration,
+    /// A stream ends when a look takes longer.
+    #[serde(with = "values::duration")]
+    pub patience: Duration,
+}
+
+impl Default for EventsConfig {
+    fn default() -> Self {
+        Self {
+            max_streams: 1024,
+            interval: Duration::from_millis(100),
+            patience: Duration::from_secs(2),
+        }
+    }
 }
 
 impl Default for ApiConfig {
@@ -55,6 +83,8 @@ impl Default for ApiConfig {
             show_image_direct_url: false,
             show_multiple_locations: false,
             hashing_algorithm: Algorithm::Sha512,
+            chunks: true,
+            events: EventsConfig::default(),
         }
     }
 }

@@ -21,6 +21,7 @@ impl Config {
         let (auditor, replicator) = (&self.workers.store_auditor, &self.workers.replicator);
         for (key, count) in [
             ("admin.connections", self.admin.connections),
+            ("api.events.max_streams", self.api.events.max_streams),
             ("cache.max_fills", cache.max_fills),
             ("cache.accounts", cache.accounts),
             ("cache.explained_downloads", cache.explained_downloads),

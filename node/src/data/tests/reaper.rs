@@ -24,6 +24,7 @@ use tokio::sync::Barrier;
 use super::rig::{MIB, Rig, bytes, open, random, refused};
 use crate::{
     config::ReaperConfig,
+    data::kept_boots::KeptBoots,
     workers::{Worker, notes, reaper::Reaper},
 };
 
@@ -63,6 +64,23 @@ async fn the_reaper_removes_deleted_data_and_what_a_dead_process_left() {
     assert_eq!(rig.put(dead, "x").await.unwrap().status(), 204);
     reaper.step().await.unwrap();
     assert_eq!(bytes(rig.get(dead, &[]).await.unwrap()).await, "x");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn boots_go_with_their_image_also_when_they_are_reported_late() {
+    let rig = Rig::new();
+    let (registry, id) = (&rig.app.registry, rig.image().await);
+    let notes = || registry.read_local().notes_under("boots/", 10).unwrap();
+    rig.put(id, "data").await.unwrap();
+    let mut kept = KeptBoots::default();
+    kept.add(None, vec![0], 1);
+    kept.keep(registry, id).await.unwrap();
+    assert_eq!(notes().len(), 1);
+    registry.delete_image(id, None).await.unwrap();
+    rig.reaper().step().await.unwrap();
+    assert_eq!(notes(), []);
+    kept.keep(registry, id).await.unwrap();
+    assert_eq!(notes(), []);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::{Collector, Reaper};
 use crate::{
     app::NamedStore,
-    data::objects,
+    data::{kept_boots, objects},
     outbound::shown,
     stores::healing,
     workers::{Finding, Report, StepError, Worker as _, holdings::Holdings},
@@ -111,6 +111,12 @@ impl Collector {
                 };
                 match removed {
                     Ok(()) => {
+                        let forgotten =
+                            kept_boots::forget_if_gone(&holdings.registry, pending.image_id);
+                        // A registry that is full takes no note, and must not keep data from going.
+                        if let Err(error) = forgotten.await {
+                            tracing::warn!(image.id = %pending.image_id, %error, "the boot set of a deleted image stays");
+                        }
                         self.totals.healed += 1;
                         self.spent += 1;
                         self.done.insert(pending.sequence);

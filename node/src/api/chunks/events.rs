@@ -1,0 +1,200 @@
+//! `POST /v2/glimpse/v1/events`: a line for each image whose ticket is not the current one, as soon as that is so.
+//!
+//! It needs no token: unknown images and wrong tickets are told alike and at once, and a stream ends with its last
+//! ticket. It also ends when this node stops or cannot be sure that it knows of all changes, so that an empty line
+//! means that there was none.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    convert::Infallible,
+    sync::Arc,
+    time::Duration,
+};
+
+use axum::{
+    body::{Body, to_bytes},
+    response::Response,
+};
+use blake3::Hash;
+use futures_util::{StreamExt as _, stream};
+use glimpse_registry::image::ImageId;
+use http::{HeaderValue, StatusCode, header};
+use serde::Deserialize;
+use tokio::{
+    sync::{Mutex, OwnedSemaphorePermit},
+    time::{Instant, sleep, timeout},
+};
+
+use super::{Edges, tickets::Issuer};
+use crate::{
+    api::{error::ApiError, image_data::closing, images},
+    app::App,
+};
+
+/// Of one stream, and bytes of the body that names them. No keys: edges rely on these, and on the next.
+const MOST_TICKETS: usize = 1024;
+const BODY_BYTES: usize = 256 << 10;
+
+/// After so long without a line an empty one is sent.
+const HEARTBEAT: Duration = Duration::from_secs(5);
+
+#[derive(Deserialize)]
+struct Subscription {
+    tickets: BTreeMap<String, String>,
+}
+
+/// The last look at the registry. Streams share it, so that work grows with images and not with edges, and take
+/// turns, so that it is that of one processor at most.
+pub(super) type LastLook = Mutex<Option<Look>>;
+
+pub(super) struct Look {
+    began: Instant,
+    issuer: Issuer,
+    /// The tickets that any stream has asked about.
+    known: HashMap<ImageId, Hash>,
+}
+
+impl Look {
+    async fn take(app: &App) -> Result<Self, ApiError> {
+        Ok(Self {
+            began: Instant::now(),
+            issuer: Issuer::new(app, app.registry.read().await?)?,
+            known: HashMap::new(),
+        })
+    }
+
+    /// What cannot be read is not current.
+    fn is_current(&mut self, id: ImageId, ticket: Hash) -> bool {
+        let known = self.known.get(&id).copied();
+        let current = known.or_else(|| self.issuer.ticket(id).ok()?);
+        self.known.extend(current.map(|current| (id, current)));
+        // In constant time.
+        current == Some(ticket)
+    }
+}
+
+pub(in crate::api) async fn events(
+    app: &Arc<App>,
+    edges: &Arc<Edges>,
+    body: Body,
+) -> Result<Response, ApiError> {
+    // Before the body is read: anybody may send one.
+    let place = Arc::clone(&edges.streams).try_acquire_owned();
+    let place = place.map_err(|_| closing(ApiError::busy("streams of events")))?;
+    let tickets = tickets_in(app, body).await?;
+    app.metrics.http_event_streams.inc();
+    let mut watch = Watch {
+        app: Arc::clone(app),
+        edges: Arc::clone(edges),
+        last_look: edges.last_look(),
+        tickets,
+        seen: None,
+        _place: place,
+    };
+    let first = watch.outdated(Instant::now()).await?;
+    let rest = stream::unfold(watch, |mut watch| async move {
+        let stopping = watch.edges.stopping.clone();
+        let lines = stopping.run_until_cancelled(watch.next()).await??;
+        Some((lines, watch))
+    });
+    let lines = stream::iter([first]).chain(rest).map(|lines| {
+        Ok::<_, Infallible>(match lines.is_empty() {
+            true => "\n".to_owned(),
+            false => lines,
+        })
+    });
+    let mut response = Response::new(Body::from_stream(lines));
+    for (name, value) in [
+        (header::CONTENT_TYPE, "text/plain"),
+        // Or an nginx before this node would keep the lines.
+        (header::HeaderName::from_static("x-accel-buffering"), "no"),
+    ] {
+        let value = HeaderValue::from_static(value);
+        response.headers_mut().insert(name, value);
+    }
+    Ok(response)
+}
+
+/// What is no ticket is a wrong one.
+async fn tickets_in(app: &App, body: Body) -> Result<Vec<(ImageId, Hash)>, ApiError> {
+    let malformed = || {
+        ApiError::bad_request(format!(
+            "The body must be {{\"tickets\": {{ID: TICKET}}}}, with {MOST_TICKETS} images at most."
+        ))
+    };
+    let body = timeout(app.config.limits.json_timeout, to_bytes(body, BODY_BYTES)).await;
+    let body = body.map_err(|_| closing(ApiError::new(StatusCode::REQUEST_TIMEOUT, "")))?;
+    let body = body.map_err(|_| closing(malformed()))?;
+    let Subscription { tickets } = serde_json::from_slice(&body).map_err(|_| malformed())?;
+    if tickets.len() > MOST_TICKETS {
+        return Err(malformed());
+    }
+    let parsed = tickets.iter().map(|(id, ticket)| {
+        let ticket = Hash::from_hex(ticket).unwrap_or(Hash::from_bytes([0; 32]));
+        Ok((id.parse().map_err(|_| malformed())?, ticket))
+    });
+    parsed.collect()
+}
+
+/// One stream.
+struct Watch {
+    app: Arc<App>,
+    edges: Arc<Edges>,
+    last_look: Arc<LastLook>,
+    /// Those that were current at the moment that was seen last.
+    tickets: Vec<(ImageId, Hash)>,
+    seen: Option<(u64, Hash)>,
+    _place: OwnedSemaphorePermit,
+}
+
+impl Watch {
+    /// The next lines, or none for a heartbeat; `None`: the end.
+    async fn next(&mut self) -> Option<String> {
+        let silent_since = Instant::now();
+        while !self.tickets.is_empty() {
+            let since = Instant::now();
+            sleep(self.edges.config.interval).await;
+            let lines = self.outdated(since).await.ok()?;
+            if !lines.is_empty() || silent_since.elapsed() >= HEARTBEAT {
+                return Some(lines);
+            }
+        }
+        None
+    }
+
+    /// Drops the tickets that a look which began after `since` finds outdated, and gives a line for each.
+    async fn outdated(&mut self, since: Instant) -> Result<String, ApiError> {
+        let patience = self.edges.config.patience;
+        let late = |_| ApiError::unavailable("This node cannot be sure what has changed.");
+        timeout(patience, self.look(since)).await.map_err(late)?
+    }
+
+    async fn look(&mut self, since: Instant) -> Result<String, ApiError> {
+        let mut last = Arc::clone(&self.last_look).lock_owned().await;
+        let mut look = match last.take().filter(|look| look.began > since) {
+            Some(look) => look,
+            None => Look::take(&self.app).await?,
+        };
+        let moment = Some(look.issuer.moment());
+        if std::mem::replace(&mut self.seen, moment) == moment {
+            *last = Some(look);
+            return Ok(String::new());
+        }
+        let mut tickets = std::mem::take(&mut self.tickets);
+        let sorted = images::blocking(move || {
+            let old = tickets.extract_if(.., |(id, ticket)| !look.is_current(*id, *ticket));
+            let lines: String = old.map(|(id, _)| format!("{id}\n")).collect();
+            *last = Some(look);
+            (tickets, lines)
+        });
+        let lines;
+        (self.tickets, lines) = sorted.await?;
+        Ok(lines)
+    }
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        self.app.metrics.http_event_streams.dec();
+    }
+}

@@ -1,0 +1,65 @@
+//! Which chunks of an image its first minutes read: the last few boots, and what they come to.
+
+use std::collections::{HashMap, HashSet};
+
+use serde::{Deserialize, Serialize};
+
+/// Who reads more chunks than this copies the image.
+pub(crate) const MOST_CHUNKS: usize = 1024;
+
+/// Boots that are kept.
+const BOOTS: usize = 4;
+
+/// The last boots of an image, oldest first; each has the indexes of its chunks in the order of their first reads.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct BootSet {
+    pub(crate) boots: Vec<Vec<u32>>,
+}
+
+impl BootSet {
+    /// Adds a boot of an image of `count` chunks, and says whether it is one.
+    pub(crate) fn add(&mut self, mut boot: Vec<u32>, count: u32) -> bool {
+        let mut seen = HashSet::new();
+        boot.retain(|index| seen.insert(*index));
+        let is_boot =
+            (1..=MOST_CHUNKS).contains(&boot.len()) && boot.iter().all(|index| *index < count);
+        if is_boot {
+            self.boots.push(boot);
+            self.boots.drain(..self.boots.len().saturating_sub(BOOTS));
+        }
+        is_boot
+    }
+
+    /// The chunks that at least half of the boots have read, the earliest first.
+    pub(crate) fn chunks(&self) -> Vec<u32> {
+        let mut reads = HashMap::new();
+        for (place, index) in self.boots.iter().flat_map(|boot| boot.iter().enumerate()) {
+            let (count, earliest) = reads.entry(*index).or_insert((0, place));
+            *count += 1;
+            *earliest = place.min(*earliest);
+        }
+        reads.retain(|_, (count, _)| *count * 2 >= self.boots.len());
+        let mut chunks: Vec<_> = reads.into_iter().collect();
+        chunks.sort_unstable_by_key(|(index, (_, earliest))| (*earliest, *index));
+        chunks.into_iter().map(|(index, _)| index).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_most_of_the_last_boots_read_is_the_set_in_their_order() {
+        let mut set = BootSet::default();
+        assert!(set.add(vec![7, 7, 8], 10));
+        assert_eq!(set.chunks(), [7, 8]);
+        for boot in [[0, 5, 2], [0, 5, 9], [0, 2, 5], [0, 5, 3]] {
+            set.add(boot.into(), 10);
+        }
+        assert_eq!(set.chunks(), [0, 2, 5]);
+        for none in [vec![], vec![2000], (0..1025).collect()] {
+            assert!(!set.add(none, 2000));
+        }
+    }
+}

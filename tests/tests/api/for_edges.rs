@@ -1,0 +1,273 @@
+//! What a node offers to edges: chunks, boot sets, and word of changes by tickets.
+
+use std::time::Duration;
+
+use glimpse_tests::{Answer, Client, Node, Persona, Setup, eventually, random_bytes};
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use crate::cluster;
+
+const MIB: usize = 1 << 20;
+const EVENTS: &str = "/v2/glimpse/v1/events";
+
+fn path(id: &str, rest: &str) -> String {
+    format!("/v2/images/{id}/glimpse/v1/{rest}")
+}
+
+/// Index, coding and bytes of each frame.
+fn frames(mut body: &[u8]) -> Vec<(u32, u8, &[u8])> {
+    let number = |bytes: &[u8]| u32::from_le_bytes(bytes.try_into().unwrap());
+    let mut all = Vec::new();
+    while !body.is_empty() {
+        let (bytes, rest) = body[9..].split_at(number(&body[5..9]) as usize);
+        all.push((number(&body[..4]), body[4], bytes));
+        body = rest;
+    }
+    all
+}
+
+async fn report(client: &Client, id: &str, chunks: Value) -> Answer {
+    let boot = json!({"chunks": chunks});
+    client.post(&path(id, "bootset"), boot).await
+}
+
+async fn with_ticket(client: &Client, id: &str) -> Answer {
+    let asking = client.with("glimpse-ticket", "?1");
+    asking.range(id, "bytes=0-0").await
+}
+
+async fn ticket(client: &Client, id: &str) -> String {
+    let answer = with_ticket(client, id).await.expect(206);
+    answer.header("glimpse-ticket").unwrap().to_owned()
+}
+
+/// A stream of events, of a caller without an identity.
+struct Events(reqwest::Response);
+
+impl Events {
+    /// Of tickets that must be current.
+    async fn of(node: &Node, tickets: Value) -> Self {
+        let call = node.client().call("POST", EVENTS);
+        let mut stream = call.json(&json!({"tickets": tickets})).open().await;
+        assert_eq!(stream.status(), 200);
+        assert_eq!(stream.chunk().await.unwrap().unwrap(), "\n");
+        Self(stream)
+    }
+
+    /// The next lines but for empty ones; `None`: the end.
+    async fn next(&mut self) -> Option<String> {
+        let lines = async {
+            loop {
+                let piece = self.0.chunk().await.unwrap()?;
+                if !piece.trim_ascii().is_empty() {
+                    return String::from_utf8(piece.trim_ascii().into()).ok();
+                }
+            }
+        };
+        let lines = tokio::time::timeout(Duration::from_secs(30), lines);
+        lines.await.expect("an event or the end")
+    }
+}
+
+#[tokio::test]
+async fn chunks_come_in_the_order_asked_and_compressed_where_that_pays() {
+    let node = Node::start().await;
+    let client = node.client();
+    let (noise, tail) = (random_bytes(2 * MIB, 1), random_bytes(77, 2));
+    let text = "an image".repeat(MIB / 8);
+    let data = [&noise[..], &vec![0; MIB], text.as_bytes(), &tail].concat();
+    let id = client.active(json!({}), data).await;
+    for _cold_and_warm in 0..2 {
+        let answer = client.get(&path(&id, "chunks?at=1,4,0,1,2,3")).await;
+        let body = answer.expect(200).body;
+        let got = frames(&body);
+        let (first, second) = noise.split_at(MIB);
+        let plain = [(1, 0, second), (4, 0, &tail), (0, 0, first), (1, 0, second)];
+        assert!(got[..4] == plain && got.len() == 6);
+        assert_eq!(got[4], (2, 2, &[][..]));
+        assert!(matches!(got[5], (3, 1, bytes) if bytes.len() < 1000));
+    }
+    let many = format!("chunks?at={}0", "0,".repeat(64));
+    for bad in ["chunks", "chunks?at=", "chunks?at=5", "chunks?at=x", &many] {
+        client.get(&path(&id, bad)).await.expect(400);
+    }
+    let empty = client.created(json!({})).await;
+    client.get(&path(&empty, "chunks?at=0")).await.expect(204);
+}
+
+#[tokio::test]
+async fn who_may_not_download_an_image_gets_nothing_of_it_by_any_route() {
+    let node = Setup::trusted().start().await;
+    let [owner, stranger] = ["a", "b"].map(|project| node.client_of(&Persona::member(project)));
+    let private = owner.active(json!({}), "secret").await;
+    let open = json!({"visibility": "community"});
+    let withheld = owner.active(open, "secret").await;
+    let admin = node.client_of(&Persona::admin());
+    admin.act(&withheld, "deactivate").await.expect(204);
+    for (client, id, status) in [
+        (&stranger, &private, 404),
+        (&stranger, &withheld, 403),
+        (&node.client(), &private, 401),
+    ] {
+        for rest in ["manifest", "chunks?at=0", "chunks?at=7", "bootset"] {
+            client.get(&path(id, rest)).await.expect(status);
+        }
+        report(client, id, json!([0])).await.expect(status);
+        let refused = with_ticket(client, id).await.expect(status);
+        assert_eq!(refused.header("glimpse-ticket"), None);
+    }
+}
+
+#[tokio::test]
+async fn switched_off_there_is_none_of_it() {
+    let node = Setup::new().set("api.chunks", false).start().await;
+    let client = node.client();
+    let id = client.active(json!({}), "data").await;
+    for rest in ["manifest", "chunks?at=0", "bootset", "delta"] {
+        client.get(&path(&id, rest)).await.expect(404);
+    }
+    let none = json!({"tickets": {}});
+    client.post(EVENTS, none).await.expect(404);
+    let answer = with_ticket(&client, &id).await.expect(206);
+    assert_eq!(answer.header("glimpse-ticket"), None);
+    let description = client.get("/openapi.json").await.expect(200).text();
+    assert!(!description.contains("{id}/glimpse/v1"));
+}
+
+#[tokio::test]
+async fn boots_are_kept_with_a_share_for_each_project() {
+    let setup = Setup::trusted().set("auth.allow_anonymous", true);
+    let mut node = setup.start().await;
+    let admin = node.client_of(&Persona::admin());
+    let public = json!({"visibility": "public"});
+    let id = admin.active(public, vec![0; 8 * MIB]).await;
+    report(&admin, &id, json!([7, 7, 0])).await.expect(200);
+    let loud = node.client_of(&Persona::member("loud"));
+    for index in 1..7 {
+        report(&loud, &id, json!([index])).await.expect(200);
+    }
+    for bad in [json!([]), json!([8]), json!([-1]), json!("0")] {
+        report(&loud, &id, bad).await.expect(400);
+    }
+    report(&node.client(), &id, json!([0])).await.expect(403);
+    node.stop().await;
+    node.restart().await;
+    let admin = node.client_of(&Persona::admin());
+    let shown = admin.get(&path(&id, "bootset")).await.expect(200).json();
+    assert_eq!(shown, json!({"boots": [[7, 0], [4], [5], [6]]}));
+    let empty = admin.created(json!({})).await;
+    report(&admin, &empty, json!([0])).await.expect(409);
+}
+
+#[tokio::test]
+async fn whatever_may_end_a_right_is_told_of_that_image_alone() {
+    let setup = Setup::trusted().set("api.events.patience", "30s");
+    let policy = setup.folder().join("policy.yaml");
+    std::fs::write(&policy, "{}").unwrap();
+    let setup = setup.set("auth.policy_file", policy.to_str().unwrap());
+    let node = setup.set("auth.reread_interval", "50ms").start().await;
+    let admin = node.client_of(&Persona::admin());
+    let (mut ids, mut tickets) = (Vec::new(), json!({}));
+    for _ in 0..7 {
+        let shared = json!({"visibility": "shared", "licence": "free"});
+        let id = admin.active(shared, "data").await;
+        admin.share(&id, "guest").await.expect(200);
+        tickets[&id] = ticket(&admin, &id).await.into();
+        ids.push(id);
+    }
+    let mut events = Events::of(&node, tickets).await;
+    for (change, id) in ids.iter().enumerate().take(6) {
+        let done = match change {
+            0 => admin.remove(id).await,
+            1 => admin.act(id, "deactivate").await,
+            2 => admin.replace(id, "visibility", json!("private")).await,
+            3 => admin.replace(id, "owner", json!("other")).await,
+            4 => admin.replace(id, "licence", json!("paid")).await,
+            _ => {
+                admin
+                    .delete(&format!("/v2/images/{id}/members/guest"))
+                    .await
+            }
+        };
+        assert!(done.status < 300, "{done:?}");
+        assert_eq!(events.next().await.as_ref(), Some(id), "{change}");
+    }
+    std::fs::write(&policy, "download_image: role:admin\n").unwrap();
+    assert_eq!(events.next().await.as_ref(), ids.last());
+    assert_eq!(events.next().await, None);
+}
+
+#[tokio::test]
+async fn without_its_ticket_nothing_is_learned_of_an_image_and_no_stream_is_held() {
+    let (node, twin) = tokio::join!(Node::start(), Node::start());
+    let (client, absent) = (node.client(), Uuid::new_v4().to_string());
+    let id = client.active(json!({}), "data").await;
+    twin.client().active(json!({"id": id}), "data").await;
+    let other = client.active(json!({}), "data").await;
+    let plain = client.download(&id).await.expect(200);
+    assert_eq!(plain.header("glimpse-ticket"), None);
+    let (foreign, others) = (
+        ticket(&twin.client(), &id).await,
+        ticket(&client, &other).await,
+    );
+    for wrong in [&foreign, &others, &"0".repeat(64), &String::new()] {
+        for id in [&id, &absent] {
+            let answer = client.post(EVENTS, json!({"tickets": {id: wrong}})).await;
+            assert_eq!(answer.expect(200).text(), format!("{id}\n"));
+        }
+    }
+    let many = (0..1025).map(|_| (Uuid::new_v4().to_string(), others.clone()));
+    for bad in [Value::from_iter(many), json!({"x\n": ""}), json!([])] {
+        let answer = client.post(EVENTS, json!({"tickets": bad})).await;
+        answer.expect(400);
+    }
+}
+
+#[tokio::test]
+async fn streams_are_bounded_and_do_not_keep_a_node_from_stopping() {
+    let mut node = Setup::new()
+        .set("api.events.max_streams", 1)
+        .set("api.events.patience", "30s")
+        .set("limits.drain_timeout", "10m")
+        .start()
+        .await;
+    let client = node.client();
+    let id = client.active(json!({}), "data").await;
+    let tickets = json!({&id: ticket(&client, &id).await});
+    let first = Events::of(&node, tickets.clone()).await;
+    assert_eq!(node.metric("http_event_streams").await, 1.0);
+    let none = json!({"tickets": {}});
+    client.post(EVENTS, none).await.expect(503);
+    drop(first);
+    eventually("the place of a client that has left", async || {
+        (node.metric("http_event_streams").await == 0.0).then_some(())
+    })
+    .await;
+    let mut second = Events::of(&node, tickets).await;
+    assert!(node.stop().await.success());
+    assert_eq!(second.next().await, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn any_node_of_a_cluster_serves_tickets_and_boots_until_it_is_alone() {
+    let (_shared, mut nodes) = cluster::start(3).await;
+    let (one, two) = (nodes[0].client(), nodes[1].client());
+    let (gone, kept) = (
+        one.active(json!({}), "a").await,
+        one.active(json!({}), "b").await,
+    );
+    eventually("all nodes have said that they know notes", async || {
+        (report(&one, &kept, json!([0])).await.status == 200).then_some(())
+    })
+    .await;
+    let shown = two.get(&path(&kept, "bootset")).await.expect(200);
+    assert_eq!(shown.json(), json!({"boots": [[0]]}));
+    let tickets = json!({&gone: ticket(&one, &gone).await, &kept: ticket(&two, &kept).await});
+    let mut events = Events::of(&nodes[2], tickets).await;
+    one.remove(&gone).await.expect(204);
+    assert_eq!(events.next().await, Some(gone));
+    nodes[0].kill();
+    nodes[1].kill();
+    assert_eq!(events.next().await, None);
+}
