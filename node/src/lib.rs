@@ -14,6 +14,7 @@ pub mod cluster;
 pub mod config;
 pub mod data;
 pub mod data_dir;
+mod edge;
 pub mod format;
 pub mod http;
 pub mod jobs;

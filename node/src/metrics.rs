@@ -5,6 +5,7 @@
 //! process) is copied in by [`Metrics::observe`] when somebody asks. `ops/METRICS.md` is
 //! [`Metrics::document`], asserted by a test.
 
+mod observed;
 mod stores;
 mod workers;
 
@@ -20,7 +21,6 @@ use prometheus_client::{
     metrics::{MetricType, counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
     registry::{Metric, Registry},
 };
-use rustix::time::{ClockId, clock_gettime};
 
 use self::{
     stores::{CallLabels, StoreLabel},
@@ -440,6 +440,24 @@ metrics! {
         "Slots of the memory tier in use";
     cache_memory_slots: Gauge = "cache_memory_slots",
         "Slots of the memory tier in all";
+
+    edge_offline: Gauge = "edge_offline", "1 while no address of the upstream is there";
+    edge_link: Counter = "edge_link_bytes_total", "Bytes of answers that came from the upstream";
+    edge_served: Counter = "edge_served_bytes_total",
+        "Bytes of image data that this edge served itself";
+    edge_hit: Counter = "edge_hit_bytes_total", "Those of them that were held when they were asked for";
+    edge_from_site: Counter = "edge_from_site_bytes_total",
+        "Bytes of chunks that came from other edges of the site";
+    edge_to_site: Counter = "edge_to_site_bytes_total", "Bytes of chunks that went to them";
+    edge_rights: Gauge = "edge_rights", "Pairs of caller and image that are remembered";
+    edge_right_bound: Gauge = "edge_right_bound_seconds",
+        "How long a right can outlast its revocation now: edge.right_ttl, or edge.offline_grace while cut off";
+    edge_right_questions: Counter = "edge_right_questions_total",
+        "Times that the upstream was asked whether a caller may download an image";
+    edge_invalidations: Counter = "edge_invalidations_total",
+        "Changes of images that a Glimpse upstream has told of";
+    edge_mismatches: Counter = "edge_mismatches_total",
+        "Images that were thrown away because their data was not that of their hash";
 }
 
 /// Why an upload or a download is refused; every reason is shown from the start, as 0.
@@ -534,32 +552,14 @@ impl Metrics {
 
     /// Copies what the other parts know of themselves.
     pub fn observe(&self, app: &App) {
-        let cache = app.cache.stats();
         let data = &app.data.counters;
         let now = app.registry.clock();
         let unsaved = app.data.cached.unsaved_since().unwrap_or(now);
         let seconds = now.0.saturating_sub(unsaved.0) / 1_000_000;
         self.cache_unsaved_reads_age.set(seconds.cast_signed());
         for (counter, value) in [
-            (&self.cache_hits, cache.hits),
-            (&self.cache_misses, cache.misses),
-            (&self.cache_shared_fills, cache.shared_fills),
-            (&self.cache_fill, cache.fill_bytes),
             (&self.cache_from_nodes, data.bytes_from_nodes.get()),
             (&self.cache_to_nodes, data.bytes_to_nodes.get()),
-            (&self.cache_checks, cache.checks),
-            (&self.cache_audits, cache.audits),
-            (&self.cache_corrupt_slots, cache.corrupt_slots),
-            (&self.cache_stale_slots, cache.stale_slots),
-            (&self.cache_corrupt_sources, cache.corrupt_sources),
-            (&self.cache_failed_sources, cache.failed_sources),
-            (&self.cache_unpooled, cache.unpooled),
-            (&self.cache_unwritten, cache.unwritten),
-            (&self.cache_failed_writes, cache.failed_writes),
-            (&self.cache_refused_unpooled, cache.refused_unpooled),
-            (&self.cache_refused_growth, cache.refused_growth),
-            (&self.cache_busy_slots, cache.busy_slots),
-            (&self.cache_evictions, cache.evictions),
             (&self.upload_finished, data.uploads_finished.get()),
             (&self.upload_failed, data.uploads_failed.get()),
             (&self.upload_bytes, data.upload_bytes.get()),
@@ -598,7 +598,6 @@ impl Metrics {
         drop(view);
         let kinds = [TaskKind::Import, TaskKind::LocationImport];
         let running: usize = kinds.map(|kind| app.data.jobs.running(kind)).iter().sum();
-        let process = Process::read();
         for (gauge, value) in [
             (&self.http_held, app.memory.held()),
             (
@@ -611,12 +610,6 @@ impl Metrics {
                 &self.download_transfers,
                 app.download_slots.running() as u64,
             ),
-            (&self.cache_used_slots, cache.used_slots),
-            (&self.cache_slots, cache.slots),
-            (&self.cache_aside_slots, cache.aside_slots),
-            (&self.cache_behind, cache.behind),
-            (&self.cache_used_memory_slots, cache.used_memory_slots),
-            (&self.cache_memory_slots, cache.memory_slots),
             (&self.task_running, running as u64),
             (&self.task_oldest, oldest.as_secs()),
             (&self.registry_term, status.term),
@@ -638,18 +631,11 @@ impl Metrics {
             ),
             (&self.registry_images, images),
             (&self.reaper_pending_deletes, pending),
-            (&self.process_resident, process.resident),
-            (&self.process_anonymous, process.anonymous),
-            (&self.process_open_files, process.open_files),
-            (&self.process_lateness, millis(app.overload.lateness())),
         ] {
             gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
         }
-        let cpu = clock_gettime(ClockId::ProcessCPUTime);
-        let cpu = cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9;
-        self.process_cpu
-            .inner()
-            .store(cpu.to_bits(), Ordering::Relaxed);
+        self.observe_cache(&app.cache);
+        self.observe_process(&app.overload);
         self.observe_stores(&app.stores);
         let version = env!("CARGO_PKG_VERSION");
         let label = BuildLabel {
@@ -717,32 +703,6 @@ fn status_class(status: http::StatusCode) -> &'static str {
         3 => "3xx",
         4 => "4xx",
         _ => "5xx",
-    }
-}
-
-/// What Linux says of this process; zeros where it says nothing.
-#[derive(Default)]
-struct Process {
-    resident: u64,
-    anonymous: u64,
-    open_files: u64,
-}
-
-impl Process {
-    fn read() -> Self {
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let bytes = |name: &str| {
-            let kib = status
-                .lines()
-                .find_map(|line| line.strip_prefix(name))
-                .and_then(|rest| rest.trim().trim_end_matches(" kB").parse::<u64>().ok());
-            kib.unwrap_or(0) << 10
-        };
-        Self {
-            resident: bytes("VmRSS:"),
-            anonymous: bytes("RssAnon:"),
-            open_files: std::fs::read_dir("/proc/self/fd").map_or(0, |fds| fds.count() as u64),
-        }
     }
 }
 

@@ -75,6 +75,9 @@ pub enum StartError {
     /// What is to ask the servers that the policy names.
     #[error("{0}")]
     Remote(String),
+    /// What an edge reaches others with.
+    #[error("{0}")]
+    Edge(String),
     /// Staging.
     #[error("import.staging_dir: {0}")]
     Staging(String),
@@ -249,7 +252,7 @@ impl Node {
             )
         });
         tokio::spawn(clock::watch(app.registry.clone(), stopping.clone()));
-        tokio::spawn(overload::watch(Arc::clone(&app), stopping.clone()));
+        tokio::spawn(watch_load(Arc::clone(&app), stopping.clone()));
         if let Some(certificate) = app.certificate.clone() {
             let interval = app.config.api.tls.reload_interval;
             tokio::spawn(certificate.watch(interval, stopping.clone()));
@@ -410,6 +413,12 @@ impl Node {
     }
 }
 
+async fn watch_load(app: Arc<App>, stopping: CancellationToken) {
+    let transfers = || app.upload_slots.running() + app.download_slots.running();
+    let now = || (app.config.limits.max_lateness, transfers());
+    overload::watch(&app.overload, now, stopping).await;
+}
+
 /// Ends the registry of a node that stops once it has heard no leader for two elections, or for longer while an upload
 /// might still finish. Requests and workers would wait for one until their time is over, each in its turn.
 async fn end_leaderless(app: Arc<App>) {
@@ -445,7 +454,7 @@ fn note(result: &mut Result<(), RunError>, part: &'static str, cause: impl std::
     }
 }
 
-fn bind(
+pub(crate) fn bind(
     key: &'static str,
     listen: &str,
     settings: Settings,
@@ -573,14 +582,14 @@ fn timed<T>(part: &'static str, work: impl FnOnce() -> T) -> T {
 }
 
 /// Compiles the policy: the defaults with the rules of the files over them.
-fn build_policy(config: &Config, metrics: &Metrics) -> Result<Policy, StartError> {
+pub(crate) fn build_policy(config: &Config, metrics: &Metrics) -> Result<Policy, StartError> {
     let failures = metrics.policy_remote_failures.clone();
     let remote = Remote::new(&config.auth.remote, failures).map_err(StartError::Remote)?;
     let policy = Policy::load(Sources::of(&config.auth)).map_err(StartError::Policy)?;
     Ok(policy.asking(remote))
 }
 
-fn cache_config(config: &Config, data_dir: &DataDir) -> glimpse_cache::Config {
+pub(crate) fn cache_config(config: &Config, data_dir: &DataDir) -> glimpse_cache::Config {
     glimpse_cache::Config {
         dir: data_dir.cache(),
         memory: config.cache.memory,
@@ -682,6 +691,14 @@ pub async fn serve(
             }
         }
     });
+    let told = async {
+        let _ = told.await;
+    };
+    if config.edge.is_on() {
+        let edge = crate::edge::Running::start(config).await;
+        let edge = edge.inspect_err(|cause| tracing::error!(%cause, "the edge does not start"))?;
+        return Ok(edge.run(told).await?);
+    }
     let node = Node::start(config)
         .await
         .inspect_err(|cause| tracing::error!(%cause, "the node does not start"))?;
@@ -693,10 +710,7 @@ pub async fn serve(
             drop(tokio::task::spawn_blocking(move || reload::reload(&app)).await);
         }
     });
-    let ended = node.run(async {
-        let _ = told.await;
-    });
-    let ended = ended.await;
+    let ended = node.run(told).await;
     hangups.abort();
     ended?;
     Ok(())

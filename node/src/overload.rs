@@ -3,16 +3,13 @@
 //! and not all too late. It also tells how busy clients keep the node, so that workers give way long before that.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
     time::{Duration, Instant},
 };
 
 use tokio_util::sync::CancellationToken;
 
-use crate::{app::App, serve::Sparse};
+use crate::serve::Sparse;
 
 /// How often it looks.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -132,9 +129,14 @@ impl Overload {
     }
 }
 
-/// Looks until `stopping`; what runs on after that is not refused.
-pub(crate) async fn watch(app: Arc<App>, stopping: CancellationToken) {
-    let (overload, mut said) = (&app.overload, Sparse::new(SAY_EVERY));
+/// Looks until `stopping`; what runs on after that is not refused. `now` gives `limits.max_lateness` and the transfers
+/// that run.
+pub(crate) async fn watch(
+    overload: &Overload,
+    now: impl Fn() -> (Duration, usize),
+    stopping: CancellationToken,
+) {
+    let mut said = Sparse::new(SAY_EVERY);
     let mut last = (Instant::now(), worked());
     loop {
         let (then, before) = std::mem::replace(&mut last, (Instant::now(), worked()));
@@ -143,9 +145,9 @@ pub(crate) async fn watch(app: Arc<App>, stopping: CancellationToken) {
                 .saturating_sub(before)
                 .div_duration_f64(then.elapsed().max(LOOK_EVERY)),
         );
-        let most = app.config.limits.max_lateness;
+        let (most, transfers) = now();
         let due = overload.begin + overload.look(overload.begin.elapsed(), most);
-        overload.count_clients(app.upload_slots.running() + app.download_slots.running());
+        overload.count_clients(transfers);
         if overload.refuses(most)
             && let Some(count) = said.say(Instant::now())
         {

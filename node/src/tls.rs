@@ -162,6 +162,16 @@ impl Certificate {
         })
     }
 
+    /// One that is never read again.
+    pub(crate) fn fixed(config: Arc<ServerConfig>) -> Self {
+        let seen = blake3::hash(b"");
+        Self {
+            cert: PathBuf::new(),
+            key: PathBuf::new(),
+            now: Mutex::new(Now { config, seen }),
+        }
+    }
+
     /// What a new connection is to be accepted with.
     pub(crate) fn config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.now.lock().config)

@@ -25,22 +25,22 @@ use crate::{
 const SMALL: u64 = 64 << 10;
 
 /// A request under way; its line is written when this is dropped.
-pub(super) struct Line {
+pub(crate) struct Line {
     log: &'static AccessLog,
     /// Of the request.
-    pub(super) id: HeaderValue,
+    pub(crate) id: HeaderValue,
     method: Method,
     started: Instant,
     /// The route's template.
-    pub(super) route: &'static str,
+    pub(crate) route: &'static str,
     /// Who is at the other end; none in tests.
-    pub(super) client: Option<Client>,
+    pub(crate) client: Option<Client>,
     /// Once it is known.
-    pub(super) caller: Option<Arc<Caller>>,
+    pub(crate) caller: Option<Arc<Caller>>,
     /// In the path.
-    pub(super) image: Option<ImageId>,
+    pub(crate) image: Option<ImageId>,
     /// Of a download.
-    pub(super) chunks: Option<Arc<ChunkUse>>,
+    pub(crate) chunks: Option<Arc<ChunkUse>>,
     status: u16,
     bytes: u64,
     /// None: the answer has not come to its end.
@@ -48,7 +48,7 @@ pub(super) struct Line {
 }
 
 impl Line {
-    pub(super) fn new(log: &'static AccessLog, method: Method, id: HeaderValue) -> Self {
+    pub(crate) fn new(log: &'static AccessLog, method: Method, id: HeaderValue) -> Self {
         Self {
             log,
             id,
@@ -66,12 +66,12 @@ impl Line {
     }
 
     /// Since the request's head was read.
-    pub(super) fn elapsed(&self) -> Duration {
+    pub(crate) fn elapsed(&self) -> Duration {
         self.started.elapsed()
     }
 
     /// Follows the answer to the end of its body.
-    pub(super) fn answered(mut self, response: Response) -> Response {
+    pub(crate) fn answered(mut self, response: Response) -> Response {
         self.status = response.status().as_u16();
         let bodiless = self.method == Method::HEAD
             || matches!(

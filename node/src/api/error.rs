@@ -169,6 +169,33 @@ impl ApiError {
     }
 }
 
+impl From<crate::edge::Failure> for ApiError {
+    fn from(failure: crate::edge::Failure) -> Self {
+        use crate::edge::Failure;
+        let message = failure.to_string();
+        match failure {
+            Failure::CutOff | Failure::Busy => Self::unavailable(message),
+            Failure::Silent => Self::new(StatusCode::GATEWAY_TIMEOUT, message),
+            Failure::Refused(status) if status.is_client_error() => Self::new(status, message),
+            Failure::Refused(StatusCode::NO_CONTENT) => Self::conflict("the image has no data"),
+            Failure::Unfit(_) => Self::conflict(message),
+            Failure::Mismatch(pause) => Self {
+                retry_after: Some(u32::try_from(pause.as_secs() + 1).unwrap_or(u32::MAX)),
+                ..Self::new(StatusCode::BAD_GATEWAY, message)
+            },
+            // Its cause may name addresses behind the edge.
+            Failure::Unreachable(_) => Self {
+                cause: message,
+                ..Self::new(
+                    StatusCode::BAD_GATEWAY,
+                    "the connection to the upstream has failed",
+                )
+            },
+            Failure::Refused(_) | Failure::Wrong(_) => Self::new(StatusCode::BAD_GATEWAY, message),
+        }
+    }
+}
+
 impl From<RegistryError> for ApiError {
     fn from(error: RegistryError) -> Self {
         match error {

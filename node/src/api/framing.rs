@@ -8,7 +8,7 @@ use http::{HeaderValue, Request, Version, header};
 use crate::api::error::ApiError;
 
 /// 400, and the end of the connection, where the head is ambiguous.
-pub(super) fn check<B>(request: &Request<B>) -> Result<(), ApiError> {
+pub(crate) fn check<B>(request: &Request<B>) -> Result<(), ApiError> {
     let headers = request.headers();
     let mut hosts = headers.get_all(header::HOST).iter();
     let host = hosts.next();

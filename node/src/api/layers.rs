@@ -33,7 +33,7 @@ use crate::{
     telemetry::{self, AccessLog},
 };
 
-const REQUEST_ID: HeaderName = HeaderName::from_static("x-openstack-request-id");
+pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-openstack-request-id");
 
 /// The whole Image API of a node.
 pub struct Api {
@@ -367,7 +367,7 @@ async fn answer(
 }
 
 /// The client's request id, with `req-` before it, or a new one where it sends none.
-fn adopted(sent: Option<&HeaderValue>, limit: usize) -> Result<HeaderValue, ApiError> {
+pub(crate) fn adopted(sent: Option<&HeaderValue>, limit: usize) -> Result<HeaderValue, ApiError> {
     let text = sent.and_then(|value| value.to_str().ok());
     let Some(text) = text.filter(|text| !text.trim().is_empty()) else {
         return Ok(generated());

@@ -3,7 +3,7 @@
 //! `layers` takes a request in, `router` says which resource it asks for, the resource's file
 //! answers or fails with an [`error::ApiError`], and `layers` renders, names and logs the answer.
 
-mod access;
+pub(crate) mod access;
 mod actions;
 pub(crate) mod attribute;
 mod authorize;
@@ -16,14 +16,14 @@ mod cors;
 pub mod create_rate;
 mod deleted;
 pub mod error;
-mod framing;
+pub(crate) mod framing;
 pub(crate) mod healthcheck;
 pub(crate) mod image_data;
 mod image_view;
 mod images;
 mod import;
 mod info;
-mod layers;
+pub(crate) mod layers;
 pub(crate) mod list_query;
 mod locations;
 mod members;

@@ -15,6 +15,7 @@ use crate::{
     policy::{Policy, Target},
 };
 use keystone::Tokens;
+pub(crate) use trusted_headers::NAMES as IDENTITY_HEADERS;
 
 /// The caller of one request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

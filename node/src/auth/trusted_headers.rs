@@ -11,7 +11,7 @@ use super::{Context, Unauthorized};
 use crate::policy::Policy;
 
 /// The headers that are read.
-const NAMES: [&str; 11] = [
+pub(crate) const NAMES: [&str; 11] = [
     "x-identity-status",
     "x-service-identity-status",
     "x-user-id",

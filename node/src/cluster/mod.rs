@@ -18,13 +18,13 @@ mod joining;
 mod listening;
 mod members;
 pub(crate) mod messages;
-mod owners;
+pub(crate) mod owners;
 mod plan;
 mod sending;
 mod snapshots;
 mod sole_data;
 pub(crate) mod steward;
-mod tls;
+pub(crate) mod tls;
 mod wire;
 
 use std::{

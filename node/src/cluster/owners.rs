@@ -20,7 +20,7 @@ use super::{
 };
 
 /// What a node draws for a thing, which is named by a hash or by chance. Nodes of all versions must draw alike.
-fn draw(thing: &[u8], node: u64) -> u64 {
+pub(crate) fn draw(thing: &[u8], node: u64) -> u64 {
     let thing = thing
         .first_chunk()
         .map_or(0, |key| u64::from_le_bytes(*key));

@@ -22,9 +22,9 @@ const SOON: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// What both directions need.
 #[derive(Clone)]
-pub(super) struct Keys {
-    pub(super) server: Arc<ServerConfig>,
-    pub(super) client: Arc<ClientConfig>,
+pub(crate) struct Keys {
+    pub(crate) server: Arc<ServerConfig>,
+    pub(crate) client: Arc<ClientConfig>,
 }
 
 /// The files, and what was last made of them.
@@ -36,6 +36,12 @@ pub(super) struct Tls {
 /// Says whether the files can be used; there may be none.
 pub(crate) fn check(files: &ClusterTls) -> Result<(), TlsError> {
     Tls::open(files).map(drop)
+}
+
+/// Whether the certificate of these files is for that name.
+pub(crate) fn is_of(files: &ClusterTls, name: &str) -> bool {
+    let read = pair(&files.cert, &files.key);
+    read.is_ok_and(|(chain, _)| chain.first().is_some_and(|own| is_for(own, name)))
 }
 
 /// Why other nodes would not believe the certificate of the node of that name, now or soon, as far as its own files tell.
@@ -85,7 +91,8 @@ impl Tls {
     }
 }
 
-fn read(files: &ClusterTls) -> Result<Keys, TlsError> {
+/// What the files hold now.
+pub(crate) fn read(files: &ClusterTls) -> Result<Keys, TlsError> {
     let (chain, key) = pair(&files.cert, &files.key)?;
     let refused = |cause: rustls::Error| TlsError::Refused {
         cert: files.cert.clone(),

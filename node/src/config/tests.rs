@@ -258,7 +258,6 @@ fn values_of_a_wrong_type_are_refused_by_key() {
 #[test]
 fn what_is_not_built_yet_is_refused_by_name() {
     for (text, key) in [
-        ("[edge]\nupstream = \"http://a\"", "edge.upstream"),
         ("[registry]\ntype = \"sqlite\"", "registry.type"),
         ("[registry]\ntype = \"mysql\"", "registry.type"),
         ("[registry]\nurl = \"sqlite:///x\"", "registry.url"),

@@ -2,6 +2,7 @@
 
 mod bounds;
 mod cluster;
+mod edge;
 mod images;
 mod listeners;
 mod placement;
@@ -27,6 +28,7 @@ impl Config {
         self.check_pinned_sets(&mut found);
         self.check_unbuilt(&mut found);
         self.check_cluster(&mut found);
+        self.check_edge(&mut found);
         self.check_stores(&mut found);
         self.check_placement(&mut found);
         self.check_sites(&mut found);
@@ -95,14 +97,8 @@ impl Config {
     }
 
     fn check_unbuilt(&self, found: &mut Vec<Problem>) {
-        let asked = [
-            ("edge.upstream", !self.edge.upstream.is_empty()),
-            ("registry.url", !self.registry.url.is_empty()),
-        ];
-        for (key, asked) in asked {
-            if asked {
-                found.push(Problem::new(key, NOT_BUILT));
-            }
+        if !self.registry.url.is_empty() {
+            found.push(Problem::new("registry.url", NOT_BUILT));
         }
         match self.registry.kind.as_str() {
             "replicated" => {}

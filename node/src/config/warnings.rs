@@ -27,6 +27,7 @@ impl Config {
     pub fn warnings(&self) -> Vec<Problem> {
         let mut found = Vec::new();
         match self.auth.mode {
+            _ if self.edge.is_on() => found.extend(self.edge_warnings()),
             AuthMode::None => found.push(Problem::new(
                 "auth.mode",
                 format!(

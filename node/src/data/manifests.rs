@@ -149,7 +149,7 @@ fn check(known: Arc<Known>, reference: &ManifestRef) -> Result<Arc<Known>, Manif
 }
 
 /// The strong entity tag of image data, quotes included.
-fn etag(name: ManifestName) -> HeaderValue {
+pub(crate) fn etag(name: ManifestName) -> HeaderValue {
     let mut text = String::with_capacity(66);
     text.push('"');
     text.push_str(&hex::encode(name.0));

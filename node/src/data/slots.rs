@@ -58,6 +58,13 @@ impl Slots {
         Self::new(config.auth.mode, all, project)
     }
 
+    /// Those for downloads of an edge, which knows no projects: each caller counts as one.
+    pub fn for_edge(config: &Config) -> Arc<Self> {
+        let limits = &config.limits;
+        let each = limits.concurrent_downloads_per_project;
+        Self::new(AuthMode::Keystone, limits.concurrent_downloads, each)
+    }
+
     /// All of them free. Where every caller is of one project (`auth.mode = "none"`) a bound for
     /// each protects nobody, and does not count.
     fn new(mode: AuthMode, bound: usize, per_project: usize) -> Arc<Self> {

@@ -30,6 +30,11 @@ impl<V: Clone + Send + Sync + 'static> Flights<V> {
         }
     }
 
+    /// Whether the question of this key is on its way.
+    pub(crate) fn has(&self, key: &Key) -> bool {
+        self.open.lock().contains_key(key)
+    }
+
     /// The answer to the question of this key: of one that is on its way, or else of `ask`. What
     /// landed just before is in `known`.
     pub(crate) async fn answer<F>(

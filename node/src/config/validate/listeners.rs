@@ -16,7 +16,9 @@ impl Config {
             Ok(address)
                 if !address.ip().is_loopback()
                     && !self.auth.allow_insecure
-                    && self.auth.mode != AuthMode::Keystone =>
+                    && self.auth.mode != AuthMode::Keystone
+                    // There the upstream says who may do what.
+                    && !(self.auth.mode == AuthMode::None && self.edge.is_on()) =>
             {
                 let mode = self.auth.mode.as_str();
                 found.push(Problem::new(

@@ -1,0 +1,276 @@
+//! The images that an edge knows, and how it comes to know one.
+
+use std::{
+    collections::{HashMap, HashSet},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use glimpse_cache::{CHUNK_SIZE, ChunkRef, Manifest, ManifestName};
+use glimpse_registry::image::ImageId;
+use http::{HeaderMap, Method, header};
+use parking_lot::RwLock;
+use tokio::{sync::Semaphore, time::Instant};
+
+use super::image::{Facts, Image, Proof, Tag, Way};
+use crate::{
+    auth::keystone::flights::Flights,
+    config::Config,
+    edge::{Edge, Failure, caller::Caller, download::VERIFIED, keeper},
+};
+
+/// The pause after a mismatch is doubled so often at most.
+const DOUBLINGS: u32 = 7;
+
+/// What the head of a download says.
+pub(in crate::edge) struct Offer {
+    /// Bytes of the image.
+    pub(in crate::edge) length: Option<u64>,
+    pub(in crate::edge) has_ranges: bool,
+    pub(in crate::edge) headers: HeaderMap,
+}
+
+/// See the module.
+pub(in crate::edge) struct Images {
+    all: RwLock<HashMap<ImageId, Arc<Image>>>,
+    most: usize,
+    folder: PathBuf,
+    manifests: Flights<Result<Arc<Manifest>, Failure>>,
+    /// Of chunks whose names nobody knows; the cache has those of the others.
+    pub(super) fills: Flights<Result<Bytes, Failure>>,
+    /// Places for images that come whole,
+    pub(super) passes: Semaphore,
+    /// and for uploads that are kept.
+    pub(super) tees: Arc<Semaphore>,
+}
+
+impl Images {
+    /// Those that are saved in a folder. Blocks.
+    pub(in crate::edge) fn open(config: &Config, folder: PathBuf) -> Self {
+        let saved =
+            names_in(&folder).filter_map(|name| Image::restore(keeper::read(&folder, &name)?));
+        Self {
+            all: RwLock::new(saved.map(|image| (image.id, Arc::new(image))).collect()),
+            most: config.edge.max_images,
+            folder,
+            manifests: Flights::new(config.limits.concurrent_downloads),
+            fills: Flights::new(config.limits.concurrent_downloads * config.edge.link.max_parallel),
+            passes: Semaphore::new(config.edge.link.max_parallel),
+            tees: Arc::new(Semaphore::new(config.limits.concurrent_uploads)),
+        }
+    }
+
+    /// Writes those that have changed, and removes those that are gone. Blocks.
+    pub(in crate::edge) fn save(&self) -> Result<(), String> {
+        let is_known = |name: &str| {
+            name.parse()
+                .is_ok_and(|id| self.all.read().contains_key(&id))
+        };
+        for gone in names_in(&self.folder).filter(|name| !is_known(name)) {
+            drop(std::fs::remove_file(self.folder.join(gone)));
+        }
+        self.all()
+            .iter()
+            .try_for_each(|image| match image.to_save() {
+                Some(saved) => keeper::write(&self.folder, &image.id.to_string(), &saved)
+                    .inspect_err(|_| image.changed()),
+                None => Ok(()),
+            })
+    }
+
+    pub(in crate::edge) fn get(&self, id: ImageId, tag: &Tag) -> Option<Arc<Image>> {
+        self.all
+            .read()
+            .get(&id)
+            .filter(|image| image.tag == *tag)
+            .cloned()
+    }
+
+    /// Those that were used last first.
+    pub(in crate::edge) fn all(&self) -> Vec<Arc<Image>> {
+        let mut all: Vec<_> = self.all.read().values().cloned().collect();
+        all.sort_by_cached_key(|image| (std::cmp::Reverse(image.used()), image.id));
+        all
+    }
+
+    /// Takes it in, unless another was faster.
+    fn add(&self, new: Image) -> Arc<Image> {
+        let mut all = self.all.write();
+        if let Some(known) = all.get(&new.id).filter(|known| known.tag == new.tag) {
+            return Arc::clone(known);
+        }
+        if all.len() >= self.most
+            && let Some(oldest) = all
+                .values()
+                .min_by_key(|image| image.used())
+                .map(|image| image.id)
+        {
+            all.remove(&oldest);
+        }
+        let new = Arc::new(new);
+        all.insert(new.id, Arc::clone(&new));
+        new
+    }
+}
+
+fn names_in(folder: &Path) -> impl Iterator<Item = String> + use<> {
+    let files = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    files.filter_map(|file| file.file_name().into_string().ok())
+}
+
+/// The image of a record, of which the upstream has just begun a download for this caller.
+pub(in crate::edge) async fn meet(
+    edge: &Arc<Edge>,
+    caller: &Arc<Caller>,
+    id: ImageId,
+    record: &[u8],
+    offer: &Offer,
+) -> Result<Arc<Image>, Failure> {
+    let mut facts: Facts =
+        serde_json::from_slice(record).or(Err(Failure::Unfit("its record is unreadable")))?;
+    let etag = offer
+        .headers
+        .get(header::ETAG)
+        .and_then(|etag| etag.to_str().ok());
+    facts.etag = etag.filter(|_| facts.hash().is_none()).map(str::to_owned);
+    let most = edge
+        .config
+        .limits
+        .image_size_cap
+        .min(u64::from(u32::MAX) * u64::from(CHUNK_SIZE));
+    let size = facts.size.filter(|size| (1..=most).contains(size));
+    let size = size.ok_or(Failure::Unfit(
+        "its size is unknown, 0, or above limits.image_size_cap",
+    ))?;
+    if offer.length.is_some_and(|length| length != size) {
+        return Err(Failure::Wrong(
+            "the data has another length than its record says",
+        ));
+    }
+    if let Some(known) = edge.images.get(id, &facts.tag(id)) {
+        return Ok(known);
+    }
+    let image = Image::new(
+        id,
+        facts,
+        if offer.has_ranges {
+            Way::Ranges
+        } else {
+            Way::Whole
+        },
+    );
+    if let Some(name) = etag.and_then(manifest_name)
+        && let Some(manifest) = manifest(edge, caller, &image, name).await?
+    {
+        let is_weak = offer.headers.get(VERIFIED) == Some(&Proof::field(Some(Proof::Checksum)));
+        image.prove(
+            Arc::unwrap_or_clone(manifest),
+            if is_weak {
+                Proof::Checksum
+            } else {
+                Proof::Chunks
+            },
+        );
+        image.set_way(Way::Chunks);
+    } else if image.facts.hash().is_none() {
+        return Err(Failure::Unfit("it has neither a manifest nor a hash"));
+    } else if image.way() == Way::Whole && size > edge.config.cache.size / 2 {
+        // Each chunk that had to leave would cost all of it again.
+        return Err(Failure::Unfit(
+            "it comes only whole, and is larger than half the cache",
+        ));
+    }
+    Ok(edge.images.add(image))
+}
+
+/// A Glimpse tags data with the name of its manifest.
+fn manifest_name(etag: &str) -> Option<ManifestName> {
+    let name = hex::decode(etag.strip_prefix('"')?.strip_suffix('"')?).ok()?;
+    name.try_into().ok().map(ManifestName)
+}
+
+/// Fetches it once for all; none: the upstream gives none.
+async fn manifest(
+    edge: &Arc<Edge>,
+    caller: &Arc<Caller>,
+    image: &Image,
+    name: ManifestName,
+) -> Result<Option<Arc<Manifest>>, Failure> {
+    let path = format!("/v2/images/{}/glimpse/v1/manifest", image.id);
+    // A run of its own for each chunk.
+    let (most, size) = (64 + 37 * image.count() as usize, image.size());
+    let fetch = || {
+        let (edge, caller) = (Arc::clone(edge), Arc::clone(caller));
+        async move {
+            let body = edge
+                .upstream
+                .get(|| caller.request(Method::GET, &path), most)
+                .await;
+            Ok(body.and_then(|body| {
+                let manifest = Manifest::decode(name, &body)
+                    .ok()
+                    .filter(|one| one.length() == size);
+                manifest
+                    .map(Arc::new)
+                    .ok_or(Failure::Wrong("the manifest is not that of the image"))
+            }))
+        }
+    };
+    match edge
+        .images
+        .manifests
+        .answer(image.tag, || None, fetch)
+        .await
+        .or(Err(Failure::Busy))?
+    {
+        Ok(manifest) => Ok(Some(manifest)),
+        Err(Failure::Refused(status)) if !status.is_server_error() => Ok(None),
+        Err(failure) => Err(failure),
+    }
+}
+
+impl Edge {
+    /// Throws away all that came for an image that is not proved, breaks its transfers, and pauses.
+    pub(super) fn discard(&self, image: &Image) -> Failure {
+        let pause = self.config.edge.mismatch_pause * (1 << image.strikes.min(DOUBLINGS));
+        let Some(had) = image.condemn() else {
+            return Failure::Mismatch(pause);
+        };
+        self.metrics.edge_mismatches.inc();
+        tracing::error!(
+            image.id = %image.id,
+            pause_s = pause.as_secs(),
+            "the upstream's data is not that of its hash: all of it is thrown away"
+        );
+        let mut anew = Image::new(image.id, image.facts.clone(), image.way());
+        (anew.strikes, anew.banned) = (image.strikes + 1, Some(Instant::now() + pause));
+        if let Some(known) = self
+            .images
+            .all
+            .write()
+            .get_mut(&image.id)
+            .filter(|known| known.tag == image.tag)
+        {
+            *known = Arc::new(anew);
+        }
+        let (cache, others) = (Arc::clone(&self.cache), self.images.all());
+        tokio::task::spawn_blocking(move || {
+            // Else whoever can make a wrong image could have the chunks of others dropped.
+            let mut had: HashSet<_> = had
+                .into_iter()
+                .filter_map(|chunk| match chunk {
+                    ChunkRef::Data(name) => Some(name),
+                    ChunkRef::Zero => None,
+                })
+                .collect();
+            for other in others {
+                for name in (0..other.count()).filter_map(|index| other.name(index)) {
+                    had.remove(&name);
+                }
+            }
+            cache.forget(had);
+        });
+        Failure::Mismatch(pause)
+    }
+}

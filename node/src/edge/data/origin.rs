@@ -1,0 +1,120 @@
+//! One chunk from the upstream, in the best way that it has. Nothing that it answers is believed without a look.
+
+use bytes::Bytes;
+use glimpse_cache::CHUNK_SIZE;
+use http::{HeaderValue, Method, StatusCode, header};
+use tokio::time::Instant;
+
+use super::{Reader, Way, pass};
+use crate::{
+    data::batch,
+    edge::{Failure, upstream::Turn},
+    http::range::content_range,
+};
+
+/// The bytes of the chunk at `index`, of the right length; whether they are the right ones is not known yet.
+pub(super) async fn fetch(
+    reader: &Reader,
+    index: u32,
+    turn: Option<Turn>,
+) -> Result<Bytes, Failure> {
+    let (image, upstream) = (&reader.image, &reader.edge.upstream);
+    if upstream.is_cut() {
+        return Err(Failure::CutOff);
+    }
+    if image.way() != Way::Whole {
+        let _turn = match turn {
+            Some(turn) => turn,
+            None => upstream.link.turn(reader.priority).await,
+        };
+        let began = Instant::now();
+        if image.way() == Way::Chunks {
+            match by_index(reader, index).await {
+                // Switched off since; or the image is gone, as the range will tell.
+                Err(Failure::Refused(StatusCode::NOT_FOUND)) => {}
+                came => return came.inspect(|_| upstream.link.note(began.elapsed())),
+            }
+        }
+        if let Some(bytes) = by_range(reader, index).await? {
+            upstream.link.note(began.elapsed());
+            return Ok(bytes);
+        }
+        image.set_way(Way::Whole);
+    }
+    pass::wait_for(reader, index).await
+}
+
+async fn by_index(reader: &Reader, index: u32) -> Result<Bytes, Failure> {
+    let path = format!(
+        "/v2/images/{}/glimpse/v1/chunks?at={index}",
+        reader.image.id
+    );
+    let make = || {
+        let mut request = reader.caller.request(Method::GET, &path);
+        request
+            .headers_mut()
+            .insert("priority", reader.priority.field());
+        request
+    };
+    let len = reader.image.len(index);
+    let frame = reader
+        .edge
+        .upstream
+        .get(make, batch::HEAD + len as usize)
+        .await?;
+    let decoded = tokio::task::spawn_blocking(move || batch::decode(&frame, index, len));
+    decoded.await.or(Err(Failure::Busy))?.or(Err(Failure::Wrong(
+        "it is not the chunk that was asked for",
+    )))
+}
+
+/// None: it has no ranges.
+async fn by_range(reader: &Reader, index: u32) -> Result<Option<Bytes>, Failure> {
+    let (image, start) = (&reader.image, u64::from(index) * u64::from(CHUNK_SIZE));
+    let len = image.len(index);
+    let part = start..start + u64::from(len);
+    let path = format!("/v2/images/{}/file", image.id);
+    let make = || {
+        let mut request = reader.caller.request(Method::GET, &path);
+        let range = HeaderValue::try_from(format!("bytes={start}-{}", part.end - 1));
+        request
+            .headers_mut()
+            .extend(range.map(|range| (header::RANGE, range)));
+        request
+            .headers_mut()
+            .insert("priority", reader.priority.field());
+        request
+    };
+    let (head, body) = reader.edge.upstream.ask(make).await?.into_parts();
+    match head.status {
+        StatusCode::PARTIAL_CONTENT => {}
+        StatusCode::OK | StatusCode::BAD_REQUEST => return Ok(None),
+        other => return Err(Failure::Refused(other)),
+    }
+    if head.headers.get(header::CONTENT_RANGE) != Some(&content_range(&part, image.size())) {
+        return Err(Failure::Wrong("it is not the range that was asked for"));
+    }
+    check_data(reader, &head.headers)?;
+    let bytes = body.whole(len as usize).await?;
+    match bytes.len() == len as usize {
+        true => Ok(Some(bytes)),
+        false => Err(Failure::Wrong("it is too short")),
+    }
+}
+
+/// Fails where an answer says that it has other data than the image's: its id may be another image's by now.
+pub(super) fn check_data(reader: &Reader, headers: &http::HeaderMap) -> Result<(), Failure> {
+    let said = headers.get("content-md5").filter(|md5| md5.len() == 32);
+    let checksum = reader.image.facts.checksum.as_deref();
+    if said
+        .zip(checksum)
+        .is_some_and(|(said, known)| !said.as_bytes().eq_ignore_ascii_case(known.as_bytes()))
+    {
+        reader.edge.rights.doubt(reader.image.id);
+        return Err(Failure::Wrong("it has other data than the record says"));
+    }
+    match headers.get(header::CONTENT_ENCODING) {
+        Some(coding) if coding != "identity" => Err(Failure::Wrong("it has a content coding")),
+        Some(_) | None => Ok(()),
+    }
+}

@@ -1,0 +1,98 @@
+//! An image of an upstream without ranges: one download from end to end, which keeps each chunk and hands it to those who
+//! wait for it. Whoever wants one that it has passed, and that is gone, waits for the next.
+
+use std::collections::HashMap;
+
+use bytes::{Bytes, BytesMut};
+use http::{Method, StatusCode};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use super::{Reader, origin};
+use crate::edge::Failure;
+
+type Waiting = HashMap<u32, Vec<oneshot::Sender<Result<Bytes, Failure>>>>;
+
+/// Who waits for which chunk; none: no pass runs.
+#[derive(Default)]
+pub(super) struct Pass(Mutex<Option<Waiting>>);
+
+/// The chunk at `index`, when a pass comes by.
+pub(super) async fn wait_for(reader: &Reader, index: u32) -> Result<Bytes, Failure> {
+    let (give, take) = oneshot::channel();
+    {
+        let mut waiting = reader.image.pass.0.lock();
+        // It may have come by just now.
+        if let Some(bytes) = reader.at_hand(index) {
+            return Ok(bytes);
+        }
+        if waiting.is_none() {
+            tokio::spawn(run(reader.clone()));
+        }
+        waiting
+            .get_or_insert_default()
+            .entry(index)
+            .or_default()
+            .push(give);
+    }
+    take.await.unwrap_or(Err(Failure::Busy))
+}
+
+async fn run(reader: Reader) {
+    let _place = reader.edge.images.passes.acquire().await;
+    loop {
+        let passed = once(&reader).await;
+        let mut waiting = reader.image.pass.0.lock();
+        let left = waiting.take().unwrap_or_default();
+        match passed {
+            Ok(()) if left.is_empty() => return,
+            Ok(()) => *waiting = Some(left),
+            Err(failure) => {
+                for give in left.into_values().flatten() {
+                    drop(give.send(Err(failure.clone())));
+                }
+                return;
+            }
+        }
+    }
+}
+
+async fn once(reader: &Reader) -> Result<(), Failure> {
+    let image = &reader.image;
+    let path = format!("/v2/images/{}/file", image.id);
+    let response = reader
+        .edge
+        .upstream
+        .ask(|| reader.caller.request(Method::GET, &path))
+        .await?;
+    if response.status() != StatusCode::OK {
+        return Err(Failure::Refused(response.status()));
+    }
+    origin::check_data(reader, response.headers())?;
+    let (mut body, mut rest) = (response.into_body(), Bytes::new());
+    for index in 0..image.count() {
+        let len = image.len(index) as usize;
+        let mut chunk = BytesMut::with_capacity(len);
+        while chunk.len() < len {
+            if rest.is_empty() {
+                rest = body
+                    .piece()
+                    .await?
+                    .ok_or(Failure::Wrong("it is too short"))?;
+            }
+            chunk.extend_from_slice(&rest.split_to(rest.len().min(len - chunk.len())));
+        }
+        let chunk = chunk.freeze();
+        reader.learn(index, chunk.clone()).await?;
+        let waiting = image
+            .pass
+            .0
+            .lock()
+            .as_mut()
+            .and_then(|all| all.remove(&index));
+        for give in waiting.unwrap_or_default() {
+            drop(give.send(Ok(chunk.clone())));
+        }
+    }
+    Ok(())
+}

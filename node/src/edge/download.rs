@@ -1,0 +1,322 @@
+//! What an edge serves of an image to one who has the right: its data, and for an edge below, its manifest and chunks.
+
+use std::{
+    ops::Range,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
+use bytes::Bytes;
+use futures_util::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
+use glimpse_cache::CHUNK_SIZE;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header, request::Parts};
+use http_body::{Frame, SizeHint};
+
+use super::{
+    Edge, Failure,
+    caller::Caller,
+    data::{Proof, Reader, Run},
+    offline,
+    rights::{Right, TICKET},
+    upstream::Priority,
+};
+use crate::{
+    api::error::ApiError,
+    data::{batch, slots::Slot},
+    http::{
+        conditional::{self, Condition},
+        range::{self, Wanted},
+    },
+};
+
+/// What vouches for the bytes of an answer.
+pub(super) const VERIFIED: HeaderName = HeaderName::from_static("glimpse-verified");
+
+/// RFC 9211
+pub(super) const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
+
+const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream");
+
+/// Who wants no more than so many bytes reads a disk; who wants no more than that waits for them.
+const BOOT_READ: u64 = 4 << 20;
+const INTERACTIVE_READ: u64 = 64 << 20;
+
+/// `GET` and `HEAD /v2/images/{id}/file`
+pub(super) async fn file(
+    edge: &Arc<Edge>,
+    caller: &Arc<Caller>,
+    right: Right,
+    head: &Parts,
+) -> Result<Response, Failure> {
+    let (headers, size) = (&head.headers, right.image.size());
+    let mut reader = Reader::new(
+        Arc::clone(edge),
+        Arc::clone(caller),
+        right.image,
+        Priority::Bulk,
+    );
+    reader.image.note_use();
+    reader.ready().await?;
+    let (proof, etag) = reader.image.proof().unzip();
+    let tag = etag
+        .as_ref()
+        .and_then(|etag| etag.to_str().ok())
+        .unwrap_or_default();
+    let refusal = |error: ApiError| Ok(error.render(headers.get(header::ACCEPT)));
+    let mut response = match conditional::evaluate(&head.method, headers, Some(tag)) {
+        Condition::Failed => {
+            let message = "the image data is not what If-Match names";
+            return refusal(ApiError::new(StatusCode::PRECONDITION_FAILED, message));
+        }
+        Condition::NotModified => StatusCode::NOT_MODIFIED.into_response(),
+        Condition::Proceed if head.method == Method::HEAD => {
+            described(&reader, Body::empty(), &Wanted::Whole)
+        }
+        Condition::Proceed => {
+            let wanted = match conditional::if_range_holds(headers, tag)
+                .then(|| range::wanted(headers, size))
+            {
+                None => Wanted::Whole,
+                Some(Ok(wanted)) => wanted,
+                Some(Err(error)) => return refusal(ApiError::of_range(error, size)),
+            };
+            let part = bytes_of(&wanted, size);
+            reader.priority = match part.end - part.start {
+                _ if headers.contains_key("priority") => Priority::of(headers),
+                _ if wanted == Wanted::Whole => Priority::Bulk,
+                length if length <= BOOT_READ => Priority::Boot,
+                length if length <= INTERACTIVE_READ => Priority::Interactive,
+                _ => Priority::Bulk,
+            };
+            // An edge below that only asks for the right is no boot.
+            if reader.priority == Priority::Boot && !headers.contains_key(TICKET) {
+                reader.note_boot(part.clone());
+            }
+            let (body, status) = match at_hand(&reader, &part) {
+                Some(bytes) => (bytes.into(), "edge; hit"),
+                None => Box::pin(streamed(reader.clone(), part)).await?,
+            };
+            let mut response = described(&reader, body, &wanted);
+            response
+                .headers_mut()
+                .insert(CACHE_STATUS, HeaderValue::from_static(status));
+            response
+        }
+    };
+    let out = response.headers_mut();
+    out.extend(etag.map(|etag| (header::ETAG, etag)));
+    out.insert(VERIFIED, Proof::field(proof));
+    offline::mark(edge, out, right.age);
+    if headers.contains_key(TICKET) {
+        out.insert(header::AGE, right.age.as_secs().into());
+        let ticket = edge
+            .ticket(reader.image.id)
+            .and_then(|ticket| HeaderValue::try_from(ticket).ok());
+        out.extend(ticket.map(|ticket| (TICKET, ticket)));
+    }
+    Ok(response)
+}
+
+fn bytes_of(wanted: &Wanted, size: u64) -> Range<u64> {
+    match wanted {
+        Wanted::Whole => 0..size,
+        Wanted::Part(part) => part.clone(),
+    }
+}
+
+/// An answer with the fields that the Image API has for data (image-api 1.4).
+fn described(reader: &Reader, body: Body, wanted: &Wanted) -> Response {
+    let size = reader.image.size();
+    let part = bytes_of(wanted, size);
+    let mut out = HeaderMap::with_capacity(12);
+    out.insert(header::CONTENT_TYPE, OCTETS);
+    out.insert(header::CONTENT_LENGTH, (part.end - part.start).into());
+    out.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+    let md5 = reader
+        .image
+        .facts
+        .checksum
+        .as_deref()
+        .and_then(|md5| HeaderValue::from_str(md5).ok());
+    out.extend(md5.map(|md5| (HeaderName::from_static("content-md5"), md5)));
+    let mut response = Response::new(body);
+    if let Wanted::Part(part) = wanted {
+        out.insert(header::CONTENT_RANGE, range::content_range(part, size));
+        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+    }
+    *response.headers_mut() = out;
+    response
+}
+
+/// What of the chunk at `index` lies in `part`.
+fn within(chunk: &Bytes, index: u32, part: &Range<u64>) -> Bytes {
+    let start = u64::from(index) * u64::from(CHUNK_SIZE);
+    let place = |at: u64| at.saturating_sub(start).min(chunk.len() as u64) as usize;
+    chunk.slice(place(part.start)..place(part.end))
+}
+
+/// Whether these bytes may not all be sent before the proof.
+fn waits_for_proof(reader: &Reader, part: &Range<u64>) -> bool {
+    *part == (0..reader.image.size()) && reader.image.proof().is_none()
+}
+
+/// Bytes of one chunk that need no waiting, as most of a boot's.
+fn at_hand(reader: &Reader, part: &Range<u64>) -> Option<Bytes> {
+    let indexes = Reader::indexes(part);
+    if indexes.len() != 1 || waits_for_proof(reader, part) {
+        return None;
+    }
+    let bytes = within(&reader.at_hand(indexes.start)?, indexes.start, part);
+    reader.count_served(bytes.len(), true);
+    Some(bytes)
+}
+
+impl Reader {
+    /// Counts bytes for a client.
+    pub(crate) fn count_served(&self, bytes: usize, was_held: bool) {
+        let metrics = &self.edge.metrics;
+        metrics.edge_served.inc_by(bytes as u64);
+        metrics
+            .edge_hit
+            .inc_by(if was_held { bytes as u64 } else { 0 });
+    }
+
+    /// The right to run a transfer now; each caller has a share.
+    pub(super) fn slot(&self) -> Result<Slot, Failure> {
+        let slot = self
+            .edge
+            .downloads
+            .take(Some(&hex::encode(&self.caller.key[..8])));
+        slot.map_err(|_| {
+            self.edge.metrics.refuse_download("slots");
+            Failure::Busy
+        })
+    }
+}
+
+/// The body of any other bytes, once its first ones are there, and its `Cache-Status`.
+async fn streamed(reader: Reader, part: Range<u64>) -> Result<(Body, &'static str), Failure> {
+    let (slot, indexes) = (reader.slot()?, Reader::indexes(&part));
+    let status = match reader.held(indexes.clone()) {
+        all if all == indexes.len() => "edge; hit",
+        _ if reader.edge.upstream.is_cut() && reader.edge.site.is_none() => {
+            return Err(Failure::CutOff);
+        }
+        0 => "edge; fwd=miss",
+        _ => "edge; fwd=partial",
+    };
+    let proof = waits_for_proof(&reader, &part).then(|| reader.prove());
+    let (left, last) = (part.end - part.start, indexes.end - 1);
+    let run = Run::new(reader.clone(), indexes);
+    let state = (run, reader, part, proof, Duration::ZERO);
+    let pieces = stream::try_unfold(
+        state,
+        move |(mut run, reader, part, proof, patience)| async move {
+            let Some(chunk) = run.next_within(patience).await? else {
+                return Ok(None);
+            };
+            if chunk.index == last && proof.is_some() {
+                // Anew, if the one that ran beside this has failed by another's token.
+                reader.prove().await?;
+            }
+            let piece = within(&chunk.bytes, chunk.index, &part);
+            reader.count_served(piece.len(), chunk.was_held);
+            let patience = reader.edge.config.edge.link.patience;
+            Ok(Some((piece, (run, reader, part, proof, patience))))
+        },
+    );
+    let pieces = begun(pieces.boxed()).await?;
+    Ok((
+        Body::new(Transfer {
+            pieces,
+            left,
+            _slot: slot,
+        }),
+        status,
+    ))
+}
+
+type Pieces = BoxStream<'static, Result<Bytes, Failure>>;
+
+/// The same once the first has come: until then a failure can be told by a status.
+async fn begun(mut pieces: Pieces) -> Result<Pieces, Failure> {
+    let first = pieces.try_next().await?;
+    let rest = pieces.inspect_err(|cause| tracing::warn!(%cause, "a download is broken off"));
+    Ok(stream::iter(first.map(Ok)).chain(rest).boxed())
+}
+
+/// A body of known length.
+struct Transfer {
+    pieces: Pieces,
+    left: u64,
+    _slot: Slot,
+}
+
+impl http_body::Body for Transfer {
+    type Data = Bytes;
+    type Error = Failure;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Failure>>> {
+        let piece = ready!(self.pieces.poll_next_unpin(context)).transpose()?;
+        self.left -= piece.as_ref().map_or(0, Bytes::len) as u64;
+        Poll::Ready(piece.map(|piece| Ok(Frame::data(piece))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.left == 0
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.left)
+    }
+}
+
+/// `GET .../glimpse/v1/manifest`
+pub(super) fn manifest(right: &Right) -> Result<Response, Failure> {
+    let known = right.image.proof().zip(right.image.manifest());
+    let ((_, etag), body) = known.ok_or(Failure::Unfit("it has no manifest yet"))?;
+    Ok(([(header::CONTENT_TYPE, OCTETS), (header::ETAG, etag)], body).into_response())
+}
+
+/// `GET .../glimpse/v1/chunks`
+pub(super) async fn chunks(
+    edge: &Arc<Edge>,
+    caller: &Arc<Caller>,
+    right: Right,
+    head: &Parts,
+) -> Result<Response, Failure> {
+    let indexes = batch::indexes(head.uri.query(), right.image.count());
+    let indexes = indexes.filter(|_| right.image.proof().is_some());
+    let indexes = indexes.ok_or(Failure::Unfit("it has no such chunks"))?;
+    let reader = Reader::new(
+        Arc::clone(edge),
+        Arc::clone(caller),
+        right.image,
+        Priority::of(&head.headers),
+    );
+    reader.image.note_use();
+    let state = (reader.slot()?, Run::new(reader.clone(), indexes), reader);
+    let frames = stream::try_unfold(state, |(slot, mut run, reader)| async move {
+        let Some(chunk) = run.next_within(Duration::ZERO).await? else {
+            return Ok(None);
+        };
+        reader.count_served(chunk.bytes.len(), chunk.was_held);
+        let frame = tokio::task::spawn_blocking(move || batch::encode(chunk.index, chunk.bytes));
+        let frame = frame.await.or(Err(Failure::Busy))?;
+        Ok::<_, Failure>(Some((stream::iter(frame.map(Ok)), (slot, run, reader))))
+    });
+    let frames = begun(frames.try_flatten().boxed()).await?;
+    Ok(([(header::CONTENT_TYPE, OCTETS)], Body::from_stream(frames)).into_response())
+}

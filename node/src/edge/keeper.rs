@@ -1,0 +1,121 @@
+//! What outlives an edge's process beside the chunks, so that one that starts while it is cut off serves as before.
+//!
+//! ```text
+//! edge/UPSTREAM      whose the rest is
+//! edge/RIGHTS        salted hashes of callers, what they may download, and the records
+//! edge/DOCUMENTS     versions and schemas
+//! edge/images/{id}   the names of its chunks, and its boot set
+//! ```
+//!
+//! Each file is JSON behind a line with its BLAKE3. One that is lost or damaged costs questions to the upstream, no more.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use glimpse_registry::image::Timestamp;
+use parking_lot::Mutex;
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::Edge;
+use crate::data_dir;
+
+pub(super) const RIGHTS: &str = "RIGHTS";
+pub(super) const DOCUMENTS: &str = "DOCUMENTS";
+pub(super) const IMAGES: &str = "images";
+const UPSTREAM: &str = "UPSTREAM";
+
+/// What is new is written so often; that a right has ended, at once, but not more often than that.
+const EVERY: Duration = Duration::from_secs(2);
+const AT_MOST_EVERY: Duration = Duration::from_millis(200);
+
+/// The time of day. Nothing but windows and the age of what was saved depends on it.
+pub(super) fn now() -> Timestamp {
+    let since = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
+    Timestamp(since.as_micros() as u64)
+}
+
+/// Makes the folder in a data directory. What another upstream has said is removed.
+pub(super) fn open(data_dir: &Path, upstream: &str) -> PathBuf {
+    let folder = data_dir.join("edge");
+    let made = || {
+        if read::<String>(&folder, UPSTREAM).as_deref() == Some(upstream) {
+            return Ok(());
+        }
+        drop(std::fs::remove_dir_all(&folder));
+        for path in [&folder, &folder.join(IMAGES)] {
+            glimpse_store::file::disk::make_folder(path, 0o700)
+                .map_err(|cause| cause.to_string())?;
+        }
+        write(&folder, UPSTREAM, &upstream)
+    };
+    if let Err(cause) = made() {
+        tracing::error!(cause, "what this edge learns will not outlive its process");
+    }
+    folder
+}
+
+pub(super) fn read<T: DeserializeOwned>(folder: &Path, name: &str) -> Option<T> {
+    let text = std::fs::read_to_string(folder.join(name)).ok()?;
+    let (hash, json) = text.split_once('\n')?;
+    serde_json::from_str(json)
+        .ok()
+        .filter(|_| blake3::hash(json.as_bytes()).to_hex().as_str() == hash)
+}
+
+pub(super) fn write(folder: &Path, name: &str, what: &impl Serialize) -> Result<(), String> {
+    let json = serde_json::to_string(what).map_err(|cause| cause.to_string())?;
+    let text = format!("{}\n{json}", blake3::hash(json.as_bytes()).to_hex());
+    data_dir::replace(folder, name, &text).map_err(|cause| cause.to_string())
+}
+
+/// Writes to the folder, one at a time.
+pub(super) struct Keeper {
+    folder: PathBuf,
+    /// Whether the last time failed.
+    failing: Mutex<bool>,
+}
+
+impl Keeper {
+    pub(super) fn new(folder: PathBuf) -> Arc<Self> {
+        Arc::new(Self {
+            folder,
+            failing: Mutex::new(false),
+        })
+    }
+
+    /// For as long as the edge runs.
+    pub(super) async fn run(self: Arc<Self>, edge: Arc<Edge>) {
+        loop {
+            drop(tokio::time::timeout(EVERY, edge.rights.ended.notified()).await);
+            let (keeper, edge) = (Arc::clone(&self), Arc::clone(&edge));
+            drop(tokio::task::spawn_blocking(move || keeper.save(&edge)).await);
+            tokio::time::sleep(AT_MOST_EVERY).await;
+        }
+    }
+
+    /// Writes what has changed. Blocks.
+    pub(super) fn save(&self, edge: &Edge) {
+        let mut failing = self.failing.lock();
+        let rights = edge.rights.to_save(edge.grace()).map_or(Ok(()), |rights| {
+            // On a full disk too, a right that has ended must not come back.
+            write(&self.folder, RIGHTS, &rights)
+                .inspect_err(|_| drop(std::fs::remove_file(self.folder.join(RIGHTS))))
+        });
+        let documents = edge
+            .documents
+            .to_save()
+            .map_or(Ok(()), |all| write(&self.folder, DOCUMENTS, &all));
+        let saved = rights.and(documents).and(edge.images.save());
+        if let (Err(cause), false) = (&saved, std::mem::replace(&mut *failing, saved.is_err())) {
+            tracing::error!(
+                cause,
+                "what this edge knows cannot be saved: a restart would forget it"
+            );
+        }
+    }
+}

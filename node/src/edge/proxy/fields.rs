@@ -1,0 +1,101 @@
+//! Which header fields go on, and which end here.
+
+use std::fmt::Write as _;
+
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+
+use crate::{auth, serve::Client};
+
+/// They are of one connection (RFC 9110 7.6.1), beside those that `Connection` names.
+const OF_ONE_HOP: [&str; 10] = [
+    "connection",
+    "keep-alive",
+    "proxy-authenticate",
+    "proxy-authorization",
+    "proxy-connection",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+    "http2-settings",
+];
+
+/// Removes the fields of one connection. A length beside a transfer coding was not the message's (RFC 9112 6.3).
+pub(in crate::edge) fn end_hop(headers: &mut HeaderMap) {
+    if headers.contains_key(header::TRANSFER_ENCODING) {
+        headers.remove(header::CONTENT_LENGTH);
+    }
+    let lists = headers.get_all(header::CONNECTION).iter();
+    let named = lists.flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
+    let named: Vec<_> = named
+        .filter_map(|name| HeaderName::from_bytes(name.trim_ascii()).ok())
+        .collect();
+    remove(headers, |name| {
+        OF_ONE_HOP.contains(&name.as_str()) || named.contains(name)
+    });
+}
+
+/// Removes what only a proxy may say of a client, since an upstream may believe this edge. Names with `_` go too: WSGI
+/// takes them for those with `-`.
+pub(in crate::edge) fn distrust(headers: &mut HeaderMap, passes_identity: bool) {
+    remove(headers, |name| {
+        let name = name.as_str();
+        name.contains('_')
+            || name.starts_with("x-forwarded-")
+            || matches!(name, "forwarded" | "x-real-ip" | "proxy")
+            || (!passes_identity && auth::IDENTITY_HEADERS.contains(&name))
+    });
+}
+
+fn remove(headers: &mut HeaderMap, goes: impl Fn(&HeaderName) -> bool) {
+    let names: Vec<_> = headers.keys().filter(|name| goes(name)).cloned().collect();
+    for name in names {
+        headers.remove(name);
+    }
+}
+
+/// The fields of a request for the upstream. Where it ends is said by its body alone, which has so many bytes, or does not
+/// know: so the upstream cannot see another request than this edge did.
+pub(super) fn for_upstream(
+    sent: &HeaderMap,
+    length: Option<u64>,
+    client: Option<&Client>,
+) -> HeaderMap {
+    let mut headers = sent.clone();
+    headers.remove(header::HOST);
+    let was_told = headers.remove(header::CONTENT_LENGTH).is_some();
+    match length {
+        None => headers.insert(
+            header::TRANSFER_ENCODING,
+            HeaderValue::from_static("chunked"),
+        ),
+        Some(0) if !was_told => None,
+        Some(length) => headers.insert(header::CONTENT_LENGTH, length.into()),
+    };
+    if let Some(address) = client.and_then(|client| HeaderValue::from_str(client.shown()).ok()) {
+        headers.insert("x-forwarded-for", address);
+    }
+    headers
+}
+
+/// Whether a request has been at the proxy of this name.
+pub(in crate::edge) fn has_passed(headers: &HeaderMap, pseudonym: &str) -> bool {
+    let lists = headers.get_all(header::VIA).iter();
+    let mut words = lists.flat_map(|list| list.as_bytes().split(|byte| b", ".contains(byte)));
+    words.any(|word| word == pseudonym.as_bytes())
+}
+
+/// An interim answer as it is written.
+pub(super) fn interim(status: StatusCode, headers: &HeaderMap) -> String {
+    let reason = status.canonical_reason().unwrap_or("Interim");
+    let mut head = format!("HTTP/1.1 {} {reason}\r\n", status.as_u16());
+    for (name, value) in headers
+        .iter()
+        .filter(|(name, _)| **name != header::CONTENT_LENGTH)
+    {
+        if let Ok(value) = value.to_str() {
+            let _ = write!(head, "{name}: {value}\r\n");
+        }
+    }
+    head + "\r\n"
+}

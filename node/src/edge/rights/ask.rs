@@ -1,0 +1,182 @@
+//! The question to the upstream, with the caller's own token: the first byte of the image. Only the download itself
+//! passes all that decides on one; to see the record is another right.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use glimpse_registry::image::ImageId;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+use tokio::time::Instant;
+
+use super::{Grant, Right};
+use crate::edge::{
+    Edge, Failure,
+    caller::Caller,
+    data::{self, Offer, Way},
+};
+
+/// Asks for what changes are told by, and gives it.
+pub(in crate::edge) const TICKET: HeaderName = HeaderName::from_static("glimpse-ticket");
+
+/// Bytes of a ticket at most.
+const TICKET_BYTES: usize = 128;
+
+/// Asks, and keeps the answer unless the image has had more than so many `changes` by then.
+pub(super) async fn ask(
+    edge: Arc<Edge>,
+    caller: Arc<Caller>,
+    id: ImageId,
+    changes: u64,
+) -> Result<Right, Failure> {
+    edge.metrics.edge_right_questions.inc();
+    let answer = hear(&edge, &caller, id).await;
+    let mut table = edge.rights.table.lock();
+    match answer {
+        Ok((right, grant, ticket)) => {
+            if table.changes(id) == changes && table.put(id, caller.key, grant, ticket) {
+                edge.rights.tickets.notify_one();
+                edge.rights.ended.notify_one();
+            }
+            Ok(right)
+        }
+        Err(failure) => {
+            match failure {
+                Failure::Refused(status) if failure.is_denial() => {
+                    if table.refuse(id, caller.key, status) {
+                        edge.rights.ended.notify_one();
+                    }
+                }
+                // The data is gone, or is other data.
+                Failure::Refused(StatusCode::NO_CONTENT) | Failure::Unfit(_) => {
+                    table.doubt_caller(id, &caller.key)
+                }
+                Failure::Refused(_)
+                | Failure::CutOff
+                | Failure::Unreachable(_)
+                | Failure::Silent
+                | Failure::Wrong(_)
+                | Failure::Mismatch(_)
+                | Failure::Busy => {}
+            }
+            Err(failure)
+        }
+    }
+}
+
+async fn hear(
+    edge: &Arc<Edge>,
+    caller: &Arc<Caller>,
+    id: ImageId,
+) -> Result<(Right, Grant, Option<String>), Failure> {
+    let began = Instant::now();
+    // A doorman judges others by the record, which must be as new as the right then.
+    let before = edge.rights.table.lock().grant(id, &caller.key).cloned();
+    let before = before.filter(|grant| !grant.doubted && edge.doorman.is_none());
+    let before = before.and_then(|grant| Some((edge.images.get(id, &grant.tag)?, grant)));
+    let (offer, record, image) = match before {
+        Some((image, grant)) => match probe(edge, caller, id, image.way()).await? {
+            offer if seen(&offer.headers) == grant.seen => (offer, grant.record, Some(image)),
+            offer => (offer, record(edge, caller, id).await?, None),
+        },
+        None => {
+            let (offer, record) = tokio::join!(
+                probe(edge, caller, id, Way::Ranges),
+                record(edge, caller, id)
+            );
+            (offer?, record?, None)
+        }
+    };
+    let image = match image {
+        Some(image) => image,
+        None => data::meet(edge, caller, id, &record, &offer).await?,
+    };
+    // An edge above this one has had its word for a while.
+    let told = text(&offer.headers, &header::AGE).and_then(|age| age.parse().ok());
+    let told = Duration::from_secs(told.unwrap_or(0));
+    let asked = began
+        .checked_sub(told)
+        .filter(|_| told < edge.grace())
+        .ok_or(Failure::CutOff)?;
+    let grant = Grant {
+        asked,
+        tag: image.tag,
+        seen: seen(&offer.headers),
+        record,
+        caller: Some(Arc::clone(caller)),
+        doubted: false,
+        renewing: false,
+    };
+    let ticket = text(&offer.headers, &TICKET).filter(|ticket| ticket.len() <= TICKET_BYTES);
+    Ok((
+        Right {
+            image,
+            age: asked.elapsed(),
+        },
+        grant,
+        ticket.map(str::to_owned),
+    ))
+}
+
+fn text<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<&'h str> {
+    headers.get(name)?.to_str().ok()
+}
+
+/// What an answer says of which data it is.
+fn seen(headers: &HeaderMap) -> [u8; 32] {
+    let said =
+        ["etag", "content-md5", "last-modified", "glimpse-ticket"].map(|name| headers.get(name));
+    blake3::hash(format!("{said:?}").as_bytes()).into()
+}
+
+async fn record(edge: &Edge, caller: &Caller, id: ImageId) -> Result<Bytes, Failure> {
+    let path = format!("/v2/images/{id}");
+    let most = edge.config.limits.page_bytes;
+    edge.upstream
+        .get(|| caller.request(Method::GET, &path), most)
+        .await
+}
+
+/// Begins a download in the cheapest way that the upstream is known to understand.
+async fn probe(edge: &Edge, caller: &Caller, id: ImageId, mut way: Way) -> Result<Offer, Failure> {
+    let path = format!("/v2/images/{id}/file");
+    loop {
+        let make = || {
+            let method = if way == Way::Chunks {
+                Method::HEAD
+            } else {
+                Method::GET
+            };
+            let mut request = caller.request(method, &path);
+            let headers = request.headers_mut();
+            headers.insert(TICKET, HeaderValue::from_static("?1"));
+            if way == Way::Ranges {
+                headers.insert(header::RANGE, HeaderValue::from_static("bytes=0-0"));
+            }
+            request
+        };
+        let (head, body) = edge.upstream.ask(make).await?.into_parts();
+        let is_part = head.status == StatusCode::PARTIAL_CONTENT;
+        if head.status != StatusCode::OK {
+            // To its end, so that the connection serves again.
+            drop(body.whole(4 << 10).await);
+        }
+        match head.status {
+            StatusCode::OK | StatusCode::PARTIAL_CONTENT => {
+                let length = match is_part {
+                    true => text(&head.headers, &header::CONTENT_RANGE)
+                        .and_then(|range| range.rsplit('/').next()),
+                    false => text(&head.headers, &header::CONTENT_LENGTH),
+                };
+                let length = length.and_then(|length| length.parse().ok());
+                return Ok(Offer {
+                    length,
+                    has_ranges: is_part,
+                    headers: head.headers,
+                });
+            }
+            // What the reference says to a range of a store that has none.
+            StatusCode::BAD_REQUEST if way == Way::Ranges => way = Way::Whole,
+            other => return Err(Failure::Refused(other)),
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Listens to a Glimpse upstream for changes of the images that somebody has a right to.
+//!
+//! A ticket stands for an image as it was when a right was given, and the upstream tells of each that is out of date.
+//! So nothing is lost between two connections, and no token is needed.
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use http::{HeaderValue, Method, StatusCode, header};
+use serde_json::json;
+
+use crate::edge::{Edge, Failure, caller, upstream};
+
+/// Tickets that an upstream takes at once.
+const MOST: usize = 1024;
+
+/// New tickets are gathered for so long.
+const GATHER: Duration = Duration::from_millis(200);
+
+/// Bytes of a line at most.
+const LINE: usize = 64;
+
+/// For as long as the edge runs.
+pub(in crate::edge) async fn listen(edge: Arc<Edge>) {
+    loop {
+        edge.upstream.connected().await;
+        let tickets = edge.rights.table.lock().tickets(MOST);
+        let listening = async {
+            if tickets.is_empty() {
+                return std::future::pending().await;
+            }
+            if let Err(cause) = hear(&edge, &tickets).await {
+                tracing::debug!(%cause, "changes are not told; edge.right_ttl is the bound");
+            }
+            upstream::pause(&edge.config.edge).await;
+        };
+        let outdated = async {
+            edge.rights.tickets.notified().await;
+            tokio::time::sleep(GATHER).await;
+        };
+        tokio::select! {
+            () = listening => {}
+            () = outdated => {}
+        }
+    }
+}
+
+async fn hear(
+    edge: &Edge,
+    tickets: &[(glimpse_registry::image::ImageId, String)],
+) -> Result<(), Failure> {
+    let by_id: HashMap<_, _> = tickets
+        .iter()
+        .map(|(id, ticket)| (id.to_string(), ticket))
+        .collect();
+    let body = json!({ "tickets": by_id }).to_string();
+    let make = || {
+        let mut request = caller::anonymous(Method::POST, "/v2/glimpse/v1/events");
+        let json = HeaderValue::from_static("application/json");
+        request.headers_mut().insert(header::CONTENT_TYPE, json);
+        request.map(|_| body.clone().into())
+    };
+    let (head, mut events) = edge.upstream.ask(make).await?.into_parts();
+    if head.status != StatusCode::OK {
+        return Err(Failure::Refused(head.status));
+    }
+    let mut line = String::new();
+    while let Some(piece) = events.piece().await? {
+        for byte in piece {
+            if byte != b'\n' && line.len() < LINE {
+                line.push(byte.into());
+                continue;
+            }
+            if let (Ok(id), Some(told)) = (line.parse(), by_id.get(&line))
+                // Who has asked since has the newer one.
+                && edge.ticket(id).as_ref() == Some(*told)
+            {
+                edge.metrics.edge_invalidations.inc();
+                edge.rights.doubt(id);
+            }
+            line.clear();
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,245 @@
+//! Who may download what. Only the upstream decides that; an edge remembers its word for a while.
+//!
+//! SEMANTICS.md ("Who may read what at an edge") has the promises.
+
+mod ask;
+mod events;
+mod table;
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use glimpse_registry::image::ImageId;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use self::table::Table;
+pub(super) use self::{
+    ask::TICKET,
+    events::listen,
+    table::{Grant, Saved},
+};
+use super::{Edge, Failure, caller::Caller, data::Image, upstream};
+use crate::auth::keystone::flights::Flights;
+
+/// Rights that are asked for again at once while no caller waits.
+const AT_ONCE: usize = 4;
+
+/// That a caller may download an image.
+#[derive(Clone)]
+pub(crate) struct Right {
+    pub(crate) image: Arc<Image>,
+    /// Since the upstream said so.
+    pub(super) age: Duration,
+}
+
+/// See the module.
+pub(super) struct Rights {
+    /// Of the hashes that callers are known by.
+    pub(super) salt: [u8; 32],
+    table: Mutex<Table>,
+    flights: Flights<Result<Right, Failure>>,
+    /// There are other tickets to listen with.
+    tickets: Notify,
+    /// A right has ended, which must not come back with a restart.
+    pub(super) ended: Notify,
+}
+
+impl Rights {
+    /// Those of the last process, or none.
+    pub(super) fn new(config: &crate::config::Config, saved: Option<Saved>) -> Self {
+        let mut table = Table::new(config.edge.max_rights);
+        let salt = saved.map_or_else(rand::random, |saved| table.restore(saved));
+        Self {
+            salt,
+            table: Mutex::new(table),
+            flights: Flights::new(config.limits.concurrent_downloads),
+            tickets: Notify::new(),
+            ended: Notify::new(),
+        }
+    }
+
+    /// How many there are.
+    pub(super) fn count(&self) -> usize {
+        self.table.lock().count()
+    }
+
+    /// What is to outlive the process, if that has changed. Those older than `grace` go.
+    pub(super) fn to_save(&self, grace: Duration) -> Option<Saved> {
+        self.table.lock().save(self.salt, grace)
+    }
+
+    /// Something about an image has changed: nobody has a right to it until the upstream has been asked again.
+    pub(super) fn doubt(&self, id: ImageId) {
+        self.table.lock().doubt(id);
+        self.ended.notify_one();
+    }
+
+    /// The upstream has refused a chunk to this caller.
+    pub(super) fn doubt_caller(&self, id: ImageId, caller: &Caller) {
+        self.table.lock().doubt_caller(id, &caller.key);
+        self.ended.notify_one();
+    }
+
+    /// The upstream has served one whom it had refused.
+    pub(super) fn forgive(&self, id: ImageId, caller: &Caller) {
+        self.table.lock().forgive(id, &caller.key);
+    }
+
+    /// What the upstream said within `grace` to this caller; or else, if `others` and it has not refused this one, the
+    /// latest that it said to anybody.
+    pub(super) fn remembered(
+        &self,
+        id: ImageId,
+        caller: &Caller,
+        grace: Duration,
+        others: bool,
+    ) -> Option<Grant> {
+        let table = self.table.lock();
+        let own = table.grant(id, &caller.key);
+        let grant = match own {
+            None if others && table.refusal(id, &caller.key).is_none() => table.latest(id),
+            own => own,
+        };
+        grant.filter(|grant| grant.holds(grace)).cloned()
+    }
+}
+
+impl Edge {
+    /// Whether a caller may download an image. Costs a lookup while the upstream's word is fresh.
+    pub(crate) async fn right(
+        self: &Arc<Self>,
+        caller: &Arc<Caller>,
+        id: ImageId,
+    ) -> Result<Right, Failure> {
+        let asked = match self.fresh_right(caller, id) {
+            Some(known) => return known,
+            None if self.upstream.is_cut() => Err(Failure::CutOff),
+            None => Box::pin(self.ask_once(caller, id)).await,
+        };
+        match asked {
+            Err(Failure::CutOff) => Box::pin(self.while_cut(caller, id))
+                .await
+                .map(|(right, _)| right),
+            asked => asked,
+        }
+    }
+
+    /// The right that counts while the link is cut, and the record as that caller may see it.
+    pub(super) async fn while_cut(
+        &self,
+        caller: &Caller,
+        id: ImageId,
+    ) -> Result<(Right, Bytes), Failure> {
+        let grace = self.grace();
+        let mut grant = self.rights.remembered(id, caller, grace, false);
+        if let (None, Some(doorman)) = (&grant, &self.doorman)
+            // First, so that the time of an answer does not tell what is held.
+            && let Some(who) = doorman.identify(caller, id).await
+            && let Some(anothers) = self.rights.remembered(id, caller, grace, true)
+        {
+            let record = doorman.admit(&who, id, &anothers.record);
+            grant = record.map(|record| Grant { record, ..anothers });
+        }
+        let grant = grant.ok_or(Failure::CutOff)?;
+        let image = self.images.get(id, &grant.tag).ok_or(Failure::CutOff)?;
+        let age = grant.asked.elapsed();
+        Ok((Right { image, age }, grant.record))
+    }
+
+    /// How long a right lasts at most.
+    pub(super) fn grace(&self) -> Duration {
+        self.config
+            .edge
+            .offline_grace
+            .max(self.config.edge.right_ttl)
+    }
+
+    /// The ticket for changes of an image, for an edge below this one.
+    pub(super) fn ticket(&self, id: ImageId) -> Option<String> {
+        self.rights.table.lock().ticket(id).map(str::to_owned)
+    }
+
+    fn fresh_right(
+        self: &Arc<Self>,
+        caller: &Arc<Caller>,
+        id: ImageId,
+    ) -> Option<Result<Right, Failure>> {
+        let (ttl, reach) = (self.config.edge.right_ttl, self.upstream.reach());
+        let mut table = self.rights.table.lock();
+        let Some(grant) = table.grant_mut(id, &caller.key) else {
+            let (status, at) = table.refusal(id, &caller.key)?;
+            return (at.elapsed() < ttl && reach.cut.is_none())
+                .then_some(Err(Failure::Refused(status)));
+        };
+        if !grant.holds(ttl) || Some(grant.asked) < reach.returned {
+            return None;
+        }
+        let (tag, age) = (grant.tag, grant.asked.elapsed());
+        // In time, so that a running boot never waits for it.
+        let renews = age > ttl / 4 * 3 && !std::mem::replace(&mut grant.renewing, true);
+        drop(table);
+        if renews {
+            let (edge, caller) = (Arc::clone(self), Arc::clone(caller));
+            tokio::spawn(async move { edge.ask_once(&caller, id).await.map(drop) });
+        }
+        let image = self.images.get(id, &tag)?;
+        Some(Ok(Right { image, age }))
+    }
+
+    /// Asks the upstream, once for all who want to know the same since the image's last change.
+    async fn ask_once(
+        self: &Arc<Self>,
+        caller: &Arc<Caller>,
+        id: ImageId,
+    ) -> Result<Right, Failure> {
+        let changes = self.rights.table.lock().changes(id);
+        let key = blake3::keyed_hash(&caller.key, &[&id.0[..], &changes.to_le_bytes()].concat());
+        let ask = || ask::ask(Arc::clone(self), Arc::clone(caller), id, changes);
+        let answer = self.rights.flights.answer(
+            key.into(),
+            || None,
+            || {
+                let asking = ask();
+                async { Ok(asking.await) }
+            },
+        );
+        answer.await.unwrap_or(Err(Failure::Busy))
+    }
+}
+
+/// Asks again for the rights that are in doubt, or older than the link's return. So what was revoked meanwhile has ended
+/// before the next cut, and what was not goes on.
+pub(super) async fn confirm(edge: Arc<Edge>) {
+    let config = &edge.config.edge;
+    let mut in_vain = 0_u32;
+    loop {
+        // More seldom while the upstream gives no answers that count.
+        for _ in 0..1 << in_vain.min(5) {
+            upstream::pause(config).await;
+        }
+        if edge.upstream.is_cut() {
+            edge.upstream.connected().await;
+            in_vain = 0;
+        }
+        let due = edge
+            .rights
+            .table
+            .lock()
+            .due(edge.upstream.reach().returned, edge.grace());
+        let edge = &edge;
+        let asked =
+            stream::iter(due).map(|(id, caller)| async move { edge.ask_once(&caller, id).await });
+        let answers: Vec<_> = asked.buffer_unordered(AT_ONCE).collect().await;
+        let is_settled = |answer: &Result<Right, Failure>| match answer {
+            Ok(right) => right.age < config.right_ttl,
+            Err(failure) => failure.is_denial(),
+        };
+        in_vain = if answers.iter().all(is_settled) {
+            0
+        } else {
+            in_vain + 1
+        };
+    }
+}

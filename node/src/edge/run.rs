@@ -1,0 +1,211 @@
+//! The running edge: its parts are built, its listeners and tasks run, and what it knows is saved at the end.
+
+use std::sync::Arc;
+
+use glimpse_cache::{Cache, Mappings};
+use glimpse_replication::Clock as _;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    Edge, admin, boots,
+    data::Images,
+    keeper::{self, Keeper},
+    offline::{Documents, Doorman},
+    rights::{self, Rights},
+    service::Api,
+    site::{self, Peers, Site},
+    upstream::{self, Upstream},
+};
+use crate::{
+    auth::Auth,
+    clock::SystemClock,
+    cluster,
+    config::{AuthMode, Config},
+    data::slots::Slots,
+    data_dir::DataDir,
+    metrics::Metrics,
+    node::{self, RunError, StartError, bind},
+    overload::{self, Overload},
+    serve::{Counters, Drained, Settings},
+    tls::Certificate,
+};
+
+/// An edge that serves.
+pub(crate) struct Running {
+    edge: Arc<Edge>,
+    keeper: Arc<Keeper>,
+    stopping: CancellationToken,
+    /// Those of clients, which drain at the end.
+    listeners: JoinSet<Drained>,
+    /// All else, which is broken off after that.
+    tasks: JoinSet<()>,
+    _data_dir: DataDir,
+}
+
+impl Running {
+    /// Starts serving, whether the upstream is there or not. The configuration must be one without problems.
+    pub(crate) async fn start(config: Config) -> Result<Self, StartError> {
+        let data_dir = DataDir::open(&config.node.data_dir, SystemClock::default().wall())?;
+        let metrics = Arc::new(Metrics::new());
+        metrics
+            .node_start
+            .set((keeper::now().0 / 1_000_000).cast_signed());
+        let (limits, tls) = (config.limits.clone(), config.api.tls.clone());
+        let mut api = bind(
+            "api.listen",
+            &config.api.listen,
+            Settings::api(&limits),
+            Counters::api(&metrics),
+        )?;
+        let site = &config.edge.site;
+        let keys = (!site.listen.is_empty())
+            .then(|| cluster::tls::read(&site.tls))
+            .transpose();
+        let keys = keys.map_err(|cause| StartError::Edge(format!("edge.site.tls: {cause}")))?;
+        let site = keys
+            .as_ref()
+            .map(|keys| Site::new(data_dir.identity().raft_id, Arc::clone(&keys.client)));
+        let built = tokio::task::spawn_blocking(move || {
+            build(config, metrics, site, &data_dir).map(|built| (built, data_dir))
+        });
+        let ((edge, keeper), data_dir) = built.await??;
+        let (config, stopping) = (&edge.config, CancellationToken::new());
+        let (mut listeners, mut tasks) = (JoinSet::new(), JoinSet::new());
+        if let Some(keys) = keys {
+            let listen = &config.edge.site.listen;
+            let server = bind(
+                "edge.site.listen",
+                listen,
+                Settings::api(&limits),
+                Counters::default(),
+            )?;
+            let server = server.with_tls(
+                Arc::new(Certificate::fixed(keys.server)),
+                tls.handshake_timeout,
+            );
+            listeners.spawn(server.run(
+                Peers(Arc::clone(&edge)),
+                edge.cache.mappings().clone(),
+                stopping.clone(),
+            ));
+        }
+        if let Some((cert, key)) = tls.files() {
+            let certificate = Arc::new(Certificate::open(cert, key)?);
+            api = api.with_tls(Arc::clone(&certificate), tls.handshake_timeout);
+            tasks.spawn(certificate.watch(tls.reload_interval, stopping.clone()));
+        }
+        let mut admin_address = None;
+        if !config.admin.listen.is_empty() {
+            let settings = Settings::admin(&config.admin, &limits);
+            let server = bind(
+                "admin.listen",
+                &config.admin.listen,
+                settings,
+                Counters::default(),
+            )?;
+            admin_address = Some(server.address());
+            let routes = admin::router(Arc::clone(&edge), stopping.clone());
+            tasks.spawn(async {
+                server
+                    .run(routes, Mappings::default(), CancellationToken::new())
+                    .await;
+            });
+        }
+        for endpoint in &edge.upstream.endpoints {
+            tasks.spawn(upstream::watch(Arc::clone(&edge), Arc::clone(endpoint)));
+        }
+        tasks.spawn(site::watch(Arc::clone(&edge)));
+        tasks.spawn(rights::confirm(Arc::clone(&edge)));
+        tasks.spawn(rights::listen(Arc::clone(&edge)));
+        tasks.spawn(boots::watch(Arc::clone(&edge)));
+        tasks.spawn(Arc::clone(&keeper).run(Arc::clone(&edge)));
+        tasks.spawn(watch_load(Arc::clone(&edge), stopping.clone()));
+        tracing::info!(
+            api = %api.address(),
+            admin = admin_address.map(tracing::field::display),
+            upstream = config.edge.upstream,
+            version = env!("CARGO_PKG_VERSION"),
+            "serving"
+        );
+        for warning in config.warnings() {
+            tracing::warn!(key = warning.key, "{}", warning.message);
+        }
+        listeners.spawn(api.run(
+            Api(Arc::clone(&edge)),
+            edge.cache.mappings().clone(),
+            stopping.clone(),
+        ));
+        Ok(Self {
+            edge,
+            keeper,
+            stopping,
+            listeners,
+            tasks,
+            _data_dir: data_dir,
+        })
+    }
+
+    /// Serves until `shutdown`; running transfers get `limits.drain_timeout` then.
+    pub(crate) async fn run(mut self, shutdown: impl Future<Output = ()>) -> Result<(), RunError> {
+        shutdown.await;
+        tracing::info!("stopping: running transfers may end (limits.drain_timeout)");
+        self.stopping.cancel();
+        while let Some(drained) = self.listeners.join_next().await {
+            if let Ok(Drained { cut: cut @ 1.. }) = drained {
+                tracing::warn!(cut, "connections were cut: limits.drain_timeout is over");
+            }
+        }
+        self.tasks.shutdown().await;
+        let (edge, keeper) = (self.edge, self.keeper);
+        let saved = tokio::task::spawn_blocking(move || {
+            keeper.save(&edge);
+            edge.cache.checkpoint().map_err(|cause| cause.to_string())
+        });
+        let saved = saved.await.unwrap_or_else(|cause| Err(cause.to_string()));
+        tracing::info!("stopped");
+        saved.map_err(|cause| RunError::Stop {
+            part: "the cache",
+            cause,
+        })
+    }
+}
+
+async fn watch_load(edge: Arc<Edge>, stopping: CancellationToken) {
+    let now = || (edge.config.limits.max_lateness, edge.downloads.running());
+    overload::watch(&edge.overload, now, stopping).await;
+}
+
+/// Opens what blocks.
+fn build(
+    config: Config,
+    metrics: Arc<Metrics>,
+    site: Option<Site>,
+    data_dir: &DataDir,
+) -> Result<(Arc<Edge>, Arc<Keeper>), StartError> {
+    let pseudonym = format!("glimpse-{:016x}", rand::random::<u64>());
+    let folder = keeper::open(data_dir.root(), &config.edge.upstream);
+    let doorman = match config.auth.mode {
+        AuthMode::Keystone => Some(Doorman {
+            auth: Auth::new(&config.auth, &metrics)?,
+            policy: node::build_policy(&config, &metrics)?,
+        }),
+        AuthMode::None | AuthMode::TrustedHeaders => None,
+    };
+    let edge = Edge {
+        upstream: Upstream::new(&config.edge, &pseudonym, &metrics).map_err(StartError::Edge)?,
+        cache: Cache::open(node::cache_config(&config, data_dir))?,
+        rights: Rights::new(&config, keeper::read(&folder, keeper::RIGHTS)),
+        images: Images::open(&config, folder.join(keeper::IMAGES)),
+        documents: Documents::new(keeper::read(&folder, keeper::DOCUMENTS)),
+        boots: boots::Boots::default(),
+        downloads: Slots::for_edge(&config),
+        overload: Overload::default(),
+        pseudonym,
+        site,
+        doorman,
+        metrics,
+        config,
+    };
+    Ok((Arc::new(edge), Keeper::new(folder)))
+}

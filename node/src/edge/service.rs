@@ -1,0 +1,221 @@
+//! Which way a request takes through an edge: served here, passed on, or answered from memory while the link is cut.
+
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+};
+
+use axum::{body::Body, response::Response};
+use glimpse_registry::image::ImageId;
+use http::{HeaderValue, Method, Request, StatusCode, header, request::Parts};
+use http_body::Body as _;
+use percent_encoding::percent_decode_str;
+
+use super::{
+    Edge, Failure,
+    caller::Caller,
+    data::Tee,
+    download::{self, CACHE_STATUS},
+    offline, prefetch,
+    proxy::{self, fields},
+};
+use crate::{
+    api::{
+        access::Line,
+        error::ApiError,
+        framing,
+        layers::{REQUEST_ID, adopted},
+    },
+    config::AuthMode,
+    serve::{Client, Service},
+    telemetry,
+};
+
+/// What an edge may answer itself.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Local {
+    File,
+    Manifest,
+    Chunks,
+    Prefetch,
+}
+
+impl Local {
+    /// Only a request in its plainest form: any other spelling is the upstream's to understand.
+    fn of(head: &Parts, body: &Body) -> Option<(Self, ImageId)> {
+        let (id, rest) = image_path(head)?;
+        let local = match (&head.method, rest) {
+            // A query names stores; what a browser may do is the upstream's to say.
+            (&Method::GET | &Method::HEAD, "file") if head.uri.query().is_none() => Self::File,
+            (&Method::GET, "glimpse/v1/manifest") => Self::Manifest,
+            (&Method::GET, "glimpse/v1/chunks") => Self::Chunks,
+            (&Method::POST, "glimpse/v1/prefetch") => return Some((Self::Prefetch, id)),
+            _ => return None,
+        };
+        (body.is_end_stream() && !head.headers.contains_key(header::ORIGIN)).then_some((local, id))
+    }
+
+    const fn template(self) -> &'static str {
+        match self {
+            Self::File => "/v2/images/{id}/file",
+            Self::Manifest => "/v2/images/{id}/glimpse/v1/manifest",
+            Self::Chunks => "/v2/images/{id}/glimpse/v1/chunks",
+            Self::Prefetch => "/v2/images/{id}/glimpse/v1/prefetch",
+        }
+    }
+}
+
+fn image_path(head: &Parts) -> Option<(ImageId, &str)> {
+    let (id, rest) = head
+        .uri
+        .path()
+        .strip_prefix("/v2/images/")?
+        .split_once('/')?;
+    Some((id.parse().ok()?, rest))
+}
+
+/// The Image API of an edge.
+pub(super) struct Api(pub(super) Arc<Edge>);
+
+impl Service for Api {
+    async fn answer(&self, request: Request<Body>) -> Response {
+        let (edge, accept) = (&self.0, request.headers().get(header::ACCEPT).cloned());
+        let limit = edge.config.limits.max_request_id_length;
+        // One that is too long is the upstream's to refuse.
+        let id =
+            adopted(request.headers().get(REQUEST_ID), limit).or_else(|_| adopted(None, limit));
+        let id = id.unwrap_or(HeaderValue::from_static("req-"));
+        let method = request.method().clone();
+        let mut line = Line::new(telemetry::access_log(), method.clone(), id.clone());
+        line.client = request.extensions().get::<Client>().cloned();
+        let answered = answer(edge, request, &mut line).await;
+        let mut response = answered.unwrap_or_else(|error| {
+            tracing::debug!(
+                http.route = line.route,
+                error.message,
+                error.cause,
+                "not answered"
+            );
+            let mut response = error.render(accept.as_ref());
+            offline::mark(edge, response.headers_mut(), std::time::Duration::ZERO);
+            response
+        });
+        edge.metrics
+            .request(line.route, &method, response.status(), line.elapsed());
+        // The upstream's, where it has answered, is the one in its log.
+        line.id = response
+            .headers_mut()
+            .entry(REQUEST_ID)
+            .or_insert(id)
+            .clone();
+        line.answered(response)
+    }
+}
+
+async fn answer(
+    edge: &Arc<Edge>,
+    request: Request<Body>,
+    line: &mut Line,
+) -> Result<Response, ApiError> {
+    framing::check(&request)?;
+    let (mut head, body) = request.into_parts();
+    check_target(&head)?;
+    if fields::has_passed(&head.headers, &edge.pseudonym) {
+        return Err(ApiError::new(
+            StatusCode::LOOP_DETECTED,
+            "this edge is among its own upstreams",
+        ));
+    }
+    fields::end_hop(&mut head.headers);
+    fields::distrust(
+        &mut head.headers,
+        edge.config.auth.mode == AuthMode::TrustedHeaders,
+    );
+    let address = line
+        .client
+        .as_ref()
+        .map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), Client::address);
+    let local = Local::of(&head, &body);
+    line.route = local.map_or("proxied", |(local, _)| local.template());
+    let Some((local, id)) = local else {
+        return Ok(Box::pin(pass(edge, &head, body, address)).await?);
+    };
+    line.image = Some(id);
+    if edge.overload.refuses(edge.config.limits.max_lateness) {
+        edge.metrics.refuse_download("overload");
+        return Err(ApiError::busy("requests"));
+    }
+    let caller = Caller::of(edge, &head.headers, address);
+    match serve(edge, &caller, local, id, &head).await {
+        Err(failure) if failure.is_upstreams_to_answer() && local != Local::Prefetch => {}
+        served => return Ok(served?),
+    }
+    let mut response = Box::pin(proxy::pass(edge, &head, body, None)).await?;
+    if response.status().is_success() {
+        edge.rights.forgive(id, &caller);
+    }
+    response
+        .headers_mut()
+        .append(CACHE_STATUS, HeaderValue::from_static("edge; fwd=bypass"));
+    Ok(response)
+}
+
+/// Refuses what is no path, or could climb out of the upstream's prefix, however a server there reads it.
+fn check_target(head: &Parts) -> Result<(), ApiError> {
+    let path = percent_decode_str(head.uri.path()).decode_utf8_lossy();
+    let climbs = path
+        .split(['/', '\\'])
+        .any(|part| part.split(';').next() == Some(".."));
+    match head.method == Method::CONNECT || !path.starts_with('/') || climbs {
+        true => Err(ApiError::bad_request(
+            "The request's target is no path of the Image API.",
+        )),
+        false => Ok(()),
+    }
+}
+
+async fn serve(
+    edge: &Arc<Edge>,
+    caller: &Arc<Caller>,
+    local: Local,
+    id: ImageId,
+    head: &Parts,
+) -> Result<Response, Failure> {
+    let right = edge.right(caller, id).await?;
+    match local {
+        Local::File => download::file(edge, caller, right, head).await,
+        Local::Manifest => download::manifest(&right),
+        Local::Chunks => Box::pin(download::chunks(edge, caller, right, head)).await,
+        Local::Prefetch => Box::pin(prefetch::answer(edge, caller, right, head)).await,
+    }
+}
+
+/// Passes a request on, and takes note of what it has changed.
+async fn pass(
+    edge: &Arc<Edge>,
+    head: &Parts,
+    body: Body,
+    address: IpAddr,
+) -> Result<Response, Failure> {
+    let caller = || Caller::of(edge, &head.headers, address);
+    let upload = image_path(head).filter(|(_, rest)| head.method == Method::PUT && *rest == "file");
+    let tee = upload.and_then(|_| Tee::new(edge));
+    let response = match proxy::pass(edge, head, body, tee.as_ref()).await {
+        Err(Failure::CutOff) => return offline::answer(edge, &caller(), head).await,
+        passed => passed?,
+    };
+    if head.method.is_safe() || !response.status().is_success() {
+        return Ok(response);
+    }
+    // In whatever spelling (RFC 9111 4.4).
+    let path = percent_decode_str(head.uri.path()).decode_utf8_lossy();
+    if !path.ends_with("/glimpse/v1/bootset") {
+        path.split('/')
+            .filter_map(|part| part.parse().ok())
+            .for_each(|id| edge.rights.doubt(id));
+    }
+    if let (Some(tee), Some((id, _))) = (tee, upload) {
+        tee.adopt(edge, &caller(), id).await;
+    }
+    Ok(response)
+}

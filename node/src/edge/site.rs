@@ -1,0 +1,303 @@
+//! The edges of a site are one cache. Each chunk has an owner among them, which all know without asking (rendezvous
+//! hashing, as in a cluster); only that one fetches it over the link, with the token of the caller who needs it.
+//!
+//! Addresses only say where to look. An edge is one of the site by its certificate, and then gets what is held without
+//! a token:
+//!
+//! ```text
+//! GET /                                             the number that this edge draws with
+//! GET /v1/chunks/{image}/{tag}/{index}/{name or -}?{length}   the bytes, or 504; `Cache-Control: only-if-cached` is honoured
+//! ```
+
+use std::{cmp::Reverse, collections::HashMap, net::SocketAddr, sync::Arc};
+
+use arc_swap::ArcSwap;
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use glimpse_cache::{Cache, ChunkName, ChunkRef, Source};
+use http::{HeaderValue, Method, Request, StatusCode, header};
+use rustls::ClientConfig;
+
+use super::{
+    Edge,
+    caller::{self, Caller},
+    data::{Image, Reader, Way},
+    upstream::{self, Endpoint, Priority, Progress},
+};
+use crate::{
+    cluster::owners::draw,
+    serve::{Client, Service},
+};
+
+/// Before an owner uses the link it asks so many who come after it: they were the owners before it came.
+const HEIRS: usize = 2;
+
+const ONLY_HELD: &str = "only-if-cached";
+
+/// See the module.
+pub(super) struct Site {
+    /// What this edge draws with; it stays with the data directory, and so with the chunks.
+    number: u64,
+    tls: Arc<ClientConfig>,
+    peers: ArcSwap<Vec<Peer>>,
+}
+
+#[derive(Clone)]
+pub(super) struct Peer {
+    /// None: it has never answered.
+    number: Option<u64>,
+    pub(super) endpoint: Arc<Endpoint>,
+}
+
+impl Site {
+    pub(super) fn new(number: u64, tls: Arc<ClientConfig>) -> Self {
+        Self {
+            number,
+            tls,
+            peers: ArcSwap::default(),
+        }
+    }
+
+    /// All but this edge, and whether each is there.
+    pub(super) fn others(&self) -> Vec<(Peer, bool)> {
+        let peers = self.peers.load();
+        let others = peers.iter().filter(|peer| peer.number != Some(self.number));
+        others
+            .map(|peer| (peer.clone(), peer.number.is_some() && peer.endpoint.is_up()))
+            .collect()
+    }
+
+    /// Those who come before this edge for a chunk, and those who come after it, in their order.
+    fn line(&self, image: &Image, index: u32) -> (Vec<Peer>, Vec<Peer>) {
+        let thing = match (image.way(), image.name(index)) {
+            (Way::Chunks, Some(name)) => name.0,
+            (Way::Whole, _) => image.tag,
+            (Way::Chunks | Way::Ranges, _) => {
+                blake3::keyed_hash(&image.tag, &index.to_le_bytes()).into()
+            }
+        };
+        let drawn = |peer: &Peer| draw(&thing, peer.number.unwrap_or(0));
+        let mut line: Vec<_> = self
+            .others()
+            .into_iter()
+            .filter_map(|(peer, is_up)| is_up.then_some(peer))
+            .collect();
+        line.sort_by_key(|peer| Reverse(drawn(peer)));
+        line.into_iter()
+            .partition(|peer| drawn(peer) > draw(&thing, self.number))
+    }
+
+    /// Whether this edge owns a chunk.
+    pub(super) fn is_ours(&self, image: &Image, index: u32) -> bool {
+        self.line(image, index).0.is_empty()
+    }
+
+    /// A chunk from another edge; none: it is for this one to use the link.
+    pub(super) async fn fetch(&self, reader: &Reader, index: u32) -> Option<Bytes> {
+        let (before, after) = self.line(&reader.image, index);
+        let is_cut = reader.edge.upstream.is_cut();
+        // Work only ever goes up the line, so no two edges wait for each other.
+        let before = before
+            .iter()
+            .filter(|_| !reader.for_peer)
+            .map(|peer| (peer, is_cut));
+        let after = after
+            .iter()
+            .take(if is_cut { usize::MAX } else { HEIRS })
+            .map(|peer| (peer, true));
+        let line: Vec<_> = before.chain(after).collect();
+        for (peer, only_held) in line {
+            if let Some(bytes) = ask(&peer.endpoint, reader, index, only_held).await {
+                reader
+                    .edge
+                    .metrics
+                    .edge_from_site
+                    .inc_by(bytes.len() as u64);
+                return Some(bytes);
+            }
+        }
+        None
+    }
+}
+
+async fn ask(peer: &Arc<Endpoint>, reader: &Reader, index: u32, only_held: bool) -> Option<Bytes> {
+    let image = &reader.image;
+    let name = image
+        .name(index)
+        .map_or("-".to_owned(), |name| hex::encode(name.0));
+    let len = image.len(index) as usize;
+    let path = format!(
+        "/v1/chunks/{}/{}/{index}/{name}?{len}",
+        image.id,
+        hex::encode(image.tag)
+    );
+    let mut request = match only_held {
+        true => caller::anonymous(Method::GET, &path),
+        false => reader.caller.request(Method::GET, &path),
+    };
+    request
+        .headers_mut()
+        .insert("priority", reader.priority.field());
+    if only_held {
+        request
+            .headers_mut()
+            .insert(header::CACHE_CONTROL, HeaderValue::from_static(ONLY_HELD));
+    }
+    let came = match peer.send(request, &Progress::default()).await {
+        Ok(response) if response.status() == StatusCode::OK => {
+            response.into_body().whole(len).await
+        }
+        Ok(_) => return None,
+        Err(failed) => Err(failed.cause),
+    };
+    if came.is_err() {
+        peer.look(None).await;
+    }
+    came.ok().filter(|bytes| bytes.len() == len)
+}
+
+/// Keeps knowing who is there, for as long as the edge runs.
+pub(super) async fn watch(edge: Arc<Edge>) {
+    let (Some(site), config) = (&edge.site, &edge.config.edge) else {
+        return;
+    };
+    let mut addresses: HashMap<&str, Vec<SocketAddr>> = HashMap::new();
+    loop {
+        for name in &config.site.peers {
+            // While names cannot be resolved, as when the link is cut, the last addresses hold.
+            let found =
+                tokio::time::timeout(config.health_timeout, tokio::net::lookup_host(name)).await;
+            if let Ok(Ok(found)) = found {
+                addresses.insert(name, found.collect());
+            }
+        }
+        let mut urls: Vec<_> = addresses
+            .values()
+            .flatten()
+            .map(|address| format!("https://{address}"))
+            .collect();
+        urls.sort();
+        urls.dedup();
+        let known = site.peers.load_full();
+        let peers = urls.iter().filter_map(|url| {
+            match known.iter().find(|peer| peer.endpoint.url == *url) {
+                Some(peer) => Some(peer.clone()),
+                None => {
+                    let endpoint =
+                        Endpoint::peer(url, ClientConfig::clone(&site.tls), config).ok()?;
+                    Some(Peer {
+                        number: None,
+                        endpoint,
+                    })
+                }
+            }
+        });
+        site.peers.store(Arc::new(peers.collect()));
+        let peers = site.peers.load_full();
+        // Each counts as soon as it answers: one that is away takes its time.
+        join_all(peers.iter().enumerate().map(|(at, peer)| async move {
+            let said = peer.endpoint.look(None).await;
+            let number = said.and_then(|said| std::str::from_utf8(said.body()).ok()?.parse().ok());
+            if number.is_some() && number != peer.number {
+                let mut peers = Vec::clone(&site.peers.load());
+                peers[at].number = number;
+                site.peers.store(Arc::new(peers));
+            }
+        }))
+        .await;
+        upstream::pause(config).await;
+    }
+}
+
+/// What the other edges are answered by.
+pub(super) struct Peers(pub(super) Arc<Edge>);
+
+impl Service for Peers {
+    async fn answer(&self, request: Request<Body>) -> Response {
+        let (edge, (head, _)) = (&self.0, request.into_parts());
+        if let ("/", Some(site)) = (head.uri.path(), &edge.site) {
+            return site.number.to_string().into_response();
+        }
+        match give(edge, &head).await {
+            Some(bytes) => {
+                edge.metrics.edge_to_site.inc_by(bytes.len() as u64);
+                Response::new(bytes.into())
+            }
+            None => StatusCode::GATEWAY_TIMEOUT.into_response(),
+        }
+    }
+}
+
+async fn give(edge: &Arc<Edge>, head: &http::request::Parts) -> Option<Bytes> {
+    let parts: Vec<_> = head
+        .uri
+        .path()
+        .strip_prefix("/v1/chunks/")?
+        .split('/')
+        .collect();
+    let [id, tag, index, name] = parts[..] else {
+        return None;
+    };
+    let digest = |text| <[u8; 32]>::try_from(hex::decode(text).ok()?).ok();
+    let (id, tag, index) = (id.parse().ok()?, digest(tag)?, index.parse().ok()?);
+    let len: u32 = head.uri.query()?.parse().ok()?;
+    let known = || {
+        edge.images
+            .get(id, &tag)
+            .filter(|image| index < image.count())?
+            .chunk(index)
+    };
+    match digest(name)
+        .map(|name| ChunkRef::Data(ChunkName(name)))
+        .or_else(known)
+    {
+        Some(ChunkRef::Zero) => return Some(Cache::zeros(len as usize)),
+        Some(ChunkRef::Data(name)) if edge.cache.count_held(&[name]) == 1 => {
+            let found = edge
+                .cache
+                .chunk(name, len, Arc::new(Nowhere), glimpse_cache::Turn::Due)
+                .await;
+            if let Ok(found) = found {
+                return Some(found.bytes);
+            }
+        }
+        Some(ChunkRef::Data(_)) | None => {}
+    }
+    if head
+        .headers
+        .get(header::CACHE_CONTROL)
+        .is_some_and(|said| said == ONLY_HELD)
+    {
+        return None;
+    }
+    let caller = Caller::of(
+        edge,
+        &head.headers,
+        head.extensions.get::<Client>()?.address(),
+    );
+    let image = edge.right(&caller, id).await.ok()?.image;
+    if image.tag != tag || index >= image.count() {
+        return None;
+    }
+    let reader = Reader::new(Arc::clone(edge), caller, image, Priority::of(&head.headers));
+    Reader {
+        for_peer: true,
+        ..reader
+    }
+    .try_chunk(index)
+    .await
+    .ok()
+}
+
+/// For a chunk that is to be verified where it lies, and not fetched.
+struct Nowhere;
+
+impl Source for Nowhere {
+    async fn read(&self, _: u32) -> Result<Vec<Bytes>, String> {
+        Err("it is not held".to_owned())
+    }
+}

@@ -1,0 +1,294 @@
+//! One address of the upstream, or one edge of the site: its connections, and whether it is there.
+//!
+//! A link that is cut says nothing. So `GET /` is asked all the time, and when neither that nor anything else was
+//! answered for `edge.health_timeout`, all that waits for this address is broken off and its connections are dropped.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use arc_swap::ArcSwap;
+use axum::body::Body;
+use bytes::Bytes;
+use http::{
+    HeaderValue, Method, Request, Response, StatusCode, Uri, header,
+    uri::{Authority, Scheme},
+};
+use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::{
+    client::legacy::{Client, connect::HttpConnector},
+    rt::{TokioExecutor, TokioTimer},
+};
+use parking_lot::Mutex;
+use rustls::{ClientConfig, pki_types::ServerName};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::{Answer, Link};
+use crate::{
+    config::EdgeConfig,
+    edge::{Failure, caller},
+};
+
+/// Bytes of the answer to `GET /` that are kept at most.
+const GREETING: usize = 64 << 10;
+
+/// What a balancer says whose servers are gone, and an edge that is its own upstream.
+pub(super) fn says_away(status: StatusCode) -> bool {
+    matches!(status.as_u16(), 502..=504 | 508)
+}
+
+/// Counts the pieces of a request's body that were taken: no answer is due while they are.
+#[derive(Clone, Default)]
+pub(in crate::edge) struct Progress(Arc<AtomicU64>);
+
+impl Progress {
+    /// One more.
+    pub(in crate::edge) fn note(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn take(&self) -> bool {
+        self.0.swap(0, Ordering::Relaxed) > 0
+    }
+}
+
+/// A request without an answer.
+pub(in crate::edge) struct Failed {
+    pub(in crate::edge) cause: Failure,
+    /// There was no connection: nothing of it has left.
+    pub(super) unsent: bool,
+}
+
+/// See the module.
+pub(in crate::edge) struct Endpoint {
+    /// Without a slash at its end.
+    pub(in crate::edge) url: String,
+    /// Its path, likewise.
+    pub(in crate::edge) prefix: String,
+    scheme: Scheme,
+    authority: Authority,
+    connector: HttpsConnector<HttpConnector>,
+    http2_only: bool,
+    health_timeout: Duration,
+    pub(super) answer_timeout: Duration,
+    /// What its answers come over; none: the site's own network.
+    pub(super) link: Option<Arc<Link>>,
+    connections: ArcSwap<Connections>,
+    /// Why it is not there.
+    away: Mutex<Option<String>>,
+    heard: Mutex<Instant>,
+    /// When the last look ended; held during one.
+    looked: tokio::sync::Mutex<Option<Instant>>,
+}
+
+struct Connections {
+    client: Client<HttpsConnector<HttpConnector>, Body>,
+    given_up: CancellationToken,
+}
+
+impl Connections {
+    fn new(connector: &HttpsConnector<HttpConnector>, http2_only: bool) -> Arc<Self> {
+        let client = Client::builder(TokioExecutor::new())
+            .timer(TokioTimer::new())
+            .pool_timer(TokioTimer::new())
+            .http2_only(http2_only)
+            .http2_adaptive_window(true)
+            .build(connector.clone());
+        let given_up = CancellationToken::new();
+        Arc::new(Self { client, given_up })
+    }
+}
+
+impl Endpoint {
+    /// An address of the upstream.
+    pub(super) fn upstream(
+        url: &str,
+        tls: ClientConfig,
+        config: &EdgeConfig,
+        link: &Arc<Link>,
+    ) -> Result<Arc<Self>, String> {
+        Ok(Arc::new(Self {
+            link: Some(Arc::clone(link)),
+            ..Self::new(url, tls, None, config)?
+        }))
+    }
+
+    /// An edge of the site, whose certificate is for the site's name.
+    pub(in crate::edge) fn peer(
+        url: &str,
+        tls: ClientConfig,
+        config: &EdgeConfig,
+    ) -> Result<Arc<Self>, String> {
+        let name = ServerName::try_from(config.site.name.clone()).map_err(|e| e.to_string())?;
+        Self::new(url, tls, Some(name), config).map(Arc::new)
+    }
+
+    fn new(
+        url: &str,
+        tls: ClientConfig,
+        name: Option<ServerName<'static>>,
+        config: &EdgeConfig,
+    ) -> Result<Self, String> {
+        let uri = Uri::try_from(url).map_err(|cause| format!("{url}: {cause}"))?;
+        let (Some(scheme), Some(authority)) = (uri.scheme(), uri.authority()) else {
+            return Err(format!("{url} names no server"));
+        };
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        tcp.set_connect_timeout(Some(config.health_timeout));
+        let http2_only = config.http2_only && name.is_none();
+        let mut connector = HttpsConnectorBuilder::new()
+            .with_tls_config(tls)
+            .https_or_http();
+        if let Some(name) = name {
+            connector = connector.with_server_name_resolver(FixedServerNameResolver::new(name));
+        }
+        let connector = connector.enable_all_versions().wrap_connector(tcp);
+        Ok(Self {
+            url: url.trim_end_matches('/').to_owned(),
+            prefix: uri.path().trim_end_matches('/').to_owned(),
+            scheme: scheme.clone(),
+            authority: authority.clone(),
+            connections: ArcSwap::new(Connections::new(&connector, http2_only)),
+            connector,
+            http2_only,
+            health_timeout: config.health_timeout,
+            answer_timeout: config.answer_timeout,
+            link: None,
+            away: Mutex::default(),
+            heard: Mutex::new(Instant::now()),
+            looked: tokio::sync::Mutex::default(),
+        })
+    }
+
+    /// As far as is known.
+    pub(in crate::edge) fn is_up(&self) -> bool {
+        self.away.lock().is_none()
+    }
+
+    /// Why it is not.
+    pub(in crate::edge) fn why_away(&self) -> Option<String> {
+        self.away.lock().clone()
+    }
+
+    pub(super) fn note_heard(&self) {
+        *self.heard.lock() = Instant::now();
+    }
+
+    /// Sends a request, whose path is put below this address.
+    pub(in crate::edge) async fn send(
+        self: &Arc<Self>,
+        mut request: Request<Body>,
+        progress: &Progress,
+    ) -> Result<Response<Answer>, Failed> {
+        let sent = |cause| Failed {
+            cause,
+            unsent: false,
+        };
+        *request.uri_mut() = self
+            .below(request.uri())
+            .map_err(|error| sent(Failure::unreachable(&error)))?;
+        let connections = self.connections.load_full();
+        let silence = async {
+            let mut moved = Instant::now();
+            while moved.elapsed() < self.answer_timeout {
+                sleep(self.answer_timeout.min(self.health_timeout) / 2).await;
+                // A server that takes an upload may have no time for anything else.
+                if progress.take() {
+                    moved = Instant::now();
+                    self.note_heard();
+                }
+            }
+        };
+        let response = tokio::select! {
+            biased;
+            answered = connections.client.request(request) => answered.map_err(|error| Failed {
+                cause: Failure::unreachable(&error),
+                unsent: error.is_connect(),
+            })?,
+            () = connections.given_up.cancelled() => return Err(sent(super::answer::given_up())),
+            () = silence => return Err(sent(Failure::Silent)),
+        };
+        let (endpoint, given_up) = (Arc::clone(self), connections.given_up.clone());
+        Ok(response.map(|body| Answer::new(body, endpoint, given_up)))
+    }
+
+    fn below(&self, uri: &Uri) -> Result<Uri, http::Error> {
+        let there = Uri::builder()
+            .scheme(self.scheme.clone())
+            .authority(self.authority.clone());
+        match uri.path_and_query() {
+            Some(path) if self.prefix.is_empty() => there.path_and_query(path.clone()),
+            Some(path) => there.path_and_query(format!("{}{path}", self.prefix)),
+            None => there.path_and_query("/"),
+        }
+        .build()
+    }
+
+    /// Finds out whether it is there, unless another does just now; what it said, if it was asked for this and is.
+    pub(in crate::edge) async fn look(
+        self: &Arc<Self>,
+        via: Option<HeaderValue>,
+    ) -> Option<Response<Bytes>> {
+        let wanted = Instant::now();
+        let mut looked = self.looked.lock().await;
+        if looked.is_some_and(|ended| ended > wanted) {
+            return None;
+        }
+        let greet = async {
+            // A connection that was kept may have been closed just now.
+            match self.greet(via.clone()).await {
+                Err(Failure::Unreachable(_)) => self.greet(via).await,
+                said => said,
+            }
+        };
+        let said = timeout(self.health_timeout, greet)
+            .await
+            .unwrap_or(Err(Failure::Silent));
+        *looked = Some(Instant::now());
+        if said.is_ok() {
+            self.note_heard();
+        }
+        let is_silent = self.heard.lock().elapsed() >= self.health_timeout;
+        match &said {
+            Ok(_) => self.note_away(None),
+            // The link is full, of its answers.
+            Err(Failure::Silent) if !is_silent => {}
+            Err(cause) => self.note_away(Some(cause.to_string())),
+        }
+        if is_silent {
+            let new = Connections::new(&self.connector, self.http2_only);
+            self.connections.swap(new).given_up.cancel();
+        }
+        said.ok()
+    }
+
+    async fn greet(self: &Arc<Self>, via: Option<HeaderValue>) -> Result<Response<Bytes>, Failure> {
+        let mut request = caller::anonymous(Method::GET, "/");
+        request
+            .headers_mut()
+            .extend(via.map(|via| (header::VIA, via)));
+        let response = self.send(request, &Progress::default()).await;
+        let (head, body) = response.map_err(|failed| failed.cause)?.into_parts();
+        if says_away(head.status) {
+            return Err(Failure::Refused(head.status));
+        }
+        let body = body.whole(GREETING).await.unwrap_or_default();
+        Ok(Response::from_parts(head, body))
+    }
+
+    fn note_away(&self, cause: Option<String>) {
+        let before = std::mem::replace(&mut *self.away.lock(), cause.clone());
+        match (before, cause) {
+            (None, Some(cause)) => tracing::warn!(url = self.url, cause, "an address is not there"),
+            (Some(_), None) => tracing::info!(url = self.url, "an address is there again"),
+            (None, None) | (Some(_), Some(_)) => {}
+        }
+    }
+}

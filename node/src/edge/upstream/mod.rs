@@ -1,0 +1,214 @@
+//! The upstream: the first of its addresses that is there is asked; with none there, the edge is cut off.
+
+mod answer;
+mod endpoint;
+mod link;
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use bytes::Bytes;
+use http::{HeaderValue, Request, Response, StatusCode, header};
+use rustls::{
+    ClientConfig, RootCertStore,
+    pki_types::{CertificateDer, pem::PemObject as _},
+};
+use rustls_platform_verifier::ConfigVerifierExt as _;
+use tokio::{sync::watch, time::Instant};
+
+pub(crate) use self::link::Priority;
+pub(super) use self::{
+    answer::Answer,
+    endpoint::{Endpoint, Progress},
+    link::{Link, Turn},
+};
+use super::{Edge, Failure};
+use crate::{config::EdgeConfig, metrics::Metrics};
+
+/// Whether the upstream is there.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Reach {
+    /// Since when it is not.
+    pub(super) cut: Option<Instant>,
+    /// When it last came back.
+    pub(super) returned: Option<Instant>,
+}
+
+/// See the module.
+pub(super) struct Upstream {
+    pub(super) endpoints: Vec<Arc<Endpoint>>,
+    pub(super) link: Arc<Link>,
+    via: HeaderValue,
+    reach: watch::Sender<Reach>,
+}
+
+/// Whom an edge believes to be its upstream.
+pub(crate) fn trust(config: &EdgeConfig) -> Result<ClientConfig, String> {
+    crate::tls::use_ring();
+    let mut roots = RootCertStore::empty();
+    let mut urls = config.fallbacks.iter().chain([&config.upstream]);
+    if let Some(path) = &config.ca_file {
+        let all = CertificateDer::pem_file_iter(path);
+        let all = all.map_err(|cause| format!("{}: {cause}", path.display()))?;
+        if roots.add_parsable_certificates(all.flatten()).0 == 0 {
+            return Err(format!(
+                "{}: no certificate in PEM form in it",
+                path.display()
+            ));
+        }
+    } else if urls.any(|url| url.starts_with("https://")) {
+        return ClientConfig::with_platform_verifier().map_err(|cause| cause.to_string());
+    }
+    let config = ClientConfig::builder().with_root_certificates(roots);
+    Ok(config.with_no_client_auth())
+}
+
+impl Upstream {
+    /// Asks nobody yet, and takes every address to be there.
+    pub(super) fn new(
+        config: &EdgeConfig,
+        pseudonym: &str,
+        metrics: &Metrics,
+    ) -> Result<Self, String> {
+        let link = Link::new(&config.link, metrics.edge_link.clone());
+        let tls = trust(config)?;
+        let urls = std::iter::once(&config.upstream).chain(&config.fallbacks);
+        let endpoints = urls.map(|url| Endpoint::upstream(url, tls.clone(), config, &link));
+        Ok(Self {
+            endpoints: endpoints.collect::<Result<_, _>>()?,
+            link,
+            via: HeaderValue::try_from(format!("1.1 {pseudonym}")).map_err(|e| e.to_string())?,
+            reach: watch::Sender::default(),
+        })
+    }
+
+    /// What this edge adds to `Via`.
+    pub(super) fn via(&self) -> HeaderValue {
+        self.via.clone()
+    }
+
+    /// As far as is known.
+    pub(super) fn reach(&self) -> Reach {
+        *self.reach.borrow()
+    }
+
+    /// Whether no address is there.
+    pub(super) fn is_cut(&self) -> bool {
+        self.reach().cut.is_some()
+    }
+
+    /// Waits until one is.
+    pub(super) async fn connected(&self) {
+        drop(
+            self.reach
+                .subscribe()
+                .wait_for(|now| now.cut.is_none())
+                .await,
+        );
+    }
+
+    /// Sends a request of the edge's own.
+    pub(super) async fn ask(
+        &self,
+        make: impl Fn() -> Request<Body>,
+    ) -> Result<Response<Answer>, Failure> {
+        let response = self.send(make, &Progress::default()).await?;
+        // A balancer may be all that is left of it.
+        if endpoint::says_away(response.status()) {
+            for endpoint in self.endpoints.iter().filter(|one| one.is_up()) {
+                self.look(endpoint).await;
+            }
+            if self.is_cut() {
+                return Err(Failure::CutOff);
+            }
+        }
+        Ok(response)
+    }
+
+    /// The body of a 200, which has so many bytes at `most`.
+    pub(super) async fn get(
+        &self,
+        make: impl Fn() -> Request<Body>,
+        most: usize,
+    ) -> Result<Bytes, Failure> {
+        let response = self.ask(make).await?;
+        match response.status() {
+            StatusCode::OK => response.into_body().whole(most).await,
+            other => Err(Failure::Refused(other)),
+        }
+    }
+
+    /// Sends a request; once more, or to the next address, where that cannot do anything twice (RFC 9110 9.2.2).
+    pub(super) async fn send(
+        &self,
+        make: impl Fn() -> Request<Body>,
+        progress: &Progress,
+    ) -> Result<Response<Answer>, Failure> {
+        let mut tries = 0..self.endpoints.len();
+        loop {
+            let mut up = self.endpoints.iter().filter(|endpoint| endpoint.is_up());
+            let Some(endpoint) = up.next() else {
+                self.take_stock();
+                return Err(Failure::CutOff);
+            };
+            let mut request = make();
+            request.headers_mut().append(header::VIA, self.via());
+            let is_harmless =
+                request.method().is_safe() && http_body::Body::is_end_stream(request.body());
+            let failed = match endpoint.send(request, progress).await {
+                Ok(response) => return Ok(response),
+                Err(failed) => failed,
+            };
+            self.look(endpoint).await;
+            let may_repeat = failed.unsent || (is_harmless && failed.cause != Failure::Silent);
+            if !may_repeat {
+                return Err(failed.cause);
+            }
+            if tries.next().is_none() && !self.is_cut() {
+                return Err(failed.cause);
+            }
+        }
+    }
+
+    /// Finds out whether an address is there; what it said, if it was asked for this and is.
+    async fn look(&self, endpoint: &Arc<Endpoint>) -> Option<Response<Bytes>> {
+        let said = endpoint.look(Some(self.via())).await;
+        self.take_stock();
+        said
+    }
+
+    fn take_stock(&self) {
+        self.reach.send_if_modified(|reach| {
+            let is_cut = !self.endpoints.iter().any(|endpoint| endpoint.is_up());
+            match (reach.cut, is_cut) {
+                (None, true) => {
+                    tracing::warn!("cut off from the upstream: only what is held is served");
+                    reach.cut = Some(Instant::now());
+                }
+                (Some(since), false) => {
+                    let seconds = since.elapsed().as_secs();
+                    tracing::info!(seconds, "the upstream is back");
+                    (reach.cut, reach.returned) = (None, Some(Instant::now()));
+                    self.link.begin_anew();
+                }
+                (None, false) | (Some(_), true) => return false,
+            }
+            true
+        });
+    }
+}
+
+/// Keeps knowing whether an address is there.
+pub(super) async fn watch(edge: Arc<Edge>, endpoint: Arc<Endpoint>) {
+    loop {
+        if let Some(versions) = edge.upstream.look(&endpoint).await {
+            edge.documents.keep("/", versions.body());
+        }
+        pause(&edge.config.edge).await;
+    }
+}
+
+/// About `edge.health_interval`: edges that lost a link together do not come back together.
+pub(super) async fn pause(config: &EdgeConfig) {
+    tokio::time::sleep(config.health_interval.mul_f64(rand::random_range(0.5..1.5))).await;
+}
