@@ -21,6 +21,7 @@ pub mod jobs;
 pub mod key_manager;
 pub mod keystone;
 pub mod metrics;
+mod nbd;
 pub mod node;
 pub mod outbound;
 mod overload;

@@ -458,6 +458,11 @@ metrics! {
         "Changes of images that a Glimpse upstream has told of";
     edge_mismatches: Counter = "edge_mismatches_total",
         "Images that were thrown away because their data was not that of their hash";
+    nbd_connections: Gauge = "nbd_connections", "Open connections of `[[edge.nbd]]`";
+    nbd_refused_connections: Counter = "nbd_refused_connections_total",
+        "Connections that were closed at once: `edge.nbd_limits.connections`";
+    nbd_requests: Counter = "nbd_requests_total", "Requests of NBD clients";
+    nbd_errors: Counter = "nbd_errors_total", "Those of them that were answered with an error";
 }
 
 /// Why an upload or a download is refused; every reason is shown from the start, as 0.

@@ -51,13 +51,21 @@ impl Server {
         &self,
         work: impl AsyncFnOnce(&Client) -> Result<ExitCode, Failure>,
     ) -> ExitCode {
+        self.with_own(async |client| work(&client).await)
+    }
+
+    /// The same for work that keeps the client.
+    pub(super) fn with_own(
+        &self,
+        work: impl AsyncFnOnce(Client) -> Result<ExitCode, Failure>,
+    ) -> ExitCode {
         let (cloud, login, endpoint) = match self.settings() {
             Ok(settings) => settings,
             Err(cause) => return fail(USAGE, &cause),
         };
         block_on(async {
             let client = Client::new(&cloud, login, endpoint, Stalls::Cut).await?;
-            work(&client).await
+            work(client).await
         })
     }
 

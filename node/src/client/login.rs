@@ -42,6 +42,15 @@ impl Login {
         }
     }
 
+    /// A token to show, if there is to be one; a new one where such can be made.
+    pub(crate) async fn token(self) -> Result<Option<HeaderValue>, String> {
+        match self {
+            Self::Ready(token) => Ok(token),
+            Self::Keystone(keystone) if keystone.renews() => Ok(Some(keystone.token().await?.0)),
+            Self::Keystone(keystone) => Ok(keystone.given),
+        }
+    }
+
     /// What a cloud's settings come to.
     pub(crate) fn of(cloud: &Cloud) -> Result<Self, String> {
         let token = cloud.text(&["token", "auth_token"]);

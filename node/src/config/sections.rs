@@ -8,6 +8,7 @@ mod edge;
 mod image_format;
 mod limits;
 mod log;
+mod nbd;
 mod node;
 mod outbound;
 mod placement;
@@ -25,6 +26,7 @@ pub use edge::{BootSetsConfig, EdgeConfig, EdgeSiteConfig, LinkConfig, Unverifie
 pub use image_format::ImageFormatConfig;
 pub use limits::Limits;
 pub use log::{LogConfig, LogFormat};
+pub use nbd::{NbdConfig, NbdLimits};
 pub use node::{AdminConfig, NodeConfig};
 pub use outbound::{LocationsConfig, OutboundConfig};
 pub use placement::Placement;

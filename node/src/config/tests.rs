@@ -56,6 +56,7 @@ fn the_example_file_is_the_defaults_key_by_key() {
     let mut known = schema::known();
     // An empty list cannot be written so that tables can be added to it; the example has one as a comment.
     known.retain(|_, value| value.as_array().is_none_or(|list| !list.is_empty()));
+    known["edge"].as_table_mut().unwrap().remove("nbd");
     let lines = |table: &toml::Table| {
         let mut lines = Vec::new();
         flatten("", &toml::Value::Table(table.clone()), &mut lines);

@@ -5,6 +5,7 @@ mod cluster;
 mod edge;
 mod images;
 mod listeners;
+mod nbd;
 mod placement;
 mod sites;
 mod stores;
@@ -32,6 +33,7 @@ impl Config {
         self.check_stores(&mut found);
         self.check_placement(&mut found);
         self.check_sites(&mut found);
+        self.check_local_readers(&mut found);
         self.check_formats(&mut found);
         self.check_import(&mut found);
         self.check_browsers_and_probes(&mut found);

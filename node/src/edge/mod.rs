@@ -8,6 +8,7 @@
 //! | `caller`, `rights` | who may download what, as the upstream has said |
 //! | `data` | the images that are known, their chunks, and the proof of those without a manifest |
 //! | `download`, `offline`, `prefetch` | what is answered here |
+//! | `nbd` | images as block devices, for `crate::nbd` |
 //! | `site` | the other edges |
 //! | `boots` | what the first minutes of an image read |
 //! | `keeper` | what outlives the process |
@@ -19,6 +20,7 @@ mod data;
 mod download;
 mod failure;
 mod keeper;
+mod nbd;
 mod offline;
 mod prefetch;
 mod proxy;

@@ -11,6 +11,7 @@ use super::{
     Edge, admin, boots,
     data::Images,
     keeper::{self, Keeper},
+    nbd,
     offline::{Documents, Doorman},
     rights::{self, Rights},
     service::Api,
@@ -94,6 +95,25 @@ impl Running {
             let certificate = Arc::new(Certificate::open(cert, key)?);
             api = api.with_tls(Arc::clone(&certificate), tls.handshake_timeout);
             tasks.spawn(certificate.watch(tls.reload_interval, stopping.clone()));
+        }
+        if let Some(path) = &config.edge.socket {
+            let bound = api.with_socket(path, config.edge.socket_mode);
+            api = bound.map_err(|cause| StartError::Listen {
+                key: "edge.socket",
+                address: path.display().to_string(),
+                cause,
+            })?;
+        }
+        for export in &config.edge.nbd {
+            let bound = nbd::bind(&edge, export).await;
+            tasks.spawn(bound.map_err(|cause| StartError::Listen {
+                key: "edge.nbd",
+                address: match &export.socket {
+                    Some(path) => path.display().to_string(),
+                    None => export.listen.clone(),
+                },
+                cause,
+            })?);
         }
         let mut admin_address = None;
         if !config.admin.listen.is_empty() {

@@ -25,7 +25,7 @@ use crate::client::{
 
 const PATCH: &str = "application/openstack-images-v2.1-json-patch";
 
-pub(crate) struct Endpoint(pub(super) Client);
+pub(crate) struct Endpoint(pub(crate) Client);
 
 /// The path of an image, or of what is below it.
 pub(super) fn path(id: ImageId, below: &str) -> String {
@@ -178,7 +178,7 @@ impl Endpoint {
     }
 
     /// The manifest of an image, if the service knows chunks and has it at hand.
-    pub(super) async fn manifest_of(&self, id: ImageId) -> Result<Option<Manifest>, Broken> {
+    pub(crate) async fn manifest_of(&self, id: ImageId) -> Result<Option<Manifest>, Broken> {
         let path = path(id, "/glimpse/v1/manifest?wait=false");
         let answer = self.ask(Method::GET, &path, None).await?;
         if answer.status.is_server_error() {

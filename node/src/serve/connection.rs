@@ -23,7 +23,7 @@ use tokio::{net::TcpStream, sync::Notify, time::sleep};
 use tokio_rustls::TlsAcceptor;
 
 use super::{
-    Client, Counters, Service, Settings, Tls,
+    Client, Counters, LOCAL, Service, Settings, Tls,
     socket::{Counted, Stream},
 };
 
@@ -69,6 +69,7 @@ pub(super) struct Serving<S> {
     mappings: Mappings,
     tls: Option<Tls>,
     idle_grace: Duration,
+    slow_client_timeout: Duration,
     draining: AtomicBool,
     drain: Notify,
     cut: Arc<AtomicBool>,
@@ -96,6 +97,7 @@ impl<S: Service> Serving<S> {
             mappings,
             tls,
             idle_grace: settings.idle_grace,
+            slow_client_timeout: settings.slow_client_timeout,
             draining: AtomicBool::new(false),
             drain: Notify::new(),
             cut: Arc::default(),
@@ -121,7 +123,7 @@ impl<S: Service> Serving<S> {
     ) -> Result<(), Failed> {
         let client = Client::new(peer, Arc::clone(&self.cut));
         let address = client.address();
-        let stream = match &self.tls {
+        let stream = match self.tls.as_ref().filter(|_| peer != LOCAL) {
             None => Stream::Plain(stream),
             Some(tls) => match self.handshake(tls, stream).await {
                 Ok(Some(stream)) => stream,
@@ -148,6 +150,7 @@ impl<S: Service> Serving<S> {
             &self.counters,
             client.clone(),
             self.mappings.clone(),
+            (peer == LOCAL).then_some(self.slow_client_timeout),
         ));
         let mut connection = pin!(self.http.serve_connection(socket, service));
         let mut drained = pin!(self.drain.notified());

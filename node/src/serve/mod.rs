@@ -5,7 +5,7 @@
 //! and a connection's handshake takes its place among `limits.connections` from its first byte.
 //! A client that takes nothing is cut by the kernel (`TCP_USER_TIMEOUT`): it alone knows whether
 //! the peer takes bytes, since a write ends in the socket's buffer, which may hold minutes of a
-//! slow but honest client.
+//! slow but honest client. On a Unix socket, which has no such option, a timer does it.
 
 mod client;
 mod connection;
@@ -15,6 +15,7 @@ mod refuse;
 mod send;
 mod service;
 mod socket;
+mod socket_file;
 mod sparse;
 mod splice;
 #[cfg(test)]
@@ -24,6 +25,7 @@ use std::{
     io,
     net::SocketAddr,
     os::fd::AsFd as _,
+    path::Path,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -41,6 +43,8 @@ pub use client::Client;
 pub(crate) use client::client;
 pub use service::Service;
 
+pub(crate) use socket::Counted;
+pub(crate) use socket_file::{LOCAL, SocketFile};
 pub(crate) use sparse::Sparse;
 
 use crate::{
@@ -53,10 +57,10 @@ use crate::{
 const BACKLOG: u32 = 1024;
 
 /// The pause after a failed accept (out of file descriptors, most likely).
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The log speaks of a state that lasts once in this time.
-const SAY_EVERY: Duration = Duration::from_secs(60);
+pub(crate) const SAY_EVERY: Duration = Duration::from_secs(60);
 
 /// Of requests that are none, more often: each may be another client's.
 const SAY_UNREADABLE_EVERY: Duration = Duration::from_secs(1);
@@ -152,6 +156,7 @@ pub struct Drained {
 /// A bound listener, not yet serving.
 pub struct Server {
     listener: TcpListener,
+    socket: Option<SocketFile>,
     address: SocketAddr,
     settings: Settings,
     counters: Counters,
@@ -179,6 +184,7 @@ impl Server {
         let address = listener.local_addr()?;
         Ok(Self {
             listener,
+            socket: None,
             address,
             settings,
             counters,
@@ -193,6 +199,12 @@ impl Server {
             handshake_timeout,
         });
         self
+    }
+
+    /// The same listening at a Unix socket besides, within the same bounds and without TLS.
+    pub fn with_socket(mut self, path: &Path, mode: Option<u32>) -> io::Result<Self> {
+        self.socket = Some(SocketFile::bind(path, mode)?);
+        Ok(self)
     }
 
     /// Where it listens, with the port that the kernel chose when 0 was asked for.
@@ -221,6 +233,7 @@ impl Server {
     ) -> Drained {
         let Self {
             listener,
+            socket,
             address,
             settings,
             counters,
@@ -251,7 +264,7 @@ impl Server {
                 Some(ended) = connections.join_next() => {
                     note_end(&counters, &mut unreadable, ended);
                 }
-                accepted = accept(&listener, closing), if last < BACKLOG => match accepted {
+                accepted = accept(&listener, socket.as_ref(), closing), if last < BACKLOG => match accepted {
                     Ok((stream, peer)) => {
                         last += u32::from(closing);
                         let place = (connections.len() < settings.connections)
@@ -269,13 +282,13 @@ impl Server {
                                 );
                             }
                             // Under TLS an answer would take a handshake.
-                            if !speaks_tls {
+                            if !speaks_tls || peer == LOCAL {
                                 refusals.answer(stream);
                             }
                             continue;
                         };
                         // The peer may be gone already.
-                        if set_options(&stream, settings.slow_client_timeout).is_err() {
+                        if set_options(&stream, peer, settings.slow_client_timeout).is_err() {
                             continue;
                         }
                         counters.accepted.inc();
@@ -298,7 +311,7 @@ impl Server {
                 () = std::future::ready(()), if closing => break,
             }
         }
-        drop(listener);
+        drop((listener, socket));
         serving.drain();
         let deadline = Instant::now() + settings.drain_timeout;
         while !connections.is_empty() {
@@ -328,9 +341,19 @@ impl Server {
 
 /// The next connection. Of a listener that closes only what the kernel has completed, which it would reset: that is asked
 /// directly, since tokio may not have heard of it yet.
-async fn accept(listener: &TcpListener, closing: bool) -> io::Result<(TcpStream, SocketAddr)> {
+async fn accept(
+    listener: &TcpListener,
+    socket: Option<&SocketFile>,
+    closing: bool,
+) -> io::Result<(TcpStream, SocketAddr)> {
     if !closing {
-        return listener.accept().await;
+        let Some(socket) = socket else {
+            return listener.accept().await;
+        };
+        return tokio::select! {
+            accepted = listener.accept() => accepted,
+            accepted = socket.accept() => accepted,
+        };
     }
     let listener = std::net::TcpListener::from(listener.as_fd().try_clone_to_owned()?);
     let (stream, peer) = listener.accept()?;
@@ -371,7 +394,15 @@ fn note_end(
     }
 }
 
-fn set_options(stream: &TcpStream, slow_client_timeout: Duration) -> io::Result<()> {
+/// Sets what a connection of TCP needs.
+pub(crate) fn set_options(
+    stream: &TcpStream,
+    peer: SocketAddr,
+    slow_client_timeout: Duration,
+) -> io::Result<()> {
+    if peer == LOCAL {
+        return Ok(());
+    }
     stream.set_nodelay(true)?;
     socket2::SockRef::from(stream).set_tcp_user_timeout(Some(slow_client_timeout))
 }

@@ -4,7 +4,9 @@
 
 use std::{
     io::{self, ErrorKind, IoSlice},
+    net::SocketAddr,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
     time::{Duration, Instant},
 };
@@ -17,10 +19,11 @@ use tokio::{
     net::TcpStream,
     runtime::{Handle, RuntimeFlavor},
     task::block_in_place,
+    time::{Sleep, sleep},
 };
 use tokio_rustls::server::TlsStream;
 
-use super::{Client, Counters, send};
+use super::{Client, Counters, LOCAL, send};
 
 /// What waits for its client for longer may have left memory meanwhile: sending it may wait for a disk.
 pub(super) const LONG: Duration = Duration::from_secs(1);
@@ -34,7 +37,7 @@ pub(super) enum Stream {
 }
 
 /// A stream with its counters, which count the bytes of HTTP, and its client.
-pub(super) struct Counted {
+pub(crate) struct Counted {
     stream: Stream,
     received: Counter,
     sent: Counter,
@@ -42,6 +45,10 @@ pub(super) struct Counted {
     mappings: Mappings,
     /// Since when the client has taken nothing of what is written.
     waits_since: Option<Instant>,
+    /// How long that may last, where the kernel does not see to it,
+    patience: Option<Duration>,
+    /// and when that is over.
+    cut: Option<Pin<Box<Sleep>>>,
 }
 
 impl Counted {
@@ -50,6 +57,7 @@ impl Counted {
         counters: &Counters,
         client: Client,
         mappings: Mappings,
+        patience: Option<Duration>,
     ) -> Self {
         Self {
             stream,
@@ -58,7 +66,32 @@ impl Counted {
             sent: counters.sent.clone(),
             client,
             waits_since: None,
+            patience,
+            cut: None,
         }
+    }
+
+    /// One without TLS, for another protocol than HTTP.
+    pub(crate) fn plain(
+        (stream, peer): (TcpStream, SocketAddr),
+        counters: &Counters,
+        mappings: Mappings,
+        slow_client_timeout: Duration,
+    ) -> Self {
+        let client = Client::new(peer, Arc::default());
+        let patience = (peer == LOCAL).then_some(slow_client_timeout);
+        Self::new(Stream::Plain(stream), counters, client, mappings, patience)
+    }
+
+    /// The client takes nothing now; an error once that has lasted for too long.
+    fn wait(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        self.waits_since.get_or_insert_with(Instant::now);
+        let Some(patience) = self.patience else {
+            return Poll::Pending;
+        };
+        let cut = self.cut.get_or_insert_with(|| Box::pin(sleep(patience)));
+        ready!(cut.as_mut().poll(context));
+        self.sent(Err(ErrorKind::TimedOut.into()))
     }
 
     fn sent(&self, result: io::Result<usize>) -> Poll<io::Result<usize>> {
@@ -156,10 +189,10 @@ impl AsyncWrite for Counted {
             _ => write(),
         };
         let Poll::Ready(result) = result else {
-            waits_since.get_or_insert_with(Instant::now);
-            return Poll::Pending;
+            return self.wait(context);
         };
         *waits_since = None;
+        self.cut = None;
         self.sent(result)
     }
 

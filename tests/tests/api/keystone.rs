@@ -87,7 +87,7 @@ impl Liar {
 }
 
 /// Reads a request: its head, and the body that a login has.
-async fn head(stream: &mut TcpStream) -> String {
+pub(super) async fn head(stream: &mut TcpStream) -> String {
     let mut text = Vec::new();
     let mut buffer = [0; 4096];
     loop {

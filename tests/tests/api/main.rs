@@ -33,6 +33,7 @@ mod members;
 mod membership;
 mod metadefs;
 mod moves;
+mod nbd;
 mod once;
 mod openapi;
 mod operating;

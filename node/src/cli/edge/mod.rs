@@ -1,5 +1,6 @@
 //! `glimpse edge`: sets an edge up, shows how it is, and has it fetch images before they are asked for.
 
+mod export;
 pub(super) mod status;
 
 use std::process::ExitCode;
@@ -17,10 +18,13 @@ pub(super) enum EdgeCommand {
         #[command(flatten)]
         output: OutputFormat,
     },
+    /// Offer an image as a read-only block device, by NBD, until told to stop; prints the URI for QEMU
+    Export(Box<export::Export>),
 }
 
 pub(super) fn run(command: &EdgeCommand) -> ExitCode {
     match command {
         EdgeCommand::Status { config, output } => status::run(config.load(), output.output),
+        EdgeCommand::Export(export) => export.run(),
     }
 }

@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::{ClusterTls, Window, values};
+use crate::config::{ClusterTls, NbdConfig, NbdLimits, Window, values};
 
 /// `[edge]`
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -45,6 +45,16 @@ pub struct EdgeConfig {
     /// An image whose data was not that of its hash is refused for so long, and twice as long each time.
     #[serde(with = "values::duration")]
     pub mismatch_pause: Duration,
+    /// A Unix socket at which the API is served besides.
+    #[serde(with = "values::optional_path")]
+    pub socket: Option<PathBuf>,
+    /// Its mode, and that of the sockets of NBD; none: for the node's user alone.
+    #[serde(with = "values::file_mode")]
+    pub socket_mode: Option<u32>,
+    /// `[[edge.nbd]]`
+    pub nbd: Vec<NbdConfig>,
+    /// `[edge.nbd_limits]`
+    pub nbd_limits: NbdLimits,
     /// `[edge.link]`
     pub link: LinkConfig,
     /// `[edge.site]`
@@ -133,6 +143,10 @@ impl Default for EdgeConfig {
             max_images: 4096,
             unverified: Unverified::Serve,
             mismatch_pause: Duration::from_secs(30),
+            socket: None,
+            socket_mode: Some(0o660),
+            nbd: Vec::new(),
+            nbd_limits: NbdLimits::default(),
             link: LinkConfig::default(),
             site: EdgeSiteConfig::default(),
             boot_sets: BootSetsConfig::default(),

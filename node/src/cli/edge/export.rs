@@ -1,0 +1,111 @@
+//! `glimpse edge export`: one image as a block device, read by ranges as the one who has logged in.
+
+use std::{net::SocketAddr, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
+
+use clap::{ArgGroup, Args};
+use glimpse_cache::Mappings;
+use glimpse_registry::image::ImageId;
+use serde_json::json;
+use tokio::{
+    net::TcpListener,
+    signal::unix::{SignalKind, signal},
+};
+
+use crate::{
+    cli::{
+        client::{Client, Server},
+        image::{find, id},
+        output::{Failure, Output, print, print_json},
+    },
+    client::escape,
+    config::{Limits, NbdLimits},
+    nbd::{self, Counters, Disk as _, Listener, Remote},
+    serve::SocketFile,
+};
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("place").required(true).args(["socket", "listen"])))]
+pub(in crate::cli) struct Export {
+    /// Its name or id
+    image: String,
+    /// The Unix socket to listen at; only this user may connect
+    #[arg(long, value_name = "PATH")]
+    socket: Option<PathBuf>,
+    /// The IP address and port to listen at
+    #[arg(long, value_name = "ADDRESS")]
+    listen: Option<SocketAddr>,
+    /// That address need not be one of loopback, although NBD has no authentication
+    #[arg(long)]
+    allow_insecure: bool,
+    /// A read that the server fails is tried again for so many seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 30)]
+    retry_for: u64,
+    #[command(flatten)]
+    server: Server,
+}
+
+impl Export {
+    pub(super) fn run(&self) -> ExitCode {
+        self.server
+            .with_own(async |client| self.serve(client).await)
+    }
+
+    async fn serve(&self, client: Client) -> Result<ExitCode, Failure> {
+        let listens = |kind| signal(kind).map_err(|cause| format!("signals: {cause}"));
+        let (listener, uri) = self.bind().await?;
+        let image = find(&client, &self.image).await?;
+        let id: Option<ImageId> = id(&image).parse().ok();
+        let Some((id, size @ 1..)) = id.zip(image["size"].as_u64()) else {
+            return Err(format!("image {} has no data", self.image).into());
+        };
+        let patience = Duration::from_secs(self.retry_for);
+        let source = Arc::new(Remote::new(client, id, size, patience).await);
+        source.check().await.map_err(|cause| cause.to_string())?;
+        let mut terminate = listens(SignalKind::terminate())?;
+        let mut interrupt = listens(SignalKind::interrupt())?;
+        // It serves also where nobody reads this.
+        let _ = match self.server.output.output {
+            Output::Json => print_json(
+                &json!({"image": id.to_string(), "size": size, "uri": uri}),
+                0,
+            ),
+            Output::Table => print(format!("{uri}\n").as_bytes(), 0),
+        };
+        let server = nbd::Server::<Arc<Remote>> {
+            source,
+            image: Some(id),
+            limits: NbdLimits::default(),
+            slow_client_timeout: Limits::default().slow_client_timeout,
+            mappings: Mappings::default(),
+            counters: Counters::default(),
+        };
+        tokio::select! {
+            () = server.run(listener) => {}
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+
+    /// The listener, and what clients call it.
+    async fn bind(&self) -> Result<(Listener, String), Failure> {
+        match (&self.socket, self.listen) {
+            (Some(path), _) => {
+                let failed = |cause| format!("{}: {cause}", path.display());
+                let socket = SocketFile::bind(path, None).map_err(failed)?;
+                let path = std::path::absolute(path).map_err(failed)?;
+                let path = escape(&path.to_string_lossy()).replace("%2F", "/");
+                Ok((Listener::Unix(Box::new(socket)), format!("nbd+unix:///?socket={path}")))
+            }
+            (None, Some(address)) if address.ip().is_loopback() || self.allow_insecure => {
+                let failed = |cause| format!("{address}: {cause}");
+                let listener = TcpListener::bind(address).await.map_err(failed)?;
+                let uri = format!("nbd://{}", listener.local_addr().map_err(failed)?);
+                Ok((Listener::Tcp(listener), uri))
+            }
+            (None, _) => Err(Failure::Usage(
+                "NBD has no authentication: --listen takes a loopback address, unless --allow-insecure".to_owned(),
+            )),
+        }
+    }
+}

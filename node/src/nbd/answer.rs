@@ -1,0 +1,193 @@
+//! The reply to one request, as pieces for the socket. Those of image data are the disk's own, and are not looked at.
+
+use std::ops::Range;
+
+use bytes::{BufMut as _, Bytes};
+
+use super::{
+    CHUNK, Disk, Refusal,
+    requests::{Command, MAX_PAYLOAD, Request},
+    shortened, spans,
+};
+
+const SIMPLE_MAGIC: u32 = 0x6744_6698;
+const STRUCTURED_MAGIC: u32 = 0x668e_33ef;
+
+// Flags of requests.
+const DONT_FRAGMENT: u16 = 1 << 2;
+const ONE_EXTENT: u16 = 1 << 3;
+
+const TYPE_DATA: u16 = 1;
+const TYPE_HOLE: u16 = 2;
+const TYPE_BLOCK_STATUS: u16 = 5;
+const TYPE_ERROR: u16 = (1 << 15) + 1;
+
+const EPERM: u32 = 1;
+const EIO: u32 = 5;
+const EINVAL: u32 = 22;
+
+/// What stands for `base:allocation` in replies.
+pub(super) const ALLOCATION_ID: u32 = 1;
+const HOLE_OF_ZEROS: u32 = 0b11;
+
+/// A disk, and what was agreed for it.
+pub(super) struct Export<D> {
+    pub(super) disk: D,
+    /// Replies are structured ones.
+    pub(super) structured: bool,
+    /// The client may ask where the holes are.
+    pub(super) allocation: bool,
+}
+
+/// Why a request fails.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Error {
+    #[error("the export is read-only")]
+    ReadOnly,
+    #[error("{0}")]
+    Invalid(&'static str),
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+}
+
+impl Request {
+    /// The chunks that are held for its answer; one at least.
+    pub(super) fn weight(&self) -> usize {
+        match matches!(self.command, Command::Read | Command::Cache) {
+            true => {
+                let end = self.offset % CHUNK + u64::from(self.length.clamp(1, MAX_PAYLOAD));
+                end.div_ceil(CHUNK) as usize
+            }
+            false => 1,
+        }
+    }
+}
+
+impl<D: Disk> Export<D> {
+    /// The reply of success.
+    pub(super) async fn answer(&self, request: Request) -> Result<Vec<Bytes>, Error> {
+        match request.command {
+            Command::Read => {
+                let flags = if self.structured { DONT_FRAGMENT } else { 0 };
+                let pieces = self
+                    .disk
+                    .read(self.range(request, flags, MAX_PAYLOAD)?)
+                    .await?;
+                Ok(self.data(request, pieces))
+            }
+            Command::Cache => {
+                self.disk.read(self.range(request, 0, MAX_PAYLOAD)?).await?;
+                Ok(vec![simple(request, 0)])
+            }
+            Command::BlockStatus if self.allocation => {
+                let range = self.range(request, ONE_EXTENT, u32::MAX)?;
+                self.disk.check().await?;
+                Ok(vec![self.extents(request, range)])
+            }
+            Command::Change => Err(Error::ReadOnly),
+            Command::BlockStatus | Command::Disconnect | Command::Unknown => {
+                Err(Error::Invalid("this command was not agreed on"))
+            }
+        }
+    }
+
+    /// The reply of failure.
+    pub(super) fn error(&self, request: Request, error: &Error) -> Bytes {
+        let number = match error {
+            Error::ReadOnly | Error::Refused(Refusal::Denied(_)) => EPERM,
+            Error::Refused(Refusal::Failed(_)) => EIO,
+            Error::Invalid(_) => EINVAL,
+        };
+        if !self.structured {
+            return simple(request, number);
+        }
+        let message = shortened(&error.to_string());
+        let mut reply = head(request, TYPE_ERROR, true, 6 + message.len());
+        reply.put_u32(number);
+        reply.put_u16(message.len() as u16);
+        reply.extend(message);
+        reply.into()
+    }
+
+    /// What a request means, which may have these flags and this length.
+    fn range(&self, request: Request, flags: u16, most: u32) -> Result<Range<u64>, Error> {
+        let end = request.offset.checked_add(request.length.into());
+        match end.filter(|end| *end <= self.disk.size()) {
+            _ if request.flags & !flags != 0 => Err(Error::Invalid("a flag was not agreed on")),
+            _ if request.length > most => Err(Error::Invalid("the request is too long")),
+            _ if request.length == 0 => Err(Error::Invalid("the request is empty")),
+            None => Err(Error::Invalid("the request goes past the end")),
+            Some(end) => Ok(request.offset..end),
+        }
+    }
+
+    fn data(&self, request: Request, mut pieces: Vec<Bytes>) -> Vec<Bytes> {
+        let data_head = |at: u64, length: usize, is_last| {
+            let mut head = head(request, TYPE_DATA, is_last, 8 + length);
+            head.put_u64(at);
+            Bytes::from(head)
+        };
+        if !self.structured || request.flags & DONT_FRAGMENT != 0 {
+            let head = match self.structured {
+                true => data_head(request.offset, request.length as usize, true),
+                false => simple(request, 0),
+            };
+            pieces.insert(0, head);
+            return pieces;
+        }
+        let mut reply = Vec::with_capacity(pieces.len() * 2);
+        let (mut at, end) = (request.offset, request.offset + u64::from(request.length));
+        for piece in pieces {
+            let (start, length) = (at, piece.len());
+            at += length as u64;
+            if self.disk.is_zero((start / CHUNK) as u32) {
+                let mut hole = head(request, TYPE_HOLE, at == end, 12);
+                hole.put_u64(start);
+                hole.put_u32(length as u32);
+                reply.push(hole.into());
+            } else {
+                reply.extend([data_head(start, length, at == end), piece]);
+            }
+        }
+        reply
+    }
+
+    fn extents(&self, request: Request, range: Range<u64>) -> Bytes {
+        let mut extents: Vec<(u32, bool)> = Vec::new();
+        for (index, within) in spans(range) {
+            let (length, is_zero) = (within.len() as u32, self.disk.is_zero(index));
+            match extents.last_mut() {
+                Some((so_far, was_zero)) if *was_zero == is_zero => *so_far += length,
+                Some(_) if request.flags & ONE_EXTENT != 0 => break,
+                Some(_) | None => extents.push((length, is_zero)),
+            }
+        }
+        let mut reply = head(request, TYPE_BLOCK_STATUS, true, 4 + 8 * extents.len());
+        reply.put_u32(ALLOCATION_ID);
+        for (length, is_zero) in extents {
+            reply.put_u32(length);
+            reply.put_u32(if is_zero { HOLE_OF_ZEROS } else { 0 });
+        }
+        reply.into()
+    }
+}
+
+fn simple(request: Request, error: u32) -> Bytes {
+    let mut reply = Vec::with_capacity(16);
+    reply.put_u32(SIMPLE_MAGIC);
+    reply.put_u32(error);
+    reply.put_u64(request.cookie);
+    reply.into()
+}
+
+/// Of one part of a structured reply, with so many bytes behind it.
+fn head(request: Request, kind: u16, is_last: bool, length: usize) -> Vec<u8> {
+    // With the offset of data it is full, and becomes `Bytes` without another allocation.
+    let mut head = Vec::with_capacity(28);
+    head.put_u32(STRUCTURED_MAGIC);
+    head.put_u16(is_last.into());
+    head.put_u16(kind);
+    head.put_u64(request.cookie);
+    head.put_u32(length as u32);
+    head
+}

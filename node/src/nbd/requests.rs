@@ -1,0 +1,115 @@
+//! Requests as they come from a client: many with one read of the socket.
+
+use std::{
+    io,
+    ops::Range,
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use bytes::Buf as _;
+use tokio::io::{AsyncRead, ReadBuf};
+
+use super::handshake::broken;
+
+const MAGIC: u32 = 0x2560_9513;
+const REQUEST_BYTES: usize = 28;
+
+/// What the protocol lets a client read or write at once if it has not asked for block sizes.
+pub(super) const MAX_PAYLOAD: u32 = 32 << 20;
+
+/// What a request asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Command {
+    Read,
+    /// Writing, trimming or zeroing.
+    Change,
+    Disconnect,
+    Cache,
+    BlockStatus,
+    Unknown,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Request {
+    pub(super) command: Command,
+    pub(super) flags: u16,
+    pub(super) cookie: u64,
+    pub(super) offset: u64,
+    pub(super) length: u32,
+}
+
+/// What has come and is not taken yet.
+pub(super) struct Requests {
+    buffer: Box<[u8]>,
+    unread: Range<usize>,
+    /// A request that is given once so many bytes have been passed over: the data of a write.
+    next: Option<(Request, usize)>,
+}
+
+impl Requests {
+    pub(super) fn new() -> Self {
+        Self {
+            buffer: vec![0; 8 << 10].into(),
+            unread: 0..0,
+            next: None,
+        }
+    }
+
+    /// The next one; `None`: the client has left.
+    pub(super) fn poll_next(
+        &mut self,
+        context: &mut Context<'_>,
+        stream: &mut (impl AsyncRead + Unpin),
+    ) -> Poll<io::Result<Option<Request>>> {
+        loop {
+            if self.next.is_none() && self.unread.len() >= REQUEST_BYTES {
+                self.next = Some(parse(&self.buffer[self.unread.clone()])?);
+                self.unread.start += REQUEST_BYTES;
+            }
+            if let Some((_, data)) = &mut self.next {
+                let passed = self.unread.len().min(*data);
+                self.unread.start += passed;
+                *data -= passed;
+            }
+            if let Some((request, _)) = self.next.take_if(|(_, data)| *data == 0) {
+                return Poll::Ready(Ok(Some(request)));
+            }
+            self.buffer.copy_within(self.unread.clone(), 0);
+            self.unread = 0..self.unread.len();
+            let mut free = ReadBuf::new(&mut self.buffer[self.unread.end..]);
+            ready!(Pin::new(&mut *stream).poll_read(context, &mut free))?;
+            match free.filled().len() {
+                0 => return Poll::Ready(Ok(None)),
+                count => self.unread.end += count,
+            }
+        }
+    }
+}
+
+/// A request, and how many bytes of data follow it.
+fn parse(mut bytes: &[u8]) -> io::Result<(Request, usize)> {
+    if bytes.get_u32() != MAGIC {
+        return Err(broken("no request"));
+    }
+    let (flags, kind) = (bytes.get_u16(), bytes.get_u16());
+    let request = Request {
+        command: match kind {
+            0 => Command::Read,
+            1 | 4 | 6 => Command::Change,
+            2 => Command::Disconnect,
+            5 => Command::Cache,
+            7 => Command::BlockStatus,
+            _ => Command::Unknown,
+        },
+        flags,
+        cookie: bytes.get_u64(),
+        offset: bytes.get_u64(),
+        length: bytes.get_u32(),
+    };
+    match (kind == 1, request.length) {
+        (false, _) => Ok((request, 0)),
+        (true, length @ ..=MAX_PAYLOAD) => Ok((request, length as usize)),
+        (true, _) => Err(broken("a write that is too long")),
+    }
+}

@@ -1,0 +1,56 @@
+//! Readers beside an edge: NBD, and the API on a Unix socket. The real clients are in `tests/boot.rs`.
+
+mod access;
+mod client;
+mod protocol;
+mod socket;
+
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use glimpse_tests::{Node, Setup, random_bytes};
+use serde_json::json;
+use toml::Table;
+
+use self::client::Nbd;
+
+const MIB: usize = 1 << 20;
+
+/// A chunk of data, two of zeros, one of data, and a short one.
+fn data() -> Bytes {
+    let (first, last) = (random_bytes(MIB, 1), random_bytes(MIB + 777, 2));
+    [&first[..], &vec![0; 2 * MIB], &last[..]].concat().into()
+}
+
+/// A node with that image, and its id.
+async fn upstream() -> (Node, String) {
+    let node = Node::start().await;
+    let id = node.client().active(json!({}), data()).await;
+    (node, id)
+}
+
+fn url(node: &Node) -> String {
+    format!("http://{}", node.address())
+}
+
+/// An edge with one NBD listener at [`socket`], which has these keys besides.
+fn edge_of(upstream: &str, keys: &[(&str, &str)]) -> Setup {
+    let setup = Setup::new().set("edge.upstream", upstream);
+    let socket = setup.folder().join("nbd");
+    let keys = keys
+        .iter()
+        .copied()
+        .chain([("socket", socket.to_str().unwrap())]);
+    let nbd: Table = keys
+        .map(|(key, value)| (key.to_owned(), value.into()))
+        .collect();
+    setup.set("edge.nbd", vec![nbd])
+}
+
+fn socket(edge: &Node) -> PathBuf {
+    edge.folder().join("nbd")
+}
+
+async fn connect(edge: &Node) -> Nbd {
+    Nbd::unix(&socket(edge)).await
+}

@@ -1,0 +1,207 @@
+//! Who reads what by NBD, and until when.
+
+use std::{
+    os::unix::fs::PermissionsExt as _,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+use glimpse_tests::{Node, Setup, command, eventually, free_port, glimpse};
+use serde_json::json;
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    net::TcpListener,
+    sync::Mutex,
+};
+use toml::toml;
+
+use super::{MIB, client::*, connect, data, edge_of, upstream, url};
+use crate::keystone::{head, token};
+
+/// Waits until a read of the first bytes fails for want of a right.
+async fn is_denied(nbd: Nbd) -> Nbd {
+    let nbd = Mutex::new(nbd);
+    eventually("reads are denied", async || {
+        (nbd.lock().await.read(0, 9).await == Err(EPERM)).then_some(())
+    })
+    .await;
+    nbd.into_inner()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_listener_of_one_image_offers_no_other_and_its_deletion_ends_the_reads() {
+    let (origin, id) = upstream().await;
+    let other = origin.client().active(json!({}), data()).await;
+    let (listen, image) = (format!("127.0.0.1:{}", free_port()), id.as_str());
+    let nbd = toml! { listen = listen image = image };
+    let address = nbd["listen"].as_str().unwrap().to_owned();
+    let edge = Setup::new()
+        .set("edge.upstream", url(&origin))
+        .set("edge.right_ttl", "1s")
+        .set("edge.nbd", vec![nbd]);
+    let _edge = edge.start().await;
+    let mut asking = Nbd::tcp(&address).await.greeted(3).await;
+    assert_eq!(
+        asking.option(LIST, &[]).await,
+        [(2, string(&id)), (ACK, vec![])]
+    );
+    assert_eq!(asking.verdict(GO, &export(&other)).await, UNKNOWN);
+    assert_eq!(asking.verdict(INFO, &export(&id)).await, ACK);
+
+    let mut nbd = Nbd::tcp(&address).await.opened("").await;
+    assert!(nbd.read(0, MIB).await.unwrap() == data()[..MIB]);
+    origin.client().remove(&id).await.expect(204);
+    let mut nbd = is_denied(nbd).await;
+    assert_eq!(nbd.read(MIB, 9).await, Err(EPERM), "not even its zeros");
+    assert_eq!(nbd.ask(STATUS, 0, 0, MIB).await, [Part::End(EPERM)]);
+    assert_eq!(asking.verdict(GO, &export(&id)).await, UNKNOWN);
+}
+
+/// A Keystone whose tokens are numbers; those below the one that is given back are no longer valid. Each is one of
+/// a member of project `p`, but for `stranger`.
+async fn keystone() -> (String, Arc<AtomicUsize>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let valid_from = Arc::new(AtomicUsize::new(0));
+    let least = Arc::clone(&valid_from);
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let (request, least) = (head(&mut stream).await, least.load(Ordering::SeqCst));
+            let asked = request
+                .lines()
+                .find_map(|line| line.strip_prefix("x-subject-token: "));
+            let (status, project) = match asked {
+                None => (201, "p"),
+                Some("stranger") => (200, "q"),
+                Some(number) if number.parse::<usize>().unwrap() >= least => (200, "p"),
+                Some(_) => (404, "p"),
+            };
+            let roles = json!([{"id": "2", "name": "member"}, {"id": "3", "name": "reader"}]);
+            let project = json!({"id": project, "name": project, "domain": {"id": "default"}});
+            let body = token(json!({"roles": roles, "project": project})).to_string();
+            let answer = format!(
+                "HTTP/1.1 {status} So\r\nx-subject-token: {least}\r\nconnection: close\r\n\
+                 content-length: {}\r\n\r\n{body}",
+                body.len()
+            );
+            stream.write_all(answer.as_bytes()).await.ok();
+        }
+    });
+    (url, valid_from)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_listener_reads_as_its_login_and_renews_the_token_under_a_connection() {
+    let ((keystone, valid_from), data) = (keystone().await, data());
+    let origin = Setup::new()
+        .set("auth.mode", "keystone")
+        .set("auth.keystone.auth_url", keystone.as_str())
+        .set("auth.keystone.password", "secret")
+        .set("auth.keystone.token_cache_time", "0s");
+    let origin = origin.start().await;
+    let private = async |token| {
+        let client = origin.client().with("x-auth-token", token);
+        client
+            .active(json!({"visibility": "private"}), data.clone())
+            .await
+    };
+    let (own, foreign) = (private("0").await, private("stranger").await);
+    let clouds = origin.folder().join("clouds.yaml");
+    let login =
+        |auth: &str| std::fs::write(&clouds, format!("clouds:\n  host:\n    auth: {{{auth}}}\n"));
+    login(&format!(
+        "auth_url: '{keystone}', username: u, password: w, project_name: p"
+    ))
+    .unwrap();
+    let keys = [("credentials", clouds.to_str().unwrap()), ("cloud", "host")];
+    let edge = edge_of(&url(&origin), &keys)
+        .set("edge.right_ttl", "1s")
+        .set("edge.nbd_limits.login_pause", "10ms");
+    let edge = edge.start().await;
+    let stranger = edge.client().with("x-auth-token", "stranger");
+    stranger.download(&foreign).await.expect(200);
+
+    let mut asking = connect(&edge).await.greeted(3).await;
+    assert_eq!(asking.verdict(GO, &export(&foreign)).await, UNKNOWN);
+    let mut nbd = connect(&edge).await.opened(&own).await;
+    assert!(nbd.read(4 * MIB, 9).await.unwrap() == data[4 * MIB..][..9]);
+    valid_from.store(1, Ordering::SeqCst);
+    assert!(nbd.read(0, 9).await.unwrap() == data[..9]);
+
+    // The next login is another's.
+    login("token: stranger").unwrap();
+    valid_from.store(2, Ordering::SeqCst);
+    is_denied(nbd).await;
+    assert!(!edge.log().contains("stranger"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn listeners_that_strangers_reach_or_that_cannot_log_in_are_refused() {
+    let listeners = vec![
+        toml! { listen = "0.0.0.0:10809" },
+        toml! { listen = "127.0.0.1:10809" socket = "nbd" },
+        toml! { socket = "nbd" image = "cirros" },
+        toml! { socket = "nbd" credentials = "missing.yaml" cloud = "host" },
+        toml! { listen = "0.0.0.0:10809" allow_insecure = true },
+    ];
+    let edge = Setup::new().set("edge.upstream", "http://127.0.0.1:1");
+    let told = edge
+        .set("edge.nbd", listeners)
+        .prepare()
+        .command(&["check"])
+        .await;
+    let said = told.stdout + &told.stderr;
+    assert_eq!(told.code, Some(2));
+    for key in ["[0].listen", "[1].listen", "[2].image", "[3].credentials"] {
+        assert!(said.contains(&format!("edge.nbd{key}")), "{key}: {said}");
+    }
+    assert!(!said.contains("edge.nbd[4]"), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_command_exports_an_image_by_its_name_until_it_is_told_to_stop() {
+    let (origin, data) = (Node::start().await, data());
+    let id = origin
+        .client()
+        .active(json!({"name": "disk"}), data.clone())
+        .await;
+    let edge = Setup::new().set("edge.upstream", url(&origin));
+    let edge = edge.set("edge.right_ttl", "1s").start().await;
+    let (endpoint, path) = (url(&edge), edge.folder().join("export"));
+    let words = |image, how, place| {
+        [
+            "edge",
+            "export",
+            image,
+            how,
+            place,
+            "--endpoint",
+            endpoint.as_str(),
+        ]
+    };
+    let open = glimpse(edge.folder(), &words("disk", "--listen", "0.0.0.0:0"), &[]).await;
+    assert_eq!(open.code, Some(2), "{open:?}");
+    let none = glimpse(edge.folder(), &words("none", "--socket", "export"), &[]).await;
+    assert!(none.code == Some(1) && !path.exists(), "{none:?}");
+
+    let mut export = command(edge.folder(), &words("disk", "--socket", "export"), &[])
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(export.stdout.take().unwrap()).lines();
+    let uri = lines.next_line().await.unwrap().unwrap();
+    assert_eq!(uri, format!("nbd+unix:///?socket={}", path.display()));
+    assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    let mut nbd = Nbd::unix(&path).await.opened("").await;
+    assert!(nbd.read(7, data.len() - 7).await.unwrap() == data[7..]);
+    let map = Part::Extents(vec![(1 << 20, 0), (2 << 20, 3), (1, 0)]);
+    assert_eq!(nbd.ask(STATUS, 0, 0, 3 * MIB + 1).await, [map]);
+    origin.client().remove(&id).await.expect(204);
+    let nbd = is_denied(nbd).await;
+
+    let pid = rustix::process::Pid::from_raw(export.id().unwrap() as i32).unwrap();
+    rustix::process::kill_process(pid, glimpse_tests::Signal::TERM).unwrap();
+    assert_eq!(nbd.closes().await, 0);
+    assert!(export.wait().await.unwrap().success() && !path.exists());
+}

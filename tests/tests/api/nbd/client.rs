@@ -1,0 +1,233 @@
+//! A client of NBD that sends whatever it is told to, and believes no reply that breaks the protocol.
+
+use std::{path::Path, time::Duration};
+
+use bytes::{Buf as _, BufMut as _};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    net::{TcpStream, UnixStream},
+    time::timeout,
+};
+
+pub const EXPORT_NAME: u32 = 1;
+pub const ABORT: u32 = 2;
+pub const LIST: u32 = 3;
+pub const INFO: u32 = 6;
+pub const GO: u32 = 7;
+pub const STRUCTURED: u32 = 8;
+pub const LIST_CONTEXTS: u32 = 9;
+pub const SET_CONTEXTS: u32 = 10;
+
+pub const ACK: u32 = 1;
+pub const UNSUPPORTED: u32 = (1 << 31) + 1;
+pub const INVALID: u32 = (1 << 31) + 3;
+pub const UNKNOWN: u32 = (1 << 31) + 6;
+
+pub const READ: u16 = 0;
+pub const WRITE: u16 = 1;
+pub const DISCONNECT: u16 = 2;
+pub const CACHE: u16 = 5;
+pub const STATUS: u16 = 7;
+
+pub const DONT_FRAGMENT: u16 = 4;
+pub const ONE_EXTENT: u16 = 8;
+
+pub const EPERM: u32 = 1;
+pub const EIO: u32 = 5;
+pub const EINVAL: u32 = 22;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
+
+pub struct Nbd(Box<dyn Stream>);
+
+/// One part of a reply.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Part {
+    Data(u64, Vec<u8>),
+    Hole(u64, u32),
+    /// Lengths with their flags.
+    Extents(Vec<(u32, u32)>),
+    /// A simple reply or an error: its number.
+    End(u32),
+}
+
+/// Behind its length.
+pub fn string(text: &str) -> Vec<u8> {
+    [&(text.len() as u32).to_be_bytes(), text.as_bytes()].concat()
+}
+
+/// The data of `INFO` and `GO`.
+pub fn export(name: &str) -> Vec<u8> {
+    [string(name), vec![0, 1, 0, 3]].concat()
+}
+
+/// The data of the options about contexts.
+pub fn contexts(name: &str, queries: &[&str]) -> Vec<u8> {
+    let mut data = string(name);
+    data.put_u32(queries.len() as u32);
+    data.extend(queries.iter().flat_map(|query| string(query)));
+    data
+}
+
+/// A request, whose cookie is its offset.
+pub fn request(command: u16, flags: u16, offset: usize, length: usize) -> Vec<u8> {
+    let mut bytes = vec![0x25, 0x60, 0x95, 0x13];
+    bytes.put_u16(flags);
+    bytes.put_u16(command);
+    bytes.put_u64(offset as u64);
+    bytes.put_u64(offset as u64);
+    bytes.put_u32(length as u32);
+    bytes
+}
+
+impl Nbd {
+    pub async fn unix(path: &Path) -> Self {
+        Self(Box::new(UnixStream::connect(path).await.unwrap()))
+    }
+
+    pub async fn tcp(address: &str) -> Self {
+        Self(Box::new(TcpStream::connect(address).await.unwrap()))
+    }
+
+    /// Takes the greeting and answers with these flags.
+    pub async fn greeted(mut self, flags: u32) -> Self {
+        assert_eq!(self.take(18).await, b"NBDMAGICIHAVEOPT\0\x03");
+        self.send(&flags.to_be_bytes()).await;
+        self
+    }
+
+    /// Goes through a handshake as QEMU does.
+    pub async fn opened(self, name: &str) -> Self {
+        let mut nbd = self.greeted(3).await;
+        assert_eq!(nbd.verdict(STRUCTURED, &[]).await, ACK);
+        let wanted = contexts(name, &["base:allocation"]);
+        assert_eq!(nbd.verdict(SET_CONTEXTS, &wanted).await, ACK);
+        let replies = nbd.option(GO, &export(name)).await;
+        let (verdict, words) = replies.last().unwrap();
+        assert_eq!(*verdict, ACK, "{}", String::from_utf8_lossy(words));
+        nbd
+    }
+
+    /// The server may have closed.
+    pub async fn send(&mut self, bytes: &[u8]) {
+        self.0.write_all(bytes).await.ok();
+    }
+
+    pub async fn take(&mut self, count: usize) -> Vec<u8> {
+        let mut bytes = vec![0; count];
+        let read = timeout(PATIENCE, self.0.read_exact(&mut bytes)).await;
+        read.expect("an answer in time").expect("an answer");
+        bytes
+    }
+
+    /// Waits until the server closes, and says how many bytes came before.
+    pub async fn closes(mut self) -> usize {
+        let mut rest = Vec::new();
+        let read = timeout(PATIENCE, self.0.read_to_end(&mut rest)).await;
+        read.expect("the server closes").ok();
+        rest.len()
+    }
+
+    pub async fn send_option(&mut self, option: u32, data: &[u8]) {
+        let mut bytes = b"IHAVEOPT".to_vec();
+        bytes.put_u32(option);
+        bytes.put_u32(data.len() as u32);
+        bytes.extend(data);
+        self.send(&bytes).await;
+    }
+
+    /// All replies to an option: kind and data.
+    pub async fn option(&mut self, option: u32, data: &[u8]) -> Vec<(u32, Vec<u8>)> {
+        self.send_option(option, data).await;
+        let mut replies = Vec::new();
+        loop {
+            let head = self.take(20).await;
+            let mut head = head.as_slice();
+            assert_eq!(
+                (head.get_u64(), head.get_u32()),
+                (0x0003_e889_0455_65a9, option)
+            );
+            let kind = head.get_u32();
+            replies.push((kind, self.take(head.get_u32() as usize).await));
+            if kind == ACK || kind >= 1 << 31 {
+                return replies;
+            }
+        }
+    }
+
+    /// The kind of the last one.
+    pub async fn verdict(&mut self, option: u32, data: &[u8]) -> u32 {
+        self.option(option, data).await.last().unwrap().0
+    }
+
+    /// The next reply, with its cookie; of a simple one without its data.
+    pub async fn reply(&mut self) -> (usize, Vec<Part>) {
+        let mut parts = Vec::new();
+        loop {
+            let head = self.take(16).await;
+            let mut head = head.as_slice();
+            let (magic, word, cookie) = (head.get_u32(), head.get_u32(), head.get_u64() as usize);
+            if magic == 0x6744_6698 {
+                return (cookie, vec![Part::End(word)]);
+            }
+            assert_eq!(magic, 0x668e_33ef);
+            let length = self.take(4).await.as_slice().get_u32();
+            let payload = self.take(length as usize).await;
+            let mut payload = payload.as_slice();
+            parts.push(match word & 0xffff {
+                1 => Part::Data(payload.get_u64(), payload.to_vec()),
+                2 => Part::Hole(payload.get_u64(), payload.get_u32()),
+                5 => {
+                    let extent = |mut pair: &[u8]| (pair.get_u32(), pair.get_u32());
+                    Part::Extents(payload[4..].chunks(8).map(extent).collect())
+                }
+                0x8001 => {
+                    let error = payload.get_u32();
+                    assert_eq!(usize::from(payload.get_u16()), payload.len());
+                    Part::End(error)
+                }
+                other => panic!("a reply of type {other}"),
+            });
+            if word >> 16 == 1 {
+                return (cookie, parts);
+            }
+        }
+    }
+
+    pub async fn ask(
+        &mut self,
+        command: u16,
+        flags: u16,
+        offset: usize,
+        length: usize,
+    ) -> Vec<Part> {
+        self.send(&request(command, flags, offset, length)).await;
+        let (cookie, parts) = self.reply().await;
+        assert_eq!(cookie, offset);
+        parts
+    }
+
+    /// The bytes of a structured read, or its error.
+    pub async fn read(&mut self, offset: usize, length: usize) -> Result<Vec<u8>, u32> {
+        joined(offset, self.ask(READ, 0, offset, length).await)
+    }
+}
+
+/// What the parts of a read from this offset come to.
+pub fn joined(offset: usize, parts: Vec<Part>) -> Result<Vec<u8>, u32> {
+    let mut all = Vec::new();
+    for part in parts {
+        let (at, bytes) = match part {
+            Part::Data(at, bytes) => (at, bytes),
+            Part::Hole(at, length) => (at, vec![0; length as usize]),
+            Part::End(error) => return Err(error),
+            Part::Extents(_) => panic!("extents in a read"),
+        };
+        assert_eq!(at as usize, offset + all.len());
+        all.extend(bytes);
+    }
+    Ok(all)
+}

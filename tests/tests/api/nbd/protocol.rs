@@ -1,0 +1,217 @@
+//! What is said on the wire, to clients that keep to the protocol and to those that do not.
+
+use glimpse_tests::{Fault, Line, Random, eventually};
+
+use super::{MIB, client::*, connect, data, edge_of, upstream, url};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn structured_reads_give_data_and_holes_and_the_map_agrees() {
+    let ((origin, id), data) = (upstream().await, data());
+    let edge = edge_of(&url(&origin), &[]).start().await;
+    let mut nbd = connect(&edge).await.opened(&id).await;
+
+    let (offset, length) = (MIB - 10, 2 * MIB + 30);
+    let parts = [
+        Part::Data(offset as u64, data[offset..MIB].to_vec()),
+        Part::Hole(1 << 20, 1 << 20),
+        Part::Hole(2 << 20, 1 << 20),
+        Part::Data(3 << 20, data[3 * MIB..][..20].to_vec()),
+    ];
+    assert!(nbd.ask(READ, 0, offset, length).await == parts);
+    let whole = Part::Data(offset as u64, data[offset..][..length].to_vec());
+    assert!(nbd.ask(READ, DONT_FRAGMENT, offset, length).await == [whole]);
+    assert_eq!(nbd.ask(CACHE, 0, 4 * MIB, 777).await, [Part::End(0)]);
+    assert!(nbd.read(0, data.len()).await.unwrap() == data);
+
+    let map = Part::Extents(vec![((1 << 20) - 5, 0), (2 << 20, 3), ((1 << 20) + 777, 0)]);
+    assert_eq!(nbd.ask(STATUS, 0, 5, data.len() - 5).await, [map]);
+    let first = Part::Extents(vec![((2 << 20) - 5, 3)]);
+    assert_eq!(nbd.ask(STATUS, ONE_EXTENT, MIB + 5, 3 * MIB).await, [first]);
+
+    // Far more than are taken at once, and a goodbye behind them.
+    let mut random = Random::new(7);
+    let mut offsets: Vec<usize> = (0..500).map(|_| random.below(data.len() - 5000)).collect();
+    let requests = offsets.iter().flat_map(|at| request(READ, 0, *at, 5000));
+    let requests: Vec<u8> = requests.chain(request(DISCONNECT, 0, 0, 0)).collect();
+    nbd.send(&requests).await;
+    while !offsets.is_empty() {
+        let (offset, parts) = nbd.reply().await;
+        offsets.swap_remove(offsets.iter().position(|at| *at == offset).unwrap());
+        assert!(joined(offset, parts).unwrap() == data[offset..][..5000]);
+    }
+    assert_eq!(nbd.closes().await, 0);
+    assert_eq!(edge.metric("nbd_requests_total").await, 506.0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn options_describe_an_export_and_old_clients_get_simple_replies() {
+    let ((origin, id), data) = (upstream().await, data());
+    let edge = edge_of(&url(&origin), &[]).start().await;
+    let size = (data.len() as u64).to_be_bytes();
+    let mut nbd = connect(&edge).await.greeted(3).await;
+    assert_eq!(nbd.option(LIST, &[]).await, [(ACK, vec![])]);
+    assert_eq!(
+        nbd.verdict(LIST_CONTEXTS, &contexts(&id, &[])).await,
+        INVALID
+    );
+    assert_eq!(nbd.verdict(STRUCTURED, &[]).await, ACK);
+    // Read-only, unfragmented on wish, several connections, caching.
+    let told = [&[0, 0], &size[..], &[0b101, 0b1000_0011]].concat();
+    let sizes = vec![0, 3, 0, 0, 0, 1, 0, 0, 0x10, 0, 0, 0x40, 0, 0];
+    assert_eq!(
+        nbd.option(INFO, &export(&id)).await,
+        [(3, told), (3, sizes), (ACK, vec![])]
+    );
+    for (option, queries, found) in [
+        (LIST_CONTEXTS, &[][..], 1),
+        (LIST_CONTEXTS, &["base:"], 1),
+        (LIST_CONTEXTS, &["qemu:"], 0),
+        (SET_CONTEXTS, &["x-y:z", "base:allocation"], 1),
+        (SET_CONTEXTS, &["base:"], 0),
+        (SET_CONTEXTS, &[], 0),
+    ] {
+        let replies = nbd.option(option, &contexts(&id, queries)).await;
+        assert_eq!(replies.len(), found + 1, "{option} {queries:?}");
+        assert_eq!(replies[found].0, ACK);
+    }
+    assert_eq!(nbd.verdict(GO, &export(&id)).await, ACK);
+    // The last choice of contexts holds.
+    assert_eq!(nbd.ask(STATUS, 0, 0, 1).await, [Part::End(EINVAL)]);
+
+    for (flags, padding) in [(0, 124), (3, 0)] {
+        let mut old = connect(&edge).await.greeted(flags).await;
+        old.send_option(EXPORT_NAME, id.as_bytes()).await;
+        let told = [&size[..], &[0b101, 0b11], &vec![0; padding]].concat();
+        assert_eq!(old.take(told.len()).await, told);
+        assert_eq!(
+            old.ask(READ, DONT_FRAGMENT, 0, 1).await,
+            [Part::End(EINVAL)]
+        );
+        assert_eq!(old.ask(READ, 0, 9, 3 * MIB).await, [Part::End(0)]);
+        assert!(old.take(3 * MIB).await == data[9..][..3 * MIB]);
+    }
+
+    let mut leaving = connect(&edge).await.greeted(3).await;
+    assert_eq!(leaving.verdict(ABORT, &[]).await, ACK);
+    assert_eq!(leaving.closes().await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_wrong_gets_an_error_and_what_is_no_nbd_a_closed_connection() {
+    let ((origin, id), data) = (upstream().await, data());
+    let edge = edge_of(&url(&origin), &[]).start().await;
+    let greeted = async || connect(&edge).await.greeted(3).await;
+    let mut nbd = greeted().await;
+    assert_eq!(nbd.verdict(STRUCTURED, &[]).await, ACK);
+    let stranger = uuid::Uuid::new_v4().to_string();
+    for (option, data, verdict) in [
+        (5, vec![], UNSUPPORTED),
+        (999, vec![1; 9000], UNSUPPORTED),
+        (LIST, vec![0], INVALID),
+        (STRUCTURED, vec![0], INVALID),
+        (GO, vec![], INVALID),
+        (GO, vec![0xff; 6], INVALID),
+        (GO, string(&id), INVALID),
+        (GO, [export(&id), vec![0]].concat(), INVALID),
+        (SET_CONTEXTS, [string(&id), vec![0xff; 4]].concat(), INVALID),
+        (GO, export(""), UNKNOWN),
+        (GO, export(&format!("../images/{id}")), UNKNOWN),
+        (GO, export(&stranger), UNKNOWN),
+    ] {
+        assert_eq!(
+            nbd.verdict(option, &data).await,
+            verdict,
+            "{option} {data:?}"
+        );
+    }
+
+    let mut nbd = connect(&edge).await.opened(&id).await;
+    for (command, flags, offset, length, error) in [
+        (READ, 0, data.len(), 1, EINVAL),
+        (READ, 0, 1, data.len(), EINVAL),
+        (READ, 0, usize::MAX, 2, EINVAL),
+        (READ, 0, 0, 0, EINVAL),
+        (READ, 0, 0, u32::MAX as usize, EINVAL),
+        (READ, 1 << 9, 0, 1, EINVAL),
+        (CACHE, 0, usize::MAX, 1, EINVAL),
+        (STATUS, 0, 0, u32::MAX as usize, EINVAL),
+        (99, 0, 0, 1, EINVAL),
+        // Trimming, zeroing.
+        (4, 0, 0, 512, EPERM),
+        (6, 0, 0, 512, EPERM),
+    ] {
+        let parts = nbd.ask(command, flags, offset, length).await;
+        assert_eq!(parts, [Part::End(error)], "{command} {offset} {length}");
+    }
+    // What is to be written is not taken for requests.
+    let payload = request(DISCONNECT, 0, 0, 0).repeat(4000);
+    nbd.send(&[request(WRITE, 0, 3, payload.len()), payload].concat())
+        .await;
+    assert_eq!(nbd.reply().await, (3, vec![Part::End(EPERM)]));
+
+    assert_eq!(connect(&edge).await.greeted(4).await.closes().await, 0);
+    let huge = [&b"IHAVEOPT"[..], &[0, 0, 0, 7], &[0xff; 4]].concat();
+    let unknown = [&b"IHAVEOPT"[..], &[0, 0, 0, 1], &string(&stranger)].concat();
+    for bytes in [b"GET / HTTP/1.1\r\n\r\n".to_vec(), huge, unknown] {
+        let mut hostile = greeted().await;
+        hostile.send(&bytes).await;
+        assert_eq!(hostile.closes().await, 0);
+    }
+    let mut endless = greeted().await;
+    endless
+        .send(&b"IHAVEOPT\0\0\0\x03\0\0\0\0".repeat(100))
+        .await;
+    assert!(endless.closes().await < 100 * 20);
+    for bytes in [vec![7; 28], request(WRITE, 0, 0, u32::MAX as usize)] {
+        let mut hostile = connect(&edge).await.opened(&id).await;
+        hostile.send(&bytes).await;
+        assert_eq!(hostile.closes().await, 0);
+    }
+    assert!(nbd.read(0, 100).await.unwrap() == data[..100]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_that_say_or_take_nothing_lose_their_places() {
+    let (origin, id) = upstream().await;
+    let edge = edge_of(&url(&origin), &[])
+        .set("edge.nbd_limits.connections", 2)
+        .set("edge.nbd_limits.handshake_timeout", "3s")
+        .set("limits.slow_client_timeout", "1s");
+    let edge = edge.start().await;
+    let mut deaf = connect(&edge).await.opened(&id).await;
+    let mute = connect(&edge).await.greeted(3).await;
+    assert_eq!(connect(&edge).await.closes().await, 0);
+    deaf.send(&request(READ, 0, 0, MIB).repeat(1000)).await;
+    assert_eq!(mute.closes().await, 0);
+    eventually("both are gone", async || {
+        (edge.metric("nbd_connections").await == 0.0).then_some(())
+    })
+    .await;
+    assert!(edge.metric("nbd_requests_total").await < 100.0);
+    connect(&edge).await.opened(&id).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_that_waits_for_the_link_keeps_no_other_waiting_and_fails_alone() {
+    let ((origin, id), data) = (upstream().await, data());
+    let line = Line::start(origin.address(), Fault::Cut, 0, 0).await;
+    let edge = edge_of(&line.url(), &[])
+        .set("edge.health_interval", "100ms")
+        .set("edge.health_timeout", "1s")
+        .set("edge.link.patience", "1s");
+    let edge = edge.start().await;
+    let mut nbd = connect(&edge).await.opened(&id).await;
+    nbd.read(4 * MIB, 9).await.unwrap();
+    line.fail_after(Fault::Stand, 0);
+    nbd.send(&request(READ, 0, 0, 9)).await;
+    assert!(nbd.read(4 * MIB, 9).await.unwrap() == data[4 * MIB..][..9]);
+    assert_eq!(nbd.reply().await, (0, vec![Part::End(EIO)]));
+    line.mend();
+    for attempt in 0.. {
+        match nbd.read(0, 9).await {
+            Ok(bytes) => return assert!(bytes == data[..9]),
+            Err(error) => assert!(error == EIO && attempt < 600, "{error}"),
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    }
+}
