@@ -186,13 +186,13 @@ def reference(folder, venv, properties, anonymous=False, more=""):
                          OS_GLANCE_CONFIG_DIR=os.path.join(folder, "etc"))
 
 
-def node(folder, binary):
-    """The node, as far as it can be configured like the reference."""
+def node(folder, binary, more="", **environment):
+    """The node, as far as it can be configured like the reference. `more` ends its configuration."""
     folder = fresh(folder, "store1", "store2")
     service = Service("node", folder, free_port())
     admin = free_port()
     config = os.path.join(folder, "glimpse.toml")
     with open(config, "w") as file:
         formats = ", ".join(f'"{name}"' for name in DISK_FORMATS)
-        file.write(NODE.format(d=folder, port=service.port, admin=admin, disk_formats=formats))
-    return service.start([binary, "serve", "--config", config], f"http://127.0.0.1:{admin}/ready")
+        file.write(NODE.format(d=folder, port=service.port, admin=admin, disk_formats=formats) + more)
+    return service.start([binary, "serve", "--config", config], f"http://127.0.0.1:{admin}/ready", **environment)

@@ -4,6 +4,7 @@
 mod clients;
 mod command;
 mod differential;
+mod edge;
 mod lint;
 mod openapi;
 mod rust_tests;

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::{
-    clients, differential, lint, openapi, rust_tests, servers, simulation, stores, tempest,
+    clients, differential, edge, lint, openapi, rust_tests, servers, simulation, stores, tempest,
     upgrade, workspace::Workspace,
 };
 
@@ -157,6 +157,13 @@ const STAGES: &[Stage] = &[
         servers: true,
         minutes: 4,
         run: servers::soak,
+    },
+    Stage {
+        name: "edge",
+        what: "an edge before the reference service, a node and nginx: real tokens, real clients, a link that is cut",
+        servers: true,
+        minutes: 3,
+        run: edge::run,
     },
     // Last, since their servers stay until the end.
     Stage {

@@ -127,6 +127,14 @@ pub(crate) fn nftables() -> Result<(), String> {
     }
 }
 
+/// A server of files that knows nothing of images.
+pub(crate) fn nginx() -> Result<(), String> {
+    match command::succeeds(Command::new("nginx").arg("-v")) {
+        true => Ok(()),
+        false => apt(&["nginx-light"]),
+    }
+}
+
 /// Chromium and the program that drives it, installed where they are missing.
 pub(crate) fn browser() -> Result<(), String> {
     let start = || {

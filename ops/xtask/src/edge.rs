@@ -1,0 +1,47 @@
+//! Stage `edge`: an edge before upstreams that are the real thing, asked with real tokens and by the real clients.
+
+use std::process::Command;
+
+use crate::{
+    command,
+    servers::beside_keystone,
+    stage::{Budget, Outcome},
+    tools,
+    workspace::Workspace,
+};
+
+/// Before the reference service, a node and nginx; `--full`: Tempest too, with and without the edge.
+pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+    tools::nginx()?;
+    let reference = tools::reference(workspace)?;
+    let mut tests = beside_keystone(workspace)?;
+    // They mostly wait for the servers.
+    tests
+        .args(["--test", "edge", "--", "--include-ignored"])
+        .args(["--test-threads", "4"])
+        .env("GLIMPSE_REFERENCE", &reference)
+        .env("GLIMPSE_CLIENTS", tools::clients(workspace)?);
+    command::run_tests(&mut tests, 17, &["rights::", "clients::", "nginx::"])?;
+    if budget == Budget::Usual {
+        return Ok(Outcome::Passed);
+    }
+
+    let path = match tools::qemu(workspace) {
+        Ok(path) => path,
+        Err(why) => return Ok(Outcome::Gaps(vec![("qemu", why)])),
+    };
+    let mut script = Command::new(tools::tempest(workspace)?);
+    script
+        .arg(workspace.path("tests/edge/tempest_through.py"))
+        .arg("--node")
+        .arg(workspace.binary())
+        .arg("--keystone")
+        .arg(tools::keystone(workspace)?)
+        .arg("--reference")
+        .arg(reference)
+        .arg("--work")
+        .arg(workspace.folder("edge")?)
+        .env("PATH", path);
+    command::run(&mut script)?;
+    Ok(Outcome::Passed)
+}

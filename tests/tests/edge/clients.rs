@@ -1,0 +1,147 @@
+//! The clients people use, unchanged: each run logs in by password, and finds the edge in the catalog.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use glimpse_tests::{Keystone, PASSWORD};
+use serde_json::json;
+use tokio::{process::Command, sync::Mutex};
+
+use crate::{
+    SIZE,
+    cloud::{Cloud, OWNER, keystone, token},
+    fresh_data, gets, variable,
+};
+
+/// The words of a client's command line, in which `ID` and `FILE` stand for these.
+struct Program {
+    upload: &'static str,
+    download: &'static str,
+}
+
+const OPENSTACK: Program = Program {
+    upload: "openstack image create --id ID --file FILE openstack",
+    download: "openstack image save --file FILE ID",
+};
+const GLANCE: Program = Program {
+    upload: "glance image-create --id ID --file FILE --disk-format raw --container-format bare",
+    download: "glance image-download --file FILE ID",
+};
+const SDK: Program = Program {
+    upload: "python SDK upload ID FILE",
+    download: "python SDK download ID FILE",
+};
+
+/// Each edge is a region of its own.
+fn region(cloud: &Cloud) -> String {
+    cloud.edge.address().replace([':', '.'], "-")
+}
+
+async fn publish(cloud: &Cloud) {
+    // The first to publish makes the service.
+    static CATALOG: Mutex<()> = Mutex::const_new(());
+    let _turn = CATALOG.lock().await;
+    let url = format!("http://{}", cloud.edge.address());
+    (keystone().await.publish("public", &region(cloud), &url)).await;
+}
+
+async fn run(cloud: &Cloud, line: &str, id: &str) {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("edge/sdk.py");
+    let words = line.split(' ').map(|word| match word {
+        "ID" => id.as_ref(),
+        "SDK" => script.as_os_str(),
+        word => word.as_ref(),
+    });
+    let mut command = Command::new("/usr/bin/timeout");
+    command
+        .arg("300")
+        .args(words)
+        .current_dir(cloud.edge.folder())
+        .env_clear()
+        .env("PATH", variable("GLIMPSE_CLIENTS"))
+        .env("HOME", cloud.edge.folder())
+        .env("OS_AUTH_URL", keystone().await.url())
+        .env("OS_REGION_NAME", region(cloud))
+        .envs([
+            ("OS_USERNAME", OWNER.name),
+            ("OS_PASSWORD", PASSWORD),
+            ("OS_PROJECT_NAME", OWNER.project),
+            ("OS_USER_DOMAIN_ID", "default"),
+            ("OS_PROJECT_DOMAIN_ID", "default"),
+        ]);
+    let output = command.output().await.expect("the client starts");
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{line}: {said}");
+}
+
+impl Program {
+    /// Returns the bytes that crossed the link for it.
+    async fn downloads(&self, cloud: &Cloud, id: &str, data: &Bytes) -> usize {
+        let (file, before) = (cloud.edge.folder().join("FILE"), cloud.line.moved());
+        std::fs::remove_file(&file).ok();
+        run(cloud, self.download, id).await;
+        assert!(std::fs::read(file).unwrap() == *data, "other bytes");
+        usize::try_from(cloud.line.moved() - before).unwrap()
+    }
+
+    async fn works(&self, cloud: Cloud) {
+        publish(&cloud).await;
+        let (uploaded, own) = (uuid::Uuid::new_v4().to_string(), fresh_data());
+        std::fs::write(cloud.edge.folder().join("FILE"), &own).unwrap();
+        run(&cloud, self.upload, &uploaded).await;
+        gets(&cloud.directly(&token(OWNER).await), &uploaded, &own).await;
+
+        let (id, data) = cloud.image("private").await;
+        let cold = self.downloads(&cloud, &id, &data).await;
+        assert!((SIZE..SIZE + SIZE / 10).contains(&cold), "{cold} bytes");
+        let warm = self.downloads(&cloud, &id, &data).await;
+        assert!(warm < SIZE / 10, "{warm} bytes");
+
+        // What went up through the edge is there, though nobody has read it from there.
+        cloud.cut().await;
+        self.downloads(&cloud, &uploaded, &own).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the clients and their cloud: cargo xtask test --stage edge"]
+async fn the_openstack_command_uploads_and_downloads_cold_warm_and_cut_off() {
+    Cloud::each(Keystone::setup, async |cloud| OPENSTACK.works(cloud).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the clients and their cloud: cargo xtask test --stage edge"]
+async fn the_glance_command_uploads_and_downloads_cold_warm_and_cut_off() {
+    Cloud::each(Keystone::setup, async |cloud| GLANCE.works(cloud).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the clients and their cloud: cargo xtask test --stage edge"]
+async fn openstacksdk_uploads_and_downloads_cold_warm_and_cut_off() {
+    Cloud::each(Keystone::setup, async |cloud| SDK.works(cloud).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
+async fn version_discovery_and_new_images_point_at_the_edge_whatever_the_upstream_calls_itself() {
+    Cloud::each(Keystone::setup, async |cloud| {
+        let base = format!("http://{}", cloud.edge.address());
+        let discovers = async || {
+            for (path, status) in [("/", 300), ("/versions", 200)] {
+                let told = cloud.edge.client().get(path).await.expect(status).json();
+                let versions = told["versions"].as_array().unwrap();
+                assert!(!versions.is_empty());
+                for version in versions {
+                    assert_eq!(version["links"][0]["href"], format!("{base}/v2/"));
+                }
+            }
+        };
+        discovers().await;
+        let made = cloud.login(OWNER).await.create(json!({})).await.expect(201);
+        let location = format!("{base}/v2/images/{}", made.field("id"));
+        assert_eq!(made.header("location"), Some(location.as_str()));
+        cloud.cut().await;
+        discovers().await;
+    })
+    .await;
+}

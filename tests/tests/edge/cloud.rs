@@ -1,0 +1,165 @@
+//! A Keystone, an image service that asks it, and an edge at the far end of a line that can be cut.
+
+use std::{path::Path, process::Command};
+
+use bytes::Bytes;
+use glimpse_tests::{Client, Fault, Keystone, Line, Node, Script, Setup, eventually};
+use serde_json::json;
+use tokio::sync::OnceCell;
+
+use crate::{edge_of, fresh_data, status, variable};
+
+/// A user of the Keystone, and the project in which it has its one role.
+#[derive(Clone, Copy)]
+pub struct User {
+    pub name: &'static str,
+    pub project: &'static str,
+    role: &'static str,
+}
+
+const fn user(name: &'static str, project: &'static str, role: &'static str) -> User {
+    User {
+        name,
+        project,
+        role,
+    }
+}
+
+pub const OWNER: User = user("owner", "owners", "member");
+pub const COLLEAGUE: User = user("colleague", "owners", "member");
+pub const READER: User = user("looker", "owners", "reader");
+pub const STRANGER: User = user("stranger", "strangers", "member");
+
+/// What both services call themselves, as behind a balancer. No client gets anywhere by it.
+const PUBLIC_ENDPOINT: &str = "http://127.0.0.1:1";
+
+/// One for all tests, since it takes seconds to start. It ends with this process.
+pub async fn keystone() -> &'static Keystone {
+    static SHARED: OnceCell<Keystone> = OnceCell::const_new();
+    SHARED
+        .get_or_init(async || {
+            let keystone = Keystone::start().await;
+            for user in [OWNER, COLLEAGUE, READER, STRANGER] {
+                keystone.user(user.name, user.project, &[user.role]).await;
+            }
+            // The reference looks for it in the catalog.
+            let url = keystone.url();
+            (keystone.offer_as("identity", "internal", "RegionOne", &url)).await;
+            keystone
+        })
+        .await
+}
+
+/// A token that nobody has seen yet.
+pub async fn token(user: User) -> String {
+    keystone().await.token(user.name, user.project).await
+}
+
+/// `host:port` of the reference service, likewise one for all.
+async fn reference() -> String {
+    static SHARED: OnceCell<(Script, String)> = OnceCell::const_new();
+    let start = async || {
+        let configuration = include_str!("../../edge/reference.conf")
+            .replace("{keystone}", &keystone().await.url())
+            + &format!("token_cache_time = -1\n[DEFAULT]\npublic_endpoint = {PUBLIC_ENDPOINT}\n");
+        let mut serve = Command::new("python3");
+        serve
+            .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("differential/serve.py"))
+            .arg(variable("GLIMPSE_REFERENCE"))
+            .arg(Path::new(env!("CARGO_TARGET_TMPDIR")).join("edge"))
+            .arg(configuration);
+        Script::start(&mut serve).await
+    };
+    SHARED.get_or_init(start).await.1.replace("http://", "")
+}
+
+/// The service behind the edge. Neither remembers tokens, so that a revocation is late by the edge alone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Upstream {
+    Reference,
+    Glimpse,
+}
+
+pub struct Cloud {
+    pub upstream: Upstream,
+    pub edge: Node,
+    pub line: Line,
+    address: String,
+    _node: Option<Node>,
+}
+
+impl Cloud {
+    /// Runs a test before each kind of upstream, each time with a fresh edge that begins as `setup` gives it.
+    pub async fn each(setup: impl Fn(&Keystone) -> Setup, test: impl AsyncFn(Self)) {
+        for upstream in [Upstream::Glimpse, Upstream::Reference] {
+            println!("upstream: {upstream:?}");
+            test(Self::start(upstream, setup(keystone().await)).await).await;
+        }
+    }
+
+    async fn start(upstream: Upstream, edge: Setup) -> Self {
+        let (address, node) = match upstream {
+            Upstream::Reference => (reference().await, None),
+            Upstream::Glimpse => {
+                let node = (keystone().await.setup())
+                    .set("auth.keystone.token_cache_time", "0s")
+                    .set("api.public_endpoint", PUBLIC_ENDPOINT);
+                let node = node.start().await;
+                (node.address(), Some(node))
+            }
+        };
+        let line = Line::start(address.clone(), Fault::Cut, 0, 0).await;
+        Self {
+            upstream,
+            edge: edge_of(edge, &line.url()).start().await,
+            line,
+            address,
+            _node: node,
+        }
+    }
+
+    /// A client of the edge.
+    pub fn with_token(&self, token: &str) -> Client {
+        self.edge.client().with("x-auth-token", token)
+    }
+
+    /// A client of the edge with a token that nobody has seen yet.
+    pub async fn login(&self, user: User) -> Client {
+        self.with_token(&token(user).await)
+    }
+
+    /// A client of the upstream itself.
+    pub fn directly(&self, token: &str) -> Client {
+        Client::new(&format!("http://{}", self.address)).with("x-auth-token", token)
+    }
+
+    /// Id and data of a new image of [`OWNER`], of which the edge has seen nothing.
+    pub async fn image(&self, visibility: &str) -> (String, Bytes) {
+        let (owner, data) = (self.directly(&token(OWNER).await), fresh_data());
+        let id = owner.active(json!({}), data.clone()).await;
+        let admin = self.directly(&keystone().await.admin().await);
+        let changed = admin.replace(&id, "visibility", visibility.into()).await;
+        changed.expect(200);
+        (id, data)
+    }
+
+    /// Cuts the line, and waits until the edge knows.
+    pub async fn cut(&self) {
+        self.line.fail_after(Fault::Cut, 0);
+        self.becomes_offline(true).await;
+    }
+
+    /// The other way round.
+    pub async fn mend(&self) {
+        self.line.mend();
+        self.becomes_offline(false).await;
+    }
+
+    async fn becomes_offline(&self, offline: bool) {
+        eventually("the edge knows how its link is", async || {
+            let is_offline = !status(&self.edge).await["offline_seconds"].is_null();
+            (is_offline == offline).then_some(())
+        })
+        .await;
+    }
+}

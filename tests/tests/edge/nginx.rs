@@ -1,0 +1,223 @@
+//! An upstream that knows HTTP and nothing of images: nginx with a record and a file at the URLs of one.
+
+use std::{
+    fs,
+    net::TcpStream,
+    path::Path,
+    process::{Child, Command},
+};
+
+use bytes::Bytes;
+use glimpse_tests::{
+    Client, Node, Setup, TestAuthority, eventually, free_port, md5_hex, sha512_hex,
+};
+use serde_json::json;
+use tempfile::TempDir;
+
+use crate::{SIZE, edge_of, fresh_data, gets, is_hit, status, warms};
+
+const ID: &str = "0b0e8f6c-5a43-4c0e-9a55-3f1d1c7a9e21";
+
+/// Killed when dropped.
+struct Nginx {
+    process: Child,
+    dir: TempDir,
+    port: u16,
+    data: Bytes,
+    /// The file of the authority that signed its certificate.
+    authority: String,
+}
+
+/// What it is besides, as its configuration says it.
+#[derive(Default)]
+struct Options {
+    listen: &'static str,
+    server: &'static str,
+    prefix: &'static str,
+    /// Whom its certificate is for; without: 127.0.0.1.
+    name: Option<&'static str>,
+}
+
+fn certificates(folder: &Path, name: &str) -> [String; 3] {
+    let files = TestAuthority::generate().write(folder, name);
+    ["cert", "key", "ca"].map(|kind| files[kind].as_str().unwrap().to_owned())
+}
+
+impl Nginx {
+    async fn start(options: Options) -> Self {
+        let (dir, port, data) = (tempfile::tempdir().unwrap(), free_port(), fresh_data());
+        let record = json!({
+            "id": ID, "status": "active", "size": SIZE, "checksum": md5_hex(&data),
+            "os_hash_algo": "sha512", "os_hash_value": sha512_hex(&data),
+        });
+        let [cert, key, authority] = certificates(dir.path(), options.name.unwrap_or("127.0.0.1"));
+        let (listen, server, prefix) = (options.listen, options.server, options.prefix);
+        let configuration = format!(
+            "daemon off; master_process off; pid pid; events {{}}
+             http {{
+               client_body_temp_path t; proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
+               log_format answers '$server_protocol $body_bytes_sent'; access_log answers answers;
+               ssl_certificate {cert}; ssl_certificate_key {key};
+               server {{
+                 listen 127.0.0.1:{port} {listen}; {server}
+                 location = {prefix}/v2/images/{ID} {{ default_type application/json; alias record; }}
+                 location = {prefix}/v2/images/{ID}/file {{ default_type application/octet-stream; alias data; }}
+                 location / {{ return 404; }}
+               }}
+             }}"
+        );
+        fs::write(dir.path().join("record"), record.to_string()).unwrap();
+        fs::write(dir.path().join("data"), &data).unwrap();
+        fs::write(dir.path().join("nginx.conf"), configuration).unwrap();
+        let process = Command::new("nginx")
+            .args(["-e", "stderr", "-c", "nginx.conf", "-p"])
+            .arg(dir.path())
+            .spawn();
+        let nginx = Self {
+            process: process.expect("nginx starts"),
+            dir,
+            port,
+            data,
+            authority,
+        };
+        eventually("nginx listens", async || {
+            TcpStream::connect(("127.0.0.1", port)).ok()
+        })
+        .await;
+        nginx
+    }
+
+    fn edge(&self, scheme: &str, prefix: &str) -> Setup {
+        let url = format!("{scheme}://127.0.0.1:{}{prefix}", self.port);
+        edge_of(Setup::new(), &url)
+    }
+
+    /// The protocol and the bytes of the body of each answer so far.
+    fn answers(&self) -> Vec<(String, usize)> {
+        let log = fs::read_to_string(self.dir.path().join("answers")).unwrap();
+        let lines = log.lines().filter_map(|line| line.split_once(' '));
+        lines
+            .map(|(protocol, bytes)| (protocol.to_owned(), bytes.parse().unwrap()))
+            .collect()
+    }
+
+    /// A range of a cold image, then all of it until that is a hit, proved by its hash.
+    async fn is_read_through(&self, edge: &Node) {
+        let client = caller(edge);
+        let part = client.range(ID, "bytes=3145000-3146999").await.expect(206);
+        assert!(part.body == self.data[3_145_000..3_147_000] && !is_hit(&part));
+        assert_eq!(warms(&client, ID, &self.data).await, "hash");
+        assert_eq!(client.show(ID).await.expect(200).json()["size"], SIZE);
+        let unknown = uuid::Uuid::new_v4().to_string();
+        client.download(&unknown).await.expect(404);
+    }
+
+    /// The same, for which it has sent the data once, by that protocol.
+    async fn is_read_once_through(&self, edge: &Node, protocol: &str) {
+        self.is_read_through(edge).await;
+        let answers = self.answers();
+        assert!(answers.iter().all(|one| one.0 == protocol), "{answers:?}");
+        let sent: usize = answers.iter().map(|(_, bytes)| bytes).sum();
+        assert!((SIZE..SIZE + SIZE / 10).contains(&sent), "{answers:?}");
+    }
+}
+
+impl Drop for Nginx {
+    fn drop(&mut self) {
+        self.process.kill().ok();
+        self.process.wait().ok();
+    }
+}
+
+fn caller(edge: &Node) -> Client {
+    edge.client().with("x-auth-token", "any")
+}
+
+#[tokio::test]
+#[ignore = "needs nginx: cargo xtask test --stage edge"]
+async fn a_file_at_the_url_of_an_image_is_fetched_once_also_below_a_path_prefix() {
+    for prefix in ["", "/cloud/image"] {
+        let options = Options {
+            prefix,
+            ..Options::default()
+        };
+        let nginx = Nginx::start(options).await;
+        let edge = nginx.edge("http", prefix).start().await;
+        nginx.is_read_once_through(&edge, "HTTP/1.1").await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs nginx: cargo xtask test --stage edge"]
+async fn with_tls_of_a_private_authority_http2_is_spoken_where_it_is_offered() {
+    for (listen, protocol) in [("ssl http2", "HTTP/2.0"), ("ssl", "HTTP/1.1")] {
+        let options = Options {
+            listen,
+            ..Options::default()
+        };
+        let nginx = Nginx::start(options).await;
+        let edge = nginx.edge("https", "");
+        let edge = edge.set("edge.ca_file", &*nginx.authority).start().await;
+        nginx.is_read_once_through(&edge, protocol).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs nginx: cargo xtask test --stage edge"]
+async fn http2_without_tls_is_spoken_on_wish() {
+    let options = Options {
+        listen: "http2",
+        ..Options::default()
+    };
+    let nginx = Nginx::start(options).await;
+    let edge = nginx.edge("http", "").set("edge.http2_only", true);
+    (nginx.is_read_once_through(&edge.start().await, "HTTP/2.0")).await;
+}
+
+#[tokio::test]
+#[ignore = "needs nginx: cargo xtask test --stage edge"]
+async fn an_upstream_without_ranges_gives_ranges_at_the_edge() {
+    let options = Options {
+        server: "max_ranges 0;",
+        ..Options::default()
+    };
+    let nginx = Nginx::start(options).await;
+    let directly = Client::new(&format!("http://127.0.0.1:{}", nginx.port));
+    directly.range(ID, "bytes=1-9").await.expect(200);
+    let edge = nginx.edge("http", "").start().await;
+    nginx.is_read_through(&edge).await;
+    let another = edge.client().with("x-auth-token", "another");
+    assert!(is_hit(&gets(&another, ID, &nginx.data).await));
+}
+
+#[tokio::test]
+#[ignore = "needs nginx: cargo xtask test --stage edge"]
+async fn no_request_goes_to_a_certificate_of_an_unknown_authority_or_for_another_name() {
+    let folder = tempfile::tempdir().unwrap();
+    let [_, _, another] = certificates(folder.path(), "127.0.0.1");
+    for (name, trusted) in [
+        (None, Some("")),
+        (None, Some(another.as_str())),
+        (Some("elsewhere.example.org"), None),
+    ] {
+        let options = Options {
+            listen: "ssl http2",
+            name,
+            ..Options::default()
+        };
+        let nginx = Nginx::start(options).await;
+        let trusted = trusted.unwrap_or(&nginx.authority);
+        let edge = nginx.edge("https", "").set("edge.ca_file", trusted);
+        let edge = edge.start().await;
+        let cause = eventually("the edge says why", async || {
+            let upstream = status(&edge).await["upstream"][0].take();
+            let cause = upstream["cause"].as_str()?;
+            (upstream["up"] == false).then(|| cause.to_owned())
+        })
+        .await;
+        assert!(cause.contains("certificate"), "{cause}");
+        caller(&edge).download(ID).await.expect(503);
+        caller(&edge).list("").await;
+        assert_eq!(nginx.answers(), []);
+    }
+}

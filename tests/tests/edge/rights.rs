@@ -1,0 +1,228 @@
+//! Who may read what at an edge, by real tokens and the real policies of each upstream.
+
+use std::{process::Command, time::Duration};
+
+use glimpse_tests::{Client, Keystone, Setup};
+use serde_json::json;
+
+use crate::{
+    cloud::{COLLEAGUE, Cloud, OWNER, READER, STRANGER, Upstream, keystone, token},
+    fresh_data, gets, is_hit, warms,
+};
+
+const RIGHT_TTL: Duration = Duration::from_secs(1);
+
+/// An edge with `auth.mode = "none"`.
+fn plain(_: &Keystone) -> Setup {
+    Setup::new().set("edge.right_ttl", format!("{}s", RIGHT_TTL.as_secs()))
+}
+
+/// One that can ask Keystone itself, and does so for each request that needs it.
+fn verifying(keystone: &Keystone) -> Setup {
+    keystone.setup().set("auth.keystone.token_cache_time", "0s")
+}
+
+/// Neither all of the data nor a part of it.
+async fn is_refused(client: &Client, id: &str, status: u16) {
+    client.download(id).await.expect(status);
+    client.range(id, "bytes=1-9").await.expect(status);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
+async fn the_private_image_of_another_project_is_404_cold_and_warm() {
+    Cloud::each(plain, async |cloud| {
+        let (id, data) = cloud.image("private").await;
+        let (owner, stranger) = (cloud.login(OWNER).await, cloud.login(STRANGER).await);
+        is_refused(&stranger, &id, 404).await;
+
+        assert!(!is_hit(&gets(&owner, &id, &data).await));
+        let proof = match cloud.upstream {
+            Upstream::Reference => "hash",
+            Upstream::Glimpse => "chunks",
+        };
+        assert_eq!(warms(&owner, &id, &data).await, proof);
+        is_refused(&stranger, &id, 404).await;
+        stranger.show(&id).await.expect(404);
+        let project = owner.show(&id).await.expect(200).field("owner");
+        let forged = stranger
+            .with("x-identity-status", "Confirmed")
+            .with("x-roles", "admin")
+            .with("x-project-id", &project);
+        is_refused(&forged, &id, 404).await;
+        is_refused(&cloud.edge.client(), &id, 401).await;
+        is_refused(&cloud.with_token("made-up"), &id, 401).await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
+async fn a_reader_sees_the_record_and_cannot_download_cold_or_warm() {
+    Cloud::each(plain, async |cloud| {
+        let (id, data) = cloud.image("private").await;
+        let reader = cloud.login(READER).await;
+        is_refused(&reader, &id, 403).await;
+        warms(&cloud.login(OWNER).await, &id, &data).await;
+        reader.show(&id).await.expect(200);
+        is_refused(&reader, &id, 403).await;
+        let colleague = cloud.login(COLLEAGUE).await;
+        assert!(is_hit(&gets(&colleague, &id, &data).await));
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
+async fn a_revoked_token_stops_within_right_ttl_and_does_not_come_back_with_a_cut() {
+    Cloud::each(plain, async |cloud| {
+        let (id, data) = cloud.image("private").await;
+        let token = token(OWNER).await;
+        let (revoked, other) = (cloud.with_token(&token), cloud.login(OWNER).await);
+        warms(&revoked, &id, &data).await;
+        keystone().await.revoke(&token).await;
+        // The bound itself: the very first request after it is refused.
+        tokio::time::sleep(RIGHT_TTL).await;
+        is_refused(&revoked, &id, 401).await;
+        assert!(is_hit(&gets(&other, &id, &data).await));
+
+        cloud.cut().await;
+        is_refused(&revoked, &id, 503).await;
+        gets(&other, &id, &data).await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
+async fn a_token_that_is_revoked_during_a_cut_stops_with_the_return_of_the_link() {
+    // Its right would hold for long.
+    let patient = |_: &Keystone| Setup::new().set("edge.right_ttl", "30m");
+    Cloud::each(patient, async |cloud| {
+        let (id, data) = cloud.image("private").await;
+        let token = token(OWNER).await;
+        let client = cloud.with_token(&token);
+        warms(&client, &id, &data).await;
+        cloud.cut().await;
+        keystone().await.revoke(&token).await;
+        gets(&client, &id, &data).await;
+        cloud.mend().await;
+        is_refused(&client, &id, 401).await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
+async fn cut_off_without_keystone_a_confirmed_token_reads_and_no_new_one_does() {
+    Cloud::each(plain, async |cloud| {
+        let owner = cloud.login(OWNER).await;
+        let images = [cloud.image("private").await, cloud.image("public").await];
+        for (id, data) in &images {
+            warms(&owner, id, data).await;
+        }
+        cloud.cut().await;
+        tokio::time::sleep(RIGHT_TTL).await;
+        let newcomers = [cloud.login(OWNER).await, cloud.login(STRANGER).await];
+        for (id, data) in &images {
+            let answer = gets(&owner, id, data).await;
+            assert!(answer.header("glimpse-offline").is_some());
+            for newcomer in &newcomers {
+                is_refused(newcomer, id, 503).await;
+            }
+        }
+        cloud.mend().await;
+        let (id, data) = &images[0];
+        assert!(is_hit(&gets(&newcomers[0], id, data).await));
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
+async fn cut_off_with_keystone_a_new_token_reads_what_its_project_owns_and_what_is_public() {
+    Cloud::each(verifying, async |cloud| {
+        let (private, public) = (cloud.image("private").await, cloud.image("public").await);
+        let (unseen, _) = cloud.image("public").await;
+        for (id, data) in [&private, &public] {
+            warms(&cloud.login(OWNER).await, id, data).await;
+        }
+        cloud.cut().await;
+        for (user, (id, data)) in [
+            (OWNER, &private),
+            (COLLEAGUE, &private),
+            (STRANGER, &public),
+        ] {
+            let client = cloud.login(user).await;
+            let answer = gets(&client, id, data).await;
+            assert!(answer.header("glimpse-offline").is_some());
+            assert_eq!(client.show(id).await.expect(200).field("id"), *id);
+            is_refused(&client, &unseen, 503).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
+async fn cut_off_with_keystone_another_project_a_reader_and_a_revoked_token_read_nothing() {
+    Cloud::each(verifying, async |cloud| {
+        let (id, data) = cloud.image("private").await;
+        warms(&cloud.login(OWNER).await, &id, &data).await;
+        cloud.cut().await;
+        let stranger = cloud.login(STRANGER).await;
+        is_refused(&stranger, &id, 503).await;
+        stranger.show(&id).await.expect(503);
+        assert!(!stranger.list("").await.text().contains(&id));
+        is_refused(&cloud.login(READER).await, &id, 503).await;
+        is_refused(&cloud.edge.client(), &id, 503).await;
+        is_refused(&cloud.with_token("made-up"), &id, 503).await;
+
+        let token = token(OWNER).await;
+        gets(&cloud.with_token(&token), &id, &data).await;
+        keystone().await.revoke(&token).await;
+        is_refused(&cloud.with_token(&token), &id, 503).await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
+async fn no_token_is_in_the_log_or_the_data_directory_of_an_edge() {
+    let talkative = |keystone: &Keystone| verifying(keystone).set("log.level", "trace");
+    Cloud::each(talkative, async |mut cloud| {
+        let (id, data) = cloud.image("private").await;
+        let mut tokens = Vec::new();
+        for user in [OWNER, COLLEAGUE, STRANGER, OWNER] {
+            tokens.push(token(user).await);
+        }
+        let owner = (cloud.with_token(&tokens[0])).with("x-service-token", &tokens[1]);
+        owner.active(json!({}), fresh_data()).await;
+        warms(&owner, &id, &data).await;
+        is_refused(&cloud.with_token(&tokens[2]), &id, 404).await;
+        cloud.cut().await;
+        gets(&cloud.with_token(&tokens[3]), &id, &data).await;
+        owner.remove(&id).await.expect(503);
+        for page in ["/status", "/metrics"] {
+            let text = cloud.edge.admin().get(page).await.expect(200).body;
+            std::fs::write(cloud.edge.folder().join(&page[1..]), text).unwrap();
+        }
+        assert!(cloud.edge.stop().await.success());
+
+        let files_with = |text: &str| {
+            let mut grep = Command::new("grep");
+            grep.args(["-rlFe", text]).arg(cloud.edge.folder());
+            String::from_utf8(grep.output().unwrap().stdout).unwrap()
+        };
+        let found = files_with(&id);
+        assert!(
+            found.contains("node.log") && found.contains("/data/"),
+            "{found}"
+        );
+        for token in &tokens {
+            // Nor a part of one. They all begin alike.
+            assert_eq!(files_with(&token[40..64]), "");
+        }
+    })
+    .await;
+}
