@@ -13,6 +13,7 @@ mod create;
 mod delete;
 mod doctor;
 mod download;
+mod edge;
 mod elsewhere;
 mod etag;
 mod for_edges;

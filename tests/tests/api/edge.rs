@@ -1,0 +1,113 @@
+//! An edge before a node, and before a server that lies. Real servers of others are in the stage `edge`.
+
+mod boots;
+mod cut_off;
+mod data;
+mod liar;
+mod proxy;
+mod rights;
+mod site;
+mod strangers;
+
+use bytes::Bytes;
+use glimpse_tests::{Client, Fault, Line, Node, Persona, Setup, eventually, random_bytes};
+use serde_json::{Value, json};
+
+const MIB: usize = 1 << 20;
+
+/// An edge of that endpoint which passes identities on, and notices a cut soon.
+fn edge_of(upstream: &str) -> Setup {
+    Setup::trusted()
+        .set("edge.upstream", upstream)
+        .set("edge.health_interval", "50ms")
+        .set("edge.right_ttl", "10m")
+        .set("cache.size", "128MiB")
+        .set("cache.memory", "32MiB")
+}
+
+fn url(node: &Node) -> String {
+    format!("http://{}", node.address())
+}
+
+/// A node, and a link to it that can be cut.
+struct Centre {
+    node: Node,
+    link: Line,
+}
+
+impl Centre {
+    async fn start() -> Self {
+        Self::of(Setup::trusted()).await
+    }
+
+    /// One that gives an edge no more than any Image API does.
+    async fn stranger() -> Self {
+        Self::of(Setup::trusted().set("api.chunks", false)).await
+    }
+
+    async fn of(setup: Setup) -> Self {
+        let node = setup.start().await;
+        let link = Line::start(node.address(), Fault::Cut, 0, 0).await;
+        Self { node, link }
+    }
+
+    fn edge(&self) -> Setup {
+        edge_of(&self.link.url())
+    }
+
+    fn admin(&self) -> Client {
+        self.node.client_of(&Persona::admin())
+    }
+
+    /// An image of the project `owner` with so many random bytes.
+    async fn image(&self, length: usize, seed: u64) -> (String, Bytes) {
+        let data = random_bytes(length, seed);
+        (
+            owner(&self.node).active(json!({}), data.clone()).await,
+            data,
+        )
+    }
+
+    async fn cut(&self, edge: &Node) {
+        self.link.fail_after(Fault::Cut, 0);
+        is_offline(edge, true).await;
+    }
+
+    async fn mend(&self, edge: &Node) {
+        self.link.mend();
+        is_offline(edge, false).await;
+    }
+}
+
+fn owner(node: &Node) -> Client {
+    node.client_of(&Persona::member("owner"))
+}
+
+async fn status(edge: &Node) -> Value {
+    edge.admin().get("/status").await.expect(200).json()["edge"].take()
+}
+
+async fn is_offline(edge: &Node, wanted: bool) {
+    eventually("the edge knows how its link is", || async {
+        (status(edge).await["offline_seconds"].is_number() == wanted).then_some(())
+    })
+    .await;
+}
+
+/// Whole chunks that have come over the link.
+async fn chunks_fetched(edge: &Node) -> usize {
+    edge.metric("edge_link_bytes_total").await as usize / MIB
+}
+
+/// Waits until a download is answered so.
+async fn comes_to(client: &Client, id: &str, status: u16) {
+    eventually("the download's status", || async {
+        (client.download(id).await.status == status).then_some(())
+    })
+    .await;
+}
+
+/// The first bytes of a chunk.
+fn start_of(chunk: usize) -> String {
+    format!("bytes={}-{}", chunk * MIB, chunk * MIB + 99)
+}

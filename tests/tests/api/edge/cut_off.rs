@@ -1,0 +1,291 @@
+//! The table "Who may read what at an edge" of SEMANTICS.md, cell by cell.
+
+use glimpse_tests::{Client, Fault, Persona, eventually};
+use serde_json::json;
+
+use super::{Centre, MIB, comes_to, is_offline, owner, start_of};
+
+/// What is done to the image, or whether the caller asks at all.
+#[derive(Clone, Copy, PartialEq)]
+enum When {
+    Never,
+    Before,
+    During,
+}
+
+/// A row: who asks, what is revoked when, and the statuses before, during and after a cut, and during a second one that
+/// follows without the caller having asked in between.
+struct Row {
+    name: &'static str,
+    who: Persona,
+    revoked: (&'static str, When),
+    before: Option<u16>,
+    statuses: [u16; 3],
+}
+
+fn rows() -> Vec<Row> {
+    let member = || Persona::member("member");
+    let row = |name, who, revoked, before, statuses| Row {
+        name,
+        who,
+        revoked,
+        before,
+        statuses,
+    };
+    let kept = ("", When::Never);
+    vec![
+        row("confirmed", member(), kept, Some(200), [200, 200, 200]),
+        row(
+            "entitled, but has not asked",
+            member(),
+            kept,
+            None,
+            [503, 503, 200],
+        ),
+        row(
+            "another project",
+            Persona::member("other"),
+            kept,
+            Some(404),
+            [503, 503, 404],
+        ),
+        row(
+            "may see, but not download",
+            Persona::reader("owner"),
+            kept,
+            Some(403),
+            [503, 503, 403],
+        ),
+        row(
+            "deactivated before",
+            member(),
+            ("deactivate", When::Before),
+            Some(403),
+            [503, 503, 403],
+        ),
+        row(
+            "deleted before",
+            member(),
+            ("delete", When::Before),
+            Some(404),
+            [503, 503, 404],
+        ),
+        row(
+            "membership removed before",
+            member(),
+            ("unshare", When::Before),
+            Some(404),
+            [503, 503, 404],
+        ),
+        row(
+            "deactivated during",
+            member(),
+            ("deactivate", When::During),
+            Some(200),
+            [200, 503, 403],
+        ),
+        row(
+            "deleted during",
+            member(),
+            ("delete", When::During),
+            Some(200),
+            [200, 503, 404],
+        ),
+        row(
+            "membership removed during",
+            member(),
+            ("unshare", When::During),
+            Some(200),
+            [200, 503, 404],
+        ),
+    ]
+}
+
+async fn revoke(admin: &Client, id: &str, how: &str) {
+    let done = match how {
+        "deactivate" => admin.act(id, how).await,
+        "delete" => admin.remove(id).await,
+        _ => {
+            admin
+                .delete(&format!("/v2/images/{id}/members/member"))
+                .await
+        }
+    };
+    done.expect(204);
+}
+
+async fn the_table_holds(centre: Centre, right_ttl: &str) {
+    let edge = centre.edge().set("edge.right_ttl", right_ttl).start().await;
+    let (admin, mut cases) = (centre.admin(), Vec::new());
+    for row in rows() {
+        let ((id, _), client) = (
+            centre.image(1000, cases.len() as u64).await,
+            edge.client_of(&row.who),
+        );
+        admin.share(&id, "member").await.expect(200);
+        owner(&edge).download(&id).await.expect(200);
+        if let (how, When::Before) = row.revoked {
+            client.download(&id).await.expect(200);
+            revoke(&admin, &id, how).await;
+        }
+        if let Some(status) = row.before {
+            comes_to(&client, &id, status).await;
+        }
+        cases.push((row, id, client));
+    }
+    let column = async |at: usize| {
+        for (row, id, client) in &cases {
+            let answer = client.download(id).await;
+            assert_eq!(answer.status, row.statuses[at], "{}, column {at}", row.name);
+            assert_eq!(
+                answer.header("glimpse-offline").is_some(),
+                at < 2,
+                "{}",
+                row.name
+            );
+            if at < 2 {
+                assert_eq!(
+                    client.show(id).await.status,
+                    row.statuses[at],
+                    "{}",
+                    row.name
+                );
+            }
+        }
+    };
+    centre.cut(&edge).await;
+    for (row, id, _) in cases
+        .iter()
+        .filter(|(row, ..)| row.revoked.1 == When::During)
+    {
+        revoke(&admin, id, row.revoked.0).await;
+    }
+    column(0).await;
+    centre.mend(&edge).await;
+    // The one who is confirmed, and the owners of images that are neither deleted nor deactivated.
+    eventually("the edge has asked again", || async {
+        (edge.metric("edge_rights").await == 7.0).then_some(())
+    })
+    .await;
+    centre.cut(&edge).await;
+    column(1).await;
+    centre.mend(&edge).await;
+    column(2).await;
+}
+
+#[tokio::test]
+async fn the_table_holds_below_a_glimpse() {
+    the_table_holds(Centre::start().await, "10m").await;
+}
+
+#[tokio::test]
+async fn the_table_holds_below_any_image_api() {
+    the_table_holds(Centre::stranger().await, "200ms").await;
+}
+
+#[test]
+fn the_table_is_that_of_the_document() {
+    let document = include_str!("../../../../SEMANTICS.md");
+    for Row {
+        name,
+        before,
+        statuses: [during, again, after],
+        ..
+    } in rows()
+    {
+        let before = before.map_or("-".to_owned(), |status| status.to_string());
+        let line = format!("| {name} | {before} | {during} | {after} | {again} |");
+        assert!(document.contains(&line), "{line}");
+    }
+}
+
+#[tokio::test]
+async fn a_right_ends_with_its_grace() {
+    let centre = Centre::start().await;
+    let edge = centre
+        .edge()
+        .set("edge.right_ttl", "100ms")
+        .set("edge.offline_grace", "1s")
+        .start()
+        .await;
+    let (id, _) = centre.image(1000, 1).await;
+    owner(&edge).download(&id).await.expect(200);
+    centre.cut(&edge).await;
+    comes_to(&owner(&edge), &id, 503).await;
+}
+
+#[tokio::test]
+async fn while_cut_off_what_is_held_is_served_and_listed_and_all_else_is_refused_with_a_reason() {
+    let centre = Centre::start().await;
+    let setup = centre
+        .edge()
+        .set("edge.right_ttl", "1ms")
+        .set("edge.health_timeout", "1s");
+    let edge = setup.start().await;
+    let (client, (id, data), (other, _)) = (
+        owner(&edge),
+        centre.image(3 * MIB, 2).await,
+        centre.image(9, 3).await,
+    );
+    centre
+        .admin()
+        .replace(&id, "name", json!("held one"))
+        .await
+        .expect(200);
+    client.range(&id, &start_of(1)).await.expect(206);
+    let schema = client.get("/v2/schemas/image").await.expect(200).body;
+    // Nobody says that it is cut: the request that is under way finds out.
+    centre.link.fail_after(Fault::Stand, 0);
+    let part = client.range(&id, &start_of(1)).await.expect(206);
+    assert_eq!(part.body, data[MIB..][..100]);
+    assert!(part.header("age").is_some() && part.header("glimpse-offline").is_some());
+    is_offline(&edge, true).await;
+    assert_eq!(client.show(&id).await.expect(200).field("name"), "held one");
+    assert_eq!(client.get("/v2/schemas/image").await.body, schema);
+    let list = client.list("name=held+one&limit=20").await.expect(200);
+    assert!(list.ids("images") == [id.as_str()] && list.header("glimpse-offline").is_some());
+    assert_eq!(client.list("name=another").await.ids("images"), [""; 0]);
+    for refused in [
+        client.range(&id, &start_of(2)).await,
+        client.download(&id).await,
+        client.download(&other).await,
+        client.create(json!({})).await,
+        client.remove(&id).await,
+        edge.client().list("").await,
+        edge.client().get("/v2/schemas/image").await,
+    ] {
+        let refused = refused.expect(503);
+        assert!(refused.header("retry-after").is_some() && refused.text().contains("cut off"));
+    }
+    edge.admin().get("/ready").await.expect(200);
+    centre.mend(&edge).await;
+    assert_eq!(client.list_all("").await.len(), 2);
+}
+
+#[tokio::test]
+async fn an_edge_that_starts_while_cut_off_serves_as_before_but_for_what_was_revoked() {
+    let centre = Centre::start().await;
+    let mut edge = centre.edge().start().await;
+    let ((kept, data), (gone, _)) = (centre.image(2 * MIB, 4).await, centre.image(9, 5).await);
+    for id in [&kept, &gone] {
+        owner(&edge).download(id).await.expect(200);
+    }
+    edge.stop().await;
+    edge.restart().await;
+    centre.admin().remove(&gone).await.expect(204);
+    eventually("the revocation is on the disk", || async {
+        let saved = std::fs::read_to_string(edge.data().join("edge/RIGHTS")).unwrap();
+        (!saved.contains(&gone)).then_some(())
+    })
+    .await;
+    centre.cut(&edge).await;
+    edge.kill();
+    edge.restart().await;
+    is_offline(&edge, true).await;
+    assert!(owner(&edge).download(&kept).await.expect(200).body == data);
+    owner(&edge).download(&gone).await.expect(503);
+    edge.client_of(&Persona::member("other"))
+        .download(&kept)
+        .await
+        .expect(503);
+}

@@ -1,0 +1,178 @@
+//! Data through an edge: once over the link, and right.
+
+use bytes::Bytes;
+use futures_util::{future::join_all, stream};
+use glimpse_tests::{Fault, md5_hex, random_bytes};
+use serde_json::json;
+
+use super::{Centre, MIB, chunks_fetched, edge_of, is_offline, owner, start_of, status, url};
+
+#[tokio::test]
+async fn many_readers_of_a_cold_image_cost_the_link_each_chunk_once() {
+    for (centre, verified) in [
+        (Centre::start().await, "chunks"),
+        (Centre::stranger().await, "hash"),
+    ] {
+        let edge = centre.edge().start().await;
+        let (client, (id, data)) = (owner(&edge), centre.image(9 * MIB + 7, 1).await);
+        let part = client.range(&id, "bytes=1048570-1048589").await.expect(206);
+        assert_eq!(part.body, data[MIB - 6..MIB + 14]);
+        assert_eq!(part.header("cache-status"), Some("edge; fwd=miss"));
+        assert_eq!(chunks_fetched(&edge).await, 2);
+        for answer in join_all((0..8).map(|_| client.download(&id))).await {
+            assert!(answer.expect(200).body == data);
+        }
+        let warm = client.download(&id).await.expect(200);
+        assert_eq!(warm.header("cache-status"), Some("edge; hit"));
+        assert_eq!(warm.header("glimpse-verified"), Some(verified));
+        assert_eq!(warm.header("content-md5").unwrap(), md5_hex(&data));
+        let theirs = owner(&centre.node).download(&id).await;
+        assert_eq!(warm.header("etag"), theirs.header("etag"));
+        client
+            .with("if-none-match", warm.header("etag").unwrap())
+            .download(&id)
+            .await
+            .expect(304);
+        client.range(&id, "bytes=99999999-").await.expect(416);
+        assert_eq!(chunks_fetched(&edge).await, 9);
+        let told = status(&edge).await;
+        assert_eq!(told["served_bytes"], 9 * data.len() + 20);
+        assert!(told["hit_bytes"].as_u64().unwrap() >= data.len() as u64);
+    }
+}
+
+#[tokio::test]
+async fn zeros_known_chunks_and_what_compresses_spare_the_link() {
+    let centre = Centre::start().await;
+    let edge = centre.edge().start().await;
+    let (first, known) = centre.image(2 * MIB, 2).await;
+    owner(&edge).download(&first).await.expect(200);
+    let text = "a line of a log\n".repeat(MIB / 4);
+    let data = [&known[..], &vec![0; 4 * MIB], text.as_bytes()].concat();
+    let second = owner(&centre.node).active(json!({}), data.clone()).await;
+    assert!(owner(&edge).download(&second).await.body == data);
+    assert_eq!(chunks_fetched(&edge).await, 2);
+}
+
+#[tokio::test]
+async fn an_upload_through_the_edge_lands_upstream_and_need_not_come_back() {
+    for centre in [Centre::start().await, Centre::stranger().await] {
+        let edge = centre.edge().start().await;
+        let client = owner(&edge);
+        for (seed, is_sized) in [(3, true), (4, false)] {
+            let (id, data) = (
+                client.created(json!({})).await,
+                random_bytes(3 * MIB + 5, seed),
+            );
+            let call = client.call("PUT", &format!("/v2/images/{id}/file"));
+            let call = call.header("content-type", "application/octet-stream");
+            let pieces: Vec<_> = data.chunks(70_000).map(Bytes::copy_from_slice).collect();
+            let call = if is_sized {
+                call.body(data.clone())
+            } else {
+                call.stream(stream::iter(pieces))
+            };
+            call.send().await.expect(204);
+            assert!(owner(&centre.node).download(&id).await.body == data);
+            let back = client.download(&id).await;
+            assert!(back.body == data);
+            assert_eq!(back.header("cache-status"), Some("edge; hit"));
+            assert_ne!(back.header("glimpse-verified"), Some("no"));
+        }
+        assert_eq!(chunks_fetched(&edge).await, 0);
+    }
+}
+
+#[tokio::test]
+async fn a_download_goes_on_when_a_link_that_was_cut_or_silent_returns() {
+    for fault in [Fault::Cut, Fault::Stand] {
+        let centre = Centre::start().await;
+        let edge = centre
+            .edge()
+            .set("edge.health_timeout", "1s")
+            .set("edge.link.patience", "2m")
+            .start()
+            .await;
+        let (client, (id, data)) = (owner(&edge), centre.image(24 * MIB, 5).await);
+        // So that the answer has begun, whichever chunks come first.
+        client.range(&id, &start_of(0)).await.expect(206);
+        centre.link.fail_after(fault, 6 * MIB as u64);
+        let (answer, ()) = tokio::join!(client.download(&id), async {
+            is_offline(&edge, true).await;
+            centre.link.mend();
+        });
+        assert!(answer.expect(200).body == data);
+        assert!(chunks_fetched(&edge).await < 30);
+    }
+}
+
+#[tokio::test]
+async fn a_chunk_that_is_damaged_on_the_link_is_fetched_again() {
+    let mut centre = Centre::start().await;
+    centre.link =
+        glimpse_tests::Line::start(centre.node.address(), Fault::Flip, MIB as u64 / 2, 1).await;
+    let edge = centre.edge().start().await;
+    let (id, data) = centre.image(MIB, 6).await;
+    assert!(owner(&edge).download(&id).await.body == data);
+    assert_eq!((centre.link.left(), chunks_fetched(&edge).await), (0, 2));
+}
+
+#[tokio::test]
+async fn an_image_larger_than_the_cache_passes_through_it() {
+    for centre in [Centre::start().await, Centre::stranger().await] {
+        let edge = centre
+            .edge()
+            .set("cache.size", "8MiB")
+            .set("cache.memory", "0")
+            .start()
+            .await;
+        let (id, data) = centre.image(30 * MIB, 7).await;
+        assert!(owner(&edge).download(&id).await.body == data);
+    }
+}
+
+#[tokio::test]
+async fn an_edge_below_an_edge_gets_chunks_from_it_also_while_that_one_is_cut_off() {
+    let centre = Centre::start().await;
+    let region = centre.edge().start().await;
+    let host = edge_of(&url(&region)).start().await;
+    let (id, data) = centre.image(3 * MIB, 8).await;
+    let first = owner(&host).range(&id, &start_of(1)).await.expect(206);
+    assert_eq!(first.header("glimpse-verified"), Some("chunks"));
+    owner(&region).download(&id).await.expect(200);
+    centre.cut(&region).await;
+    assert!(owner(&host).download(&id).await.body == data);
+    assert_eq!(chunks_fetched(&region).await, 3);
+    centre.mend(&region).await;
+    centre.admin().act(&id, "deactivate").await.expect(204);
+    super::comes_to(&owner(&host), &id, 403).await;
+}
+
+#[tokio::test]
+async fn the_links_rate_holds_a_prefetch_back_and_it_tells_how_far_it_is() {
+    let centre = Centre::start().await;
+    let edge = centre.edge().set("edge.link.rate", "4MiB").start().await;
+    let (id, data) = centre.image(6 * MIB, 9).await;
+    let path = format!("/v2/images/{id}/glimpse/v1/prefetch");
+    let lines = owner(&edge)
+        .call("POST", &path)
+        .send()
+        .await
+        .expect(200)
+        .text();
+    assert!(lines.lines().count() > 1, "{lines}");
+    let last = lines
+        .lines()
+        .last()
+        .unwrap()
+        .parse::<serde_json::Value>()
+        .unwrap();
+    assert_eq!(
+        last,
+        json!({"done": data.len(), "total": data.len(), "end": "ok"})
+    );
+    assert_eq!(
+        owner(&edge).download(&id).await.header("cache-status"),
+        Some("edge; hit")
+    );
+}

@@ -1,0 +1,130 @@
+//! An upstream that answers whatever a test wants, byte for byte, and keeps what it was sent.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use glimpse_tests::{md5_hex, sha512_hex};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+    sync::mpsc,
+    task::JoinHandle,
+};
+
+/// It answers one request on each connection.
+pub(super) struct Liar {
+    pub(super) url: String,
+    seen: Arc<Mutex<Vec<String>>>,
+    task: JoinHandle<()>,
+}
+
+async fn head_of(stream: &mut TcpStream) -> Option<String> {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        head.push(stream.read_u8().await.ok()?);
+    }
+    Some(String::from_utf8_lossy(&head).into_owned())
+}
+
+impl Liar {
+    /// One that gives each connection with its request's head to `take`; but for an edge's looks at its health.
+    async fn taking(take: impl Fn(String, TcpStream) + Send + Sync + 'static) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let (seen, take) = (Arc::<Mutex<Vec<_>>>::default(), Arc::new(take));
+        let all = Arc::clone(&seen);
+        let task = tokio::spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let (all, take) = (Arc::clone(&all), Arc::clone(&take));
+                tokio::spawn(async move {
+                    let head = head_of(&mut stream).await?;
+                    if head.contains("/ HTTP/1.1\r\nuser-agent: glimpse-edge") {
+                        return stream.write_all(&answer(200, "", b"")).await.ok();
+                    }
+                    all.lock().push(head.clone());
+                    take(head, stream);
+                    Some(())
+                });
+            }
+        });
+        Self { url, seen, task }
+    }
+
+    /// One that answers each head so.
+    pub(super) async fn start(answer: impl Fn(&str) -> Vec<u8> + Send + Sync + 'static) -> Self {
+        Self::taking(move |head, mut stream| {
+            let answer = answer(&head);
+            tokio::spawn(async move {
+                stream.write_all(&answer).await?;
+                stream.shutdown().await?;
+                stream.read_to_end(&mut Vec::new()).await
+            });
+        })
+        .await
+    }
+
+    /// One whose connections the test speaks on itself.
+    pub(super) async fn by_hand() -> (Self, mpsc::UnboundedReceiver<(String, TcpStream)>) {
+        let (give, take) = mpsc::unbounded_channel();
+        (
+            Self::taking(move |head, stream| drop(give.send((head, stream)))).await,
+            take,
+        )
+    }
+
+    /// The heads of all requests.
+    pub(super) fn seen(&self) -> Vec<String> {
+        self.seen.lock().clone()
+    }
+}
+
+impl Drop for Liar {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// An answer that is well formed; each of `fields` ends with its line.
+pub(super) fn answer(status: u16, fields: &str, body: &[u8]) -> Vec<u8> {
+    let length = body.len();
+    let head = format!(
+        "HTTP/1.1 {status} X\r\nconnection: close\r\n{fields}content-length: {length}\r\n\r\n"
+    );
+    [head.as_bytes(), body].concat()
+}
+
+/// The record of an image with this data.
+pub(super) fn record(data: &[u8]) -> Value {
+    json!({
+        "status": "active",
+        "size": data.len(),
+        "checksum": md5_hex(data),
+        "os_hash_algo": "sha512",
+        "os_hash_value": sha512_hex(data),
+    })
+}
+
+/// The first and the last byte that a head asks for.
+pub(super) fn range(head: &str) -> Option<(usize, usize)> {
+    let (first, last) = head
+        .split_once("range: bytes=")?
+        .1
+        .lines()
+        .next()?
+        .split_once('-')?;
+    Some((first.parse().ok()?, last.parse().ok()?))
+}
+
+/// What an honest Image API says of any id.
+pub(super) fn honest(head: &str, record: &Value, data: &Bytes) -> Vec<u8> {
+    match range(head) {
+        _ if !head.contains("/file ") => answer(200, "", record.to_string().as_bytes()),
+        Some((first, last)) => {
+            let field = format!("content-range: bytes {first}-{last}/{}\r\n", data.len());
+            answer(206, &field, &data[first..=last])
+        }
+        None => answer(200, "", data),
+    }
+}

@@ -1,0 +1,359 @@
+//! What is passed on, and what never is: smuggling, fields of one hop, paths, `Host`, redirects, loops.
+
+use glimpse_tests::{Node, Raw, Setup, eventually, exchange, free_port};
+use serde_json::json;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use super::{
+    Centre, edge_of, is_offline,
+    liar::{Liar, answer},
+    owner, status, url,
+};
+
+async fn get(edge: &Node, target: &str, fields: &str) -> (u16, String, Vec<u8>) {
+    let request =
+        format!("GET {target} HTTP/1.1\r\nHost: edge.test\r\n{fields}Connection: close\r\n\r\n");
+    exchange(&edge.address(), &request).await
+}
+
+#[tokio::test]
+async fn the_whole_api_passes_and_its_links_point_back_at_the_edge() {
+    let centre =
+        Centre::of(Setup::trusted().set("api.public_endpoint", "https://centre.test/image")).await;
+    let edge = centre.edge().start().await;
+    let client = owner(&edge).with("x-openstack-request-id", "req-mine");
+    let made = client.create(json!({"name": "one"})).await.expect(201);
+    let id = made.field("id");
+    assert_eq!(
+        made.header("location").unwrap(),
+        format!("{}/v2/images/{id}", url(&edge))
+    );
+    assert_eq!(made.header("x-openstack-request-id"), Some("req-mine"));
+    assert!(made.header("via").unwrap().starts_with("1.1 glimpse-"));
+    client.replace(&id, "name", json!("two")).await.expect(200);
+    assert_eq!(client.list_all("name=two").await, [id.as_str()]);
+    client.download(&id).await.expect(204);
+    client.remove(&id).await.expect(204);
+    for (path, code) in [("/", 300), ("/versions", 200), ("/v9/images", 300)] {
+        let versions = client.get(path).await.expect(code).json();
+        assert_eq!(
+            versions["versions"][0]["links"][0]["href"],
+            format!("{}/v2/", url(&edge))
+        );
+    }
+    let (code, head, _) = get(&edge, "/v2", "").await;
+    assert!(
+        code == 302 && head.contains("location: http://edge.test/v2/\r\n"),
+        "{head}"
+    );
+}
+
+#[tokio::test]
+async fn one_clients_host_is_never_anothers_link() {
+    let centre = Centre::start().await;
+    let edge = centre.edge().start().await;
+    let evil = "GET /versions HTTP/1.1\r\nHost: evil.test\r\nX-Forwarded-Host: evil.test\r\nConnection: close\r\n\r\n";
+    assert_eq!(exchange(&edge.address(), evil).await.0, 200);
+    eventually("the versions are kept", || async {
+        edge.data().join("edge/DOCUMENTS").exists().then_some(())
+    })
+    .await;
+    centre.cut(&edge).await;
+    let body = String::from_utf8(get(&edge, "/versions", "").await.2).unwrap();
+    assert!(
+        body.contains("http://edge.test/v2/") && !body.contains("evil"),
+        "{body}"
+    );
+}
+
+#[tokio::test]
+async fn fields_of_one_hop_and_claims_of_a_proxy_end_at_the_edge() {
+    let fields = "connection: x-inner\r\nx-inner: 1\r\nkeep-alive: timeout=5\r\nproxy-authenticate: Basic\r\nx-outer: 1\r\n";
+    let liar = Liar::start(move |_| answer(200, fields, b"ok")).await;
+    let edge = edge_of(&format!("{}/image", liar.url))
+        .set("auth.mode", "none")
+        .start()
+        .await;
+    let gone = [
+        "x-named",
+        "keep-alive",
+        "te",
+        "upgrade",
+        "proxy-authorization",
+        "proxy-connection",
+        "forwarded",
+        "proxy",
+        "x-forwarded-for",
+        "x-forwarded-host",
+        "x-roles",
+        "x_roles",
+        "x-identity-status",
+        "x-project-id",
+    ];
+    let sent = gone.map(|name| format!("{name}: gone\r\n")).concat();
+    let sent = format!(
+        "{sent}Connection: X-Named\r\nVia: 1.0 before\r\nX-Auth-Token: t\r\nX-Other: a\r\nX-Other: b\r\n"
+    );
+    let (code, head, body) = get(
+        &edge,
+        "http://elsewhere.test/v2/a%2Fb%0d%0aX:1?q=%20",
+        &sent,
+    )
+    .await;
+    assert_eq!((code, &body[..]), (200, &b"ok"[..]));
+    assert!(
+        head.contains("x-outer: 1")
+            && !head.contains("inner")
+            && !head.contains("keep-alive")
+            && !head.contains("proxy-"),
+        "{head}"
+    );
+    let seen = &liar.seen()[0];
+    assert!(
+        seen.starts_with("GET /image/v2/a%2Fb%0d%0aX:1?q=%20 HTTP/1.1\r\n")
+            && !seen.contains("gone"),
+        "{seen}"
+    );
+    let host = format!("host: {}\r\n", &liar.url[7..]);
+    for kept in [
+        "via: 1.0 before\r\nvia: 1.1 glimpse-",
+        "x-auth-token: t",
+        "x-other: a\r\nx-other: b",
+        "x-forwarded-for: 127.0.0.1",
+        &host,
+    ] {
+        assert!(seen.contains(kept), "{kept} is not in {seen}");
+    }
+}
+
+#[tokio::test]
+async fn what_could_be_read_as_two_requests_or_another_path_never_reaches_the_upstream() {
+    let liar = Liar::start(|_| answer(200, "", b"")).await;
+    let edge = edge_of(&format!("{}/image", liar.url)).start().await;
+    let post = |fields: &str| {
+        format!(
+            "POST /v2/images HTTP/1.1\r\nHost: a\r\n{fields}\r\n\r\n0\r\n\r\nGET /hidden HTTP/1.1\r\nHost: a\r\n\r\n"
+        )
+    };
+    let path = |target: &str| format!("{target} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
+    let hostile = [
+        post("Content-Length: 5\r\nContent-Length: 6"),
+        post("Content-Length: +5"),
+        post("Content-Length: 5, 6"),
+        post("Transfer-Encoding: gzip, chunked"),
+        post("Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked"),
+        post("Transfer-Encoding: xchunked"),
+        post("Transfer-Encoding : chunked"),
+        post("X: a\r\n Transfer-Encoding: chunked"),
+        post("X: a\rTransfer-Encoding: chunked"),
+        post("X: a\0b"),
+        post("Host: b"),
+        "GET / HTTP/1.1\r\nHost: a/b\r\n\r\n".to_owned(),
+        "GET / HTTP/1.1\r\n\r\n".to_owned(),
+        path("GET /../identity"),
+        path("GET /v2/%2e%2E/%2e%2e/identity"),
+        path("GET /v2/..%2f..%2fidentity"),
+        path("GET /v2/..;/identity"),
+        path("GET /v2/..%5cidentity"),
+        path("OPTIONS *"),
+        path("CONNECT a:22"),
+    ];
+    for request in hostile {
+        assert_eq!(
+            exchange(&edge.address(), &request).await.0,
+            400,
+            "{request}"
+        );
+    }
+    assert_eq!(liar.seen(), [""; 0]);
+}
+
+#[tokio::test]
+async fn a_body_goes_on_with_one_framing_whatever_the_client_named() {
+    let (liar, mut connections) = Liar::by_hand().await;
+    let edge = edge_of(&liar.url).start().await;
+    let (sized, chunked) = ("content-length: 3\r\n", "transfer-encoding: chunked\r\n");
+    let chunks = "3\r\nabc\r\n0\r\n\r\n";
+    for (method, fields, body, framing, passed) in [
+        ("PUT", "Content-Length: 3", "abc", sized, "abc"),
+        (
+            "PUT",
+            "Content-Length: 3\r\nConnection: content-length",
+            "abc",
+            sized,
+            "abc",
+        ),
+        (
+            "PUT",
+            "Content-Length: 1\r\nTransfer-Encoding: chunked",
+            chunks,
+            chunked,
+            chunks,
+        ),
+        ("GET", "Transfer-Encoding: chunked", chunks, chunked, chunks),
+        (
+            "PUT",
+            "Transfer-Encoding: chunked",
+            "3;x=y\r\nabc\r\n0\r\nX-Roles: admin\r\n\r\n",
+            chunked,
+            chunks,
+        ),
+    ] {
+        let mut client = Raw::connect(&edge.address()).await;
+        client
+            .send(format!(
+                "{method} /v2/x HTTP/1.1\r\nHost: a\r\n{fields}\r\n\r\n{body}"
+            ))
+            .await;
+        let (head, mut upstream) = connections.recv().await.unwrap();
+        let framings =
+            ["content-length", "transfer-encoding"].map(|name| head.matches(name).count());
+        assert!(
+            head.contains(framing) && framings.iter().sum::<usize>() == 1,
+            "{head}"
+        );
+        let mut came = vec![0; passed.len()];
+        upstream.read_exact(&mut came).await.unwrap();
+        assert_eq!(came, passed.as_bytes());
+        let both = "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 1\r\ntransfer-encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n";
+        upstream.write_all(both.as_bytes()).await.unwrap();
+        let head = client.head().await.unwrap();
+        assert!(
+            head.contains("chunked") && !head.contains("content-length"),
+            "{head}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_client_that_expects_100_gets_it_from_the_upstream_or_gets_the_refusal() {
+    let centre = Centre::of(Setup::new()).await;
+    let edge = centre.edge().start().await;
+    let id = edge.client().created(json!({})).await;
+    for heads in [&["100", "204"][..], &["409"]] {
+        let mut client = Raw::connect(&edge.address()).await;
+        let fields =
+            "Content-Type: application/octet-stream\r\nContent-Length: 3\r\nExpect: 100-continue";
+        client
+            .send(format!(
+                "PUT /v2/images/{id}/file HTTP/1.1\r\nHost: a\r\n{fields}\r\n\r\n"
+            ))
+            .await;
+        for status in heads {
+            let head = client.head().await.unwrap();
+            assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{head}");
+            if *status == "100" {
+                client.send("abc").await;
+            }
+        }
+    }
+    assert_eq!(edge.client().download(&id).await.body, "abc");
+}
+
+#[tokio::test]
+async fn who_leaves_in_the_middle_ends_it_for_the_other_side() {
+    let (liar, mut connections) = Liar::by_hand().await;
+    let edge = edge_of(&liar.url).start().await;
+    let begun = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nab\r\n";
+    // A client, in its upload: the upstream must not see a body that ends well.
+    let mut client = Raw::connect(&edge.address()).await;
+    client
+        .send("PUT /v2/x HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n")
+        .await;
+    let (_, mut upstream) = connections.recv().await.unwrap();
+    drop(client);
+    let mut came = Vec::new();
+    drop(upstream.read_to_end(&mut came).await);
+    assert!(!came.ends_with(b"0\r\n\r\n"));
+    for client_leaves in [true, false] {
+        let mut client = Raw::connect(&edge.address()).await;
+        client.send("GET /v2/x HTTP/1.1\r\nHost: a\r\n\r\n").await;
+        let (_, mut upstream) = connections.recv().await.unwrap();
+        upstream.write_all(begun).await.unwrap();
+        client.head().await.unwrap();
+        if client_leaves {
+            drop(client);
+            let ended =
+                tokio::time::timeout(std::time::Duration::from_secs(60), upstream.read_u8());
+            assert!(ended.await.unwrap().is_err());
+        } else {
+            drop(upstream);
+            assert!(!client.rest().await.ends_with(b"0\r\n\r\n"));
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_redirect_to_elsewhere_is_refused_unless_it_is_allowed() {
+    let liar = Liar::start(|head| {
+        let to = head
+            .split_once("x-to: ")
+            .map_or("https://evil.test/x", |(_, rest)| {
+                rest.lines().next().unwrap()
+            });
+        answer(302, &format!("location: {to}\r\n"), b"")
+    })
+    .await;
+    let setup = edge_of(&liar.url).set("edge.allowed_redirects", vec!["https://cdn.test"]);
+    let edge = setup.start().await;
+    let file = "/v2/images/11111111-1111-1111-1111-111111111111/file";
+    for (to, told) in [
+        ("https://cdn.test/a", Some("https://cdn.test/a")),
+        (&format!("{}/v2/b", liar.url), Some("http://edge.test/v2/b")),
+        ("https://cdn.test.evil.test/a", None),
+        ("https://cdn.test@evil.test/a", None),
+        ("//evil.test/a", None),
+    ] {
+        let (code, head, _) = get(&edge, file, &format!("X-To: {to}\r\n")).await;
+        match told {
+            Some(told) => assert!(
+                code == 302 && head.contains(&format!("location: {told}\r\n")),
+                "{head}"
+            ),
+            None => assert!(code == 502 && !head.contains("evil"), "{head}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_next_address_stands_in_and_the_first_is_used_again_when_it_is_back() {
+    let centre = Centre::start().await;
+    let nobody = format!("http://127.0.0.1:{}", free_port());
+    let setup = centre
+        .edge()
+        .set("edge.fallbacks", vec![nobody, url(&centre.node)]);
+    let edge = setup.start().await;
+    for first_is_up in [false, true] {
+        match first_is_up {
+            true => centre.link.mend(),
+            false => centre.link.fail_after(glimpse_tests::Fault::Cut, 0),
+        }
+        owner(&edge).list("").await.expect(200);
+        eventually("each address's health", || async {
+            let all = status(&edge).await["upstream"].take();
+            ([0, 1, 2].map(|at| all[at]["up"] == true) == [first_is_up, false, true]).then_some(())
+        })
+        .await;
+        owner(&edge).create(json!({})).await.expect(201);
+    }
+}
+
+#[tokio::test]
+async fn edges_that_are_each_others_upstream_refuse_the_loop() {
+    let mut one = edge_of("http://127.0.0.1:1").prepare();
+    let two = edge_of(&url(&one)).start().await;
+    one.configure("edge.upstream", url(&two));
+    one.restart().await;
+    let answered = owner(&one).list("").await;
+    assert!([508, 503].contains(&answered.status), "{}", answered.status);
+    let mut own = edge_of("http://127.0.0.1:1").prepare();
+    own.configure("edge.upstream", url(&own));
+    own.restart().await;
+    is_offline(&own, true).await;
+    assert!(
+        status(&own).await["upstream"][0]["cause"]
+            .as_str()
+            .unwrap()
+            .contains("508")
+    );
+}

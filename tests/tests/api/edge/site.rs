@@ -1,0 +1,108 @@
+//! Several edges as one cache.
+
+use futures_util::future::join_all;
+use glimpse_tests::{Node, Persona, TestAuthority, eventually, free_port};
+
+use super::{Centre, MIB, chunks_fetched, is_offline, owner, status};
+
+/// An edge for each authority, which all name each other.
+async fn site(centre: &Centre, authorities: &[&TestAuthority]) -> Vec<Node> {
+    let ports: Vec<_> = authorities.iter().map(|_| free_port()).collect();
+    let peers: Vec<_> = ports
+        .iter()
+        .map(|port| format!("127.0.0.1:{port}"))
+        .collect();
+    let starts = authorities.iter().zip(&peers).map(|(authority, listen)| {
+        let setup = centre
+            .edge()
+            .set("edge.site.listen", listen.as_str())
+            .set("edge.site.peers", peers.clone());
+        let tls = authority.write(setup.folder(), "edge.site");
+        setup.set("edge.site.tls", tls).start()
+    });
+    join_all(starts).await
+}
+
+async fn sees(edge: &Node, others: usize) {
+    eventually("the edge knows its site", || async {
+        let told = status(edge).await;
+        let up = told["site"]["peers"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|peer| peer["up"] == true);
+        (up.count() == others).then_some(())
+    })
+    .await;
+}
+
+async fn fetched_by(edges: &[Node]) -> usize {
+    join_all(edges.iter().map(chunks_fetched))
+        .await
+        .into_iter()
+        .sum()
+}
+
+#[tokio::test]
+async fn the_link_carries_each_chunk_once_for_a_whole_site() {
+    for centre in [Centre::start().await, Centre::stranger().await] {
+        let authority = TestAuthority::generate();
+        let edges = site(&centre, &[&authority; 3]).await;
+        join_all(edges.iter().map(|edge| sees(edge, 2))).await;
+        let (id, data) = centre.image(24 * MIB, 1).await;
+        for answer in join_all(
+            edges
+                .iter()
+                .map(async |edge| owner(edge).download(&id).await),
+        )
+        .await
+        {
+            assert!(answer.expect(200).body == data);
+        }
+        assert_eq!(fetched_by(&edges).await, 24);
+        for edge in &edges {
+            edge.client_of(&Persona::member("other"))
+                .download(&id)
+                .await
+                .expect(404);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_site_that_loses_an_edge_or_its_link_serves_what_any_of_the_others_holds() {
+    let (centre, authority) = (Centre::start().await, TestAuthority::generate());
+    let mut edges = site(&centre, &[&authority; 3]).await;
+    join_all(edges.iter().map(|edge| sees(edge, 2))).await;
+    let (id, data) = centre.image(16 * MIB, 2).await;
+    edges[2].kill();
+    assert!(owner(&edges[0]).download(&id).await.body == data);
+    assert_eq!(fetched_by(&edges[..2]).await, 16);
+    owner(&edges[1]).range(&id, "bytes=0-9").await.expect(206);
+    centre.cut(&edges[0]).await;
+    is_offline(&edges[1], true).await;
+    assert!(owner(&edges[1]).download(&id).await.expect(200).body == data);
+}
+
+#[tokio::test]
+async fn to_be_named_as_a_peer_is_not_to_be_one() {
+    let centre = Centre::start().await;
+    let (ours, theirs) = (TestAuthority::generate(), TestAuthority::generate());
+    let edges = site(&centre, &[&ours, &ours, &theirs]).await;
+    join_all(edges[..2].iter().map(|edge| sees(edge, 1))).await;
+    let (id, data) = centre.image(8 * MIB, 3).await;
+    for edge in &edges {
+        assert!(owner(edge).download(&id).await.body == data);
+    }
+    assert_eq!(
+        [fetched_by(&edges[..2]).await, fetched_by(&edges[2..]).await],
+        [8, 8]
+    );
+    // Nor does one get in who believes the site, and shows no certificate.
+    let peer = status(&edges[0]).await["site"]["peers"][0]["url"].take();
+    let careless = reqwest::Client::builder()
+        .tls_danger_accept_invalid_certs(true)
+        .build()
+        .unwrap();
+    assert!(careless.get(peer.as_str().unwrap()).send().await.is_err());
+}
