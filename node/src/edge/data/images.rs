@@ -238,6 +238,7 @@ impl Edge {
             return Failure::Mismatch(pause);
         };
         self.metrics.edge_mismatches.inc();
+        self.rights.reread(image.id);
         tracing::error!(
             image.id = %image.id,
             pause_s = pause.as_secs(),

@@ -129,6 +129,8 @@ impl Reader {
             if !goes_on {
                 if failure.is_denial() {
                     self.edge.rights.doubt_caller(self.image.id, &self.caller);
+                } else if let Failure::Wrong(_) = failure {
+                    self.edge.rights.reread(self.image.id);
                 }
                 return Err(failure);
             }

@@ -76,6 +76,11 @@ impl Rights {
         self.ended.notify_one();
     }
 
+    /// Data does not fit its record, and it may be the record that was wrong: it is asked for with the next right.
+    pub(super) fn reread(&self, id: ImageId) {
+        self.table.lock().reread(id);
+    }
+
     /// The upstream has refused a chunk to this caller.
     pub(super) fn doubt_caller(&self, id: ImageId, caller: &Caller) {
         self.table.lock().doubt_caller(id, &caller.key);

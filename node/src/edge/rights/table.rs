@@ -223,6 +223,15 @@ impl Table {
         }
     }
 
+    pub(super) fn reread(&mut self, id: ImageId) {
+        let grants = self
+            .images
+            .get_mut(&id)
+            .into_iter()
+            .flat_map(|of| of.grants.values_mut());
+        grants.for_each(|grant| grant.seen = [0; 32]);
+    }
+
     pub(super) fn doubt_caller(&mut self, id: ImageId, caller: &Key) {
         if let Some(grant) = self.grant_mut(id, caller) {
             grant.doubted = true;

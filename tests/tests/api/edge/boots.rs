@@ -20,7 +20,7 @@ async fn learn(edge: &Node) {
 }
 
 async fn set_of(edge: &Node) -> Value {
-    edge.admin().get("/boot-sets").await.json()["boot_sets"][0].take()
+    edge.admin().get("/boot-sets").await.json()["boot_sets"][0].clone()
 }
 
 #[tokio::test]
