@@ -95,8 +95,11 @@ impl Reader {
             .as_mut()
             .filter(|open| open.order.len() <= MOST_CHUNKS)
         {
-            open.order
-                .extend(Self::indexes(&bytes).filter(|index| open.seen.insert(*index)));
+            open.order.extend(
+                Self::indexes(&bytes)
+                    .take(MOST_CHUNKS + 1)
+                    .filter(|index| open.seen.insert(*index)),
+            );
         }
     }
 

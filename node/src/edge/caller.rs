@@ -8,7 +8,7 @@ use std::{net::IpAddr, sync::Arc};
 use axum::body::Body;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, header};
 
-use super::Edge;
+use super::{Edge, proxy::fields};
 use crate::auth;
 
 const CREDENTIALS: [&str; 4] = [
@@ -18,8 +18,11 @@ const CREDENTIALS: [&str; 4] = [
     "authorization",
 ];
 
-/// They go along, and say nothing of who asks.
-const TRAIL: [&str; 2] = ["via", "x-openstack-request-id"];
+/// Bytes of them at most. Near a server's own bound a caller could have it refuse what the edge asks for all.
+const MOST_BYTES: usize = 4 << 10;
+
+/// Edges that a request has passed which are passed on at most, so that a loop is seen.
+const MOST_HOPS: usize = 8;
 
 /// The salted hash.
 pub(super) type Key = [u8; 32];
@@ -28,6 +31,8 @@ pub(super) type Key = [u8; 32];
 pub(crate) struct Caller {
     pub(super) key: Key,
     pub(super) address: IpAddr,
+    /// Nothing is asked in its name.
+    pub(super) is_outsized: bool,
     headers: Vec<(HeaderName, HeaderValue)>,
 }
 
@@ -38,13 +43,12 @@ impl Caller {
         let mut kept = Vec::new();
         for (name, value) in headers {
             let text = name.as_str();
-            if CREDENTIALS.contains(&text) || auth::IDENTITY_HEADERS.contains(&text) {
-                // Neither can have a line break.
-                for part in [text.as_bytes(), b"\n", value.as_bytes(), b"\n"] {
-                    hash.update(part);
-                }
-            } else if !TRAIL.contains(&text) {
+            if !(CREDENTIALS.contains(&text) || auth::IDENTITY_HEADERS.contains(&text)) {
                 continue;
+            }
+            // Neither can have a line break.
+            for part in [text.as_bytes(), b"\n", value.as_bytes(), b"\n"] {
+                hash.update(part);
             }
             // A copy: what was sent keeps the buffer that it was read into.
             if let Ok(mut value) = HeaderValue::from_bytes(value.as_bytes()) {
@@ -52,8 +56,12 @@ impl Caller {
                 kept.push((name.clone(), value));
             }
         }
+        let hops = fields::edges_passed(headers).take(MOST_HOPS);
+        let hops = hops.filter_map(|hop| HeaderValue::try_from(format!("1.1 {hop}")).ok());
+        kept.extend(hops.map(|hop| (header::VIA, hop)));
         Arc::new(Self {
             key: hash.finalize().into(),
+            is_outsized: hash.count() > MOST_BYTES as u64,
             address,
             headers: kept,
         })

@@ -91,12 +91,12 @@ pub(super) async fn file(
             };
             let part = bytes_of(&wanted, size);
             reader.priority = match part.end - part.start {
-                _ if headers.contains_key("priority") => Priority::of(headers),
                 _ if wanted == Wanted::Whole => Priority::Bulk,
                 length if length <= BOOT_READ => Priority::Boot,
                 length if length <= INTERACTIVE_READ => Priority::Interactive,
                 _ => Priority::Bulk,
-            };
+            }
+            .lowered(headers);
             // An edge below that only asks for the right is no boot.
             if reader.priority == Priority::Boot && !headers.contains_key(TICKET) {
                 reader.note_boot(part.clone());
@@ -118,9 +118,9 @@ pub(super) async fn file(
     offline::mark(edge, out, right.age);
     if headers.contains_key(TICKET) {
         out.insert(header::AGE, right.age.as_secs().into());
-        let ticket = edge
-            .ticket(reader.image.id)
-            .and_then(|ticket| HeaderValue::try_from(ticket).ok());
+        let ticket = right
+            .ticket
+            .and_then(|ticket| HeaderValue::from_str(&ticket).ok());
         out.extend(ticket.map(|ticket| (TICKET, ticket)));
     }
     Ok(response)
@@ -300,11 +300,16 @@ pub(super) async fn chunks(
     let indexes = batch::indexes(head.uri.query(), right.image.count());
     let indexes = indexes.filter(|_| right.image.proof().is_some());
     let indexes = indexes.ok_or(Failure::Unfit("it has no such chunks"))?;
+    let priority = if indexes.len() == 1 {
+        Priority::Boot
+    } else {
+        Priority::Bulk
+    };
     let reader = Reader::new(
         Arc::clone(edge),
         Arc::clone(caller),
         right.image,
-        Priority::of(&head.headers),
+        priority.lowered(&head.headers),
     );
     reader.image.note_use();
     let state = (reader.slot()?, Run::new(reader.clone(), indexes), reader);
@@ -313,8 +318,10 @@ pub(super) async fn chunks(
             return Ok(None);
         };
         reader.count_served(chunk.bytes.len(), chunk.was_held);
+        let place = reader.edge.compressing.acquire().await;
         let frame = tokio::task::spawn_blocking(move || batch::encode(chunk.index, chunk.bytes));
         let frame = frame.await.or(Err(Failure::Busy))?;
+        drop(place);
         Ok::<_, Failure>(Some((stream::iter(frame.map(Ok)), (slot, run, reader))))
     });
     let frames = begun(frames.try_flatten().boxed()).await?;

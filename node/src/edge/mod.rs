@@ -53,5 +53,7 @@ pub(crate) struct Edge {
     /// Who verifies tokens while the link is cut.
     doorman: Option<offline::Doorman>,
     downloads: Arc<Slots>,
+    /// A place for each processor.
+    compressing: tokio::sync::Semaphore,
     overload: Overload,
 }

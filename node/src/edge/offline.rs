@@ -27,6 +27,8 @@ use crate::{
 /// Says that an answer is not the upstream's of now: for how many seconds it has been away.
 const OFFLINE: &str = "glimpse-offline";
 
+const SCHEMAS: [&str; 2] = ["/v2/schemas/image", "/v2/schemas/images"];
+
 /// Marks an answer that rests on a word of this `age`, if the link is cut here or at an edge above.
 pub(super) fn mark(edge: &Edge, headers: &mut HeaderMap, age: Duration) {
     let above = (age >= edge.config.edge.right_ttl).then_some(age);
@@ -46,6 +48,8 @@ pub(super) fn mark(edge: &Edge, headers: &mut HeaderMap, age: Duration) {
 pub(super) struct Documents {
     by_path: Mutex<BTreeMap<String, String>>,
     unsaved: AtomicBool,
+    /// Whether this process has asked for the schemas.
+    has_asked: AtomicBool,
 }
 
 impl Documents {
@@ -53,14 +57,36 @@ impl Documents {
         Self {
             by_path: Mutex::new(saved.unwrap_or_default()),
             unsaved: AtomicBool::new(false),
+            has_asked: AtomicBool::new(false),
         }
     }
 
     pub(super) fn is_one(path: &str) -> bool {
-        matches!(
-            path,
-            "/" | "/versions" | "/v2/schemas/image" | "/v2/schemas/images"
-        )
+        matches!(path, "/" | "/versions") || SCHEMAS.contains(&path)
+    }
+
+    /// Asks for the schemas, once: without them glanceclient, and so Nova, reads no record.
+    pub(super) async fn learn_schemas(&self, edge: &Edge, caller: &Caller) {
+        if self.has_asked.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let most = edge.config.limits.json_body_bytes;
+        futures_util::future::join_all(SCHEMAS.map(async |path| {
+            match edge
+                .upstream
+                .get(|| caller.request(Method::GET, path), most)
+                .await
+            {
+                Ok(schema) => self.keep(path, &schema),
+                Err(failure) => {
+                    self.has_asked.fetch_and(
+                        failure == Failure::Refused(StatusCode::NOT_FOUND),
+                        Ordering::Relaxed,
+                    );
+                }
+            }
+        }))
+        .await;
     }
 
     pub(super) fn keep(&self, path: &str, document: &[u8]) {

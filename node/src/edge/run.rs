@@ -203,7 +203,7 @@ fn build(
     site: Option<Site>,
     data_dir: &DataDir,
 ) -> Result<(Arc<Edge>, Arc<Keeper>), StartError> {
-    let pseudonym = format!("glimpse-{:016x}", rand::random::<u64>());
+    let pseudonym = super::proxy::fields::pseudonym();
     let folder = keeper::open(data_dir.root(), &config.edge.upstream);
     let doorman = match config.auth.mode {
         AuthMode::Keystone => Some(Doorman {
@@ -220,6 +220,9 @@ fn build(
         documents: Documents::new(keeper::read(&folder, keeper::DOCUMENTS)),
         boots: boots::Boots::default(),
         downloads: Slots::for_edge(&config),
+        compressing: tokio::sync::Semaphore::new(
+            std::thread::available_parallelism().map_or(1, usize::from),
+        ),
         overload: Overload::default(),
         pseudonym,
         site,

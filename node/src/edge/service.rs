@@ -120,7 +120,7 @@ async fn answer(
     framing::check(&request)?;
     let (mut head, body) = request.into_parts();
     check_target(&head)?;
-    if fields::has_passed(&head.headers, &edge.pseudonym) {
+    if fields::edges_passed(&head.headers).any(|hop| hop == edge.pseudonym) {
         return Err(ApiError::new(
             StatusCode::LOOP_DETECTED,
             "this edge is among its own upstreams",
@@ -207,15 +207,23 @@ async fn pass(
     if head.method.is_safe() || !response.status().is_success() {
         return Ok(response);
     }
-    // In whatever spelling (RFC 9111 4.4).
-    let path = percent_decode_str(head.uri.path()).decode_utf8_lossy();
-    if !path.ends_with("/glimpse/v1/bootset") {
-        path.split('/')
-            .filter_map(|part| part.parse().ok())
-            .for_each(|id| edge.rights.doubt(id));
+    if let Some(id) = changed_image(head) {
+        edge.rights.doubt(id);
     }
     if let (Some(tee), Some((id, _))) = (tee, upload) {
         tee.adopt(edge, &caller(), id).await;
     }
     Ok(response)
+}
+
+/// The image that a write is to, in whatever spelling (RFC 9111 4.4). An id elsewhere in its path is anybody's to name.
+fn changed_image(head: &Parts) -> Option<ImageId> {
+    let path = percent_decode_str(head.uri.path()).decode_utf8_lossy();
+    let parts: Vec<_> = path.split('/').filter(|part| !part.is_empty()).collect();
+    let has_version = parts.first().is_some_and(|first| first.starts_with("v2"));
+    match parts[usize::from(has_version)..] {
+        ["images", _, "glimpse", _, "bootset"] => None,
+        ["images", id, ..] | ["stores", _, id] => id.parse().ok(),
+        _ => None,
+    }
 }

@@ -26,7 +26,7 @@ use super::{
     Edge,
     caller::{self, Caller},
     data::{Image, Reader, Way},
-    upstream::{self, Endpoint, Priority, Progress},
+    upstream::{self, Endpoint, Lane, Priority},
 };
 use crate::{
     cluster::owners::draw,
@@ -74,9 +74,10 @@ impl Site {
     /// Those who come before this edge for a chunk, and those who come after it, in their order.
     fn line(&self, image: &Image, index: u32) -> (Vec<Peer>, Vec<Peer>) {
         let thing = match (image.way(), image.name(index)) {
-            (Way::Chunks, Some(name)) => name.0,
             (Way::Whole, _) => image.tag,
-            (Way::Chunks | Way::Ranges, _) => {
+            // As fills are shared: else two edges could each join the one that waits for the other.
+            (Way::Chunks | Way::Ranges, Some(name)) => name.0,
+            (Way::Chunks | Way::Ranges, None) => {
                 blake3::keyed_hash(&image.tag, &index.to_le_bytes()).into()
             }
         };
@@ -147,7 +148,7 @@ async fn ask(peer: &Arc<Endpoint>, reader: &Reader, index: u32, only_held: bool)
             .headers_mut()
             .insert(header::CACHE_CONTROL, HeaderValue::from_static(ONLY_HELD));
     }
-    let came = match peer.send(request, &Progress::default()).await {
+    let came = match peer.send(request, Lane::Own).await {
         Ok(response) if response.status() == StatusCode::OK => {
             response.into_body().whole(len).await
         }
@@ -283,12 +284,17 @@ async fn give(edge: &Arc<Edge>, head: &http::request::Parts) -> Option<Bytes> {
     if image.tag != tag || index >= image.count() {
         return None;
     }
-    let reader = Reader::new(Arc::clone(edge), caller, image, Priority::of(&head.headers));
+    let reader = Reader::new(
+        Arc::clone(edge),
+        caller,
+        image,
+        Priority::Boot.lowered(&head.headers),
+    );
     Reader {
         for_peer: true,
         ..reader
     }
-    .try_chunk(index)
+    .try_as(index, digest(name).map(ChunkName))
     .await
     .ok()
 }

@@ -92,6 +92,8 @@ enum Names {
         manifest: Manifest,
         proof: Proof,
         etag: HeaderValue,
+        /// The manifest as it is sent.
+        body: bytes::Bytes,
     },
     /// They were not those of its hash.
     Wrong,
@@ -195,9 +197,9 @@ impl Image {
     }
 
     /// The body of its manifest, once that is proved.
-    pub(in crate::edge) fn manifest(&self) -> Option<Vec<u8>> {
+    pub(in crate::edge) fn manifest(&self) -> Option<bytes::Bytes> {
         match &*self.names.read() {
-            Names::Proved { manifest, .. } => Some(manifest.encode().1),
+            Names::Proved { body, .. } => Some(body.clone()),
             Names::Learning(_) | Names::Wrong => None,
         }
     }
@@ -247,11 +249,13 @@ impl Image {
             Names::Learning(_) | Names::Wrong => return false,
             Names::Proved { .. } => return true,
         }
-        let etag = crate::data::manifests::etag(manifest.encode().0);
+        let (name, body) = manifest.encode();
+        let (etag, body) = (crate::data::manifests::etag(name), body.into());
         *names = Names::Proved {
             manifest,
             proof,
             etag,
+            body,
         };
         self.changed();
         true

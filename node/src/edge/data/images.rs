@@ -149,6 +149,9 @@ pub(in crate::edge) async fn meet(
         ));
     }
     if let Some(known) = edge.images.get(id, &facts.tag(id)) {
+        if offer.has_ranges && known.way() == Way::Whole {
+            known.set_way(Way::Ranges);
+        }
         return Ok(known);
     }
     let image = Image::new(
@@ -175,11 +178,8 @@ pub(in crate::edge) async fn meet(
         image.set_way(Way::Chunks);
     } else if image.facts.hash().is_none() {
         return Err(Failure::Unfit("it has neither a manifest nor a hash"));
-    } else if image.way() == Way::Whole && size > edge.config.cache.size / 2 {
-        // Each chunk that had to leave would cost all of it again.
-        return Err(Failure::Unfit(
-            "it comes only whole, and is larger than half the cache",
-        ));
+    } else if image.way() == Way::Whole {
+        super::pass::check_size(edge, &image)?;
     }
     Ok(edge.images.add(image))
 }

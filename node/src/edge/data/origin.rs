@@ -1,14 +1,18 @@
 //! One chunk from the upstream, in the best way that it has. Nothing that it answers is believed without a look.
 
+use axum::body::Body;
 use bytes::Bytes;
 use glimpse_cache::CHUNK_SIZE;
-use http::{HeaderValue, Method, StatusCode, header};
-use tokio::time::Instant;
+use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use tokio::time::{Instant, timeout};
 
 use super::{Reader, Way, pass};
 use crate::{
     data::batch,
-    edge::{Failure, upstream::Turn},
+    edge::{
+        Failure,
+        upstream::{Answer, Turn},
+    },
     http::range::content_range,
 };
 
@@ -23,19 +27,19 @@ pub(super) async fn fetch(
         return Err(Failure::CutOff);
     }
     if image.way() != Way::Whole {
-        let _turn = match turn {
-            Some(turn) => turn,
-            None => upstream.link.turn(reader.priority).await,
+        let mut turn = match turn {
+            Some(turn) => Some(turn),
+            None => Some(upstream.link.turn(reader.priority).await),
         };
         let began = Instant::now();
         if image.way() == Way::Chunks {
-            match by_index(reader, index).await {
+            match by_index(reader, index, &mut turn).await {
                 // Switched off since; or the image is gone, as the range will tell.
                 Err(Failure::Refused(StatusCode::NOT_FOUND)) => {}
                 came => return came.inspect(|_| upstream.link.note(began.elapsed())),
             }
         }
-        if let Some(bytes) = by_range(reader, index).await? {
+        if let Some(bytes) = by_range(reader, index, &mut turn).await? {
             upstream.link.note(began.elapsed());
             return Ok(bytes);
         }
@@ -44,7 +48,22 @@ pub(super) async fn fetch(
     pass::wait_for(reader, index).await
 }
 
-async fn by_index(reader: &Reader, index: u32) -> Result<Bytes, Failure> {
+/// Asks. The turn is given back if no answer begins for long: it is not the link then that is busy, and one slow image must
+/// not hold up all others.
+async fn ask(
+    reader: &Reader,
+    make: impl Fn() -> Request<Body>,
+    turn: &mut Option<Turn>,
+) -> Result<Response<Answer>, Failure> {
+    let mut asking = std::pin::pin!(reader.edge.upstream.ask(make));
+    if let Ok(answered) = timeout(reader.edge.config.edge.health_timeout, &mut asking).await {
+        return answered;
+    }
+    *turn = None;
+    asking.await
+}
+
+async fn by_index(reader: &Reader, index: u32, turn: &mut Option<Turn>) -> Result<Bytes, Failure> {
     let path = format!(
         "/v2/images/{}/glimpse/v1/chunks?at={index}",
         reader.image.id
@@ -57,11 +76,11 @@ async fn by_index(reader: &Reader, index: u32) -> Result<Bytes, Failure> {
         request
     };
     let len = reader.image.len(index);
-    let frame = reader
-        .edge
-        .upstream
-        .get(make, batch::HEAD + len as usize)
-        .await?;
+    let (head, body) = ask(reader, make, turn).await?.into_parts();
+    if head.status != StatusCode::OK {
+        return Err(Failure::Refused(head.status));
+    }
+    let frame = body.whole(batch::HEAD + len as usize).await?;
     let decoded = tokio::task::spawn_blocking(move || batch::decode(&frame, index, len));
     decoded.await.or(Err(Failure::Busy))?.or(Err(Failure::Wrong(
         "it is not the chunk that was asked for",
@@ -69,7 +88,11 @@ async fn by_index(reader: &Reader, index: u32) -> Result<Bytes, Failure> {
 }
 
 /// None: it has no ranges.
-async fn by_range(reader: &Reader, index: u32) -> Result<Option<Bytes>, Failure> {
+async fn by_range(
+    reader: &Reader,
+    index: u32,
+    turn: &mut Option<Turn>,
+) -> Result<Option<Bytes>, Failure> {
     let (image, start) = (&reader.image, u64::from(index) * u64::from(CHUNK_SIZE));
     let len = image.len(index);
     let part = start..start + u64::from(len);
@@ -85,7 +108,7 @@ async fn by_range(reader: &Reader, index: u32) -> Result<Option<Bytes>, Failure>
             .insert("priority", reader.priority.field());
         request
     };
-    let (head, body) = reader.edge.upstream.ask(make).await?.into_parts();
+    let (head, body) = ask(reader, make, turn).await?.into_parts();
     match head.status {
         StatusCode::PARTIAL_CONTENT => {}
         StatusCode::OK | StatusCode::BAD_REQUEST => return Ok(None),

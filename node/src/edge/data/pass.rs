@@ -8,8 +8,8 @@ use http::{Method, StatusCode};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::{Reader, origin};
-use crate::edge::Failure;
+use super::{Image, Reader, origin};
+use crate::edge::{Edge, Failure};
 
 type Waiting = HashMap<u32, Vec<oneshot::Sender<Result<Bytes, Failure>>>>;
 
@@ -17,8 +17,19 @@ type Waiting = HashMap<u32, Vec<oneshot::Sender<Result<Bytes, Failure>>>>;
 #[derive(Default)]
 pub(super) struct Pass(Mutex<Option<Waiting>>);
 
+/// Refuses an image of which chunks would have to leave: each would cost all of it again.
+pub(super) fn check_size(edge: &Edge, image: &Image) -> Result<(), Failure> {
+    match image.size() > edge.config.cache.size / 2 {
+        true => Err(Failure::Unfit(
+            "it comes only whole, and is larger than half the cache",
+        )),
+        false => Ok(()),
+    }
+}
+
 /// The chunk at `index`, when a pass comes by.
 pub(super) async fn wait_for(reader: &Reader, index: u32) -> Result<Bytes, Failure> {
+    check_size(&reader.edge, &reader.image)?;
     let (give, take) = oneshot::channel();
     {
         let mut waiting = reader.image.pass.0.lock();

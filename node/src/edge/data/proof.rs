@@ -7,6 +7,7 @@ use futures_util::{
     future::{BoxFuture, Shared, WeakShared},
 };
 use parking_lot::Mutex;
+use tokio::task::AbortHandle;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Proof, Reader, Run};
@@ -19,7 +20,7 @@ type Work = BoxFuture<'static, Result<(), Failure>>;
 
 /// The one that runs.
 #[derive(Default)]
-pub(super) struct Proving(Mutex<Option<WeakShared<Work>>>);
+pub(super) struct Proving(Mutex<Option<(WeakShared<Work>, AbortHandle)>>);
 
 impl Proof {
     /// That of a hash.
@@ -47,8 +48,8 @@ impl Reader {
     /// Begins the proof, or joins it; it runs while this is kept.
     pub(in crate::edge) fn prove(&self) -> Shared<Work> {
         let mut proving = self.image.proving.0.lock();
-        let running = proving.as_ref().and_then(WeakShared::upgrade);
-        if let Some(running) = running.filter(|one| one.peek().is_none()) {
+        let running = proving.as_ref().filter(|(_, task)| !task.is_finished());
+        if let Some(running) = running.and_then(|(work, _)| work.upgrade()) {
             return running;
         }
         let priority = if self.priority == Priority::Prefetch {
@@ -61,11 +62,12 @@ impl Reader {
             ..self.at(priority)
         };
         let task = AbortOnDropHandle::new(tokio::spawn(prove(reader)));
+        let handle = task.abort_handle();
         let work = task
             .map(|ended| ended.unwrap_or(Err(Failure::Busy)))
             .boxed()
             .shared();
-        *proving = work.downgrade();
+        *proving = work.downgrade().zip(Some(handle));
         work
     }
 

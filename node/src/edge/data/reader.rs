@@ -139,12 +139,22 @@ impl Reader {
     }
 
     pub(in crate::edge) async fn try_chunk(&self, index: u32) -> Result<Bytes, Failure> {
-        if let Some(bytes) = self.at_hand(index) {
-            return Ok(bytes);
+        match self.at_hand(index) {
+            Some(bytes) => Ok(bytes),
+            None => self.try_as(index, None).await,
         }
+    }
+
+    /// One try for a chunk whose name another edge may have `told`.
+    pub(in crate::edge) async fn try_as(
+        &self,
+        index: u32,
+        told: Option<ChunkName>,
+    ) -> Result<Bytes, Failure> {
         self.image.check()?;
+        let known = || told.map(ChunkRef::Data).or_else(|| self.image.chunk(index));
         // Before a fill is begun: so a boot's read never joins one that stands at the end of the line.
-        let needs_link = || !self.is_coming(index) && self.image.way() != Way::Whole;
+        let needs_link = || !self.is_coming(index, known()) && self.image.way() != Way::Whole;
         let is_ours = || {
             self.for_peer
                 || self
@@ -158,21 +168,20 @@ impl Reader {
             false => None,
         };
         let turn = turn.filter(|_| needs_link());
-        if self.image.chunk(index).is_none() {
-            let (reader, key) = (self.clone(), self.key(index));
-            let known = || self.at_hand(index).map(Ok);
-            let fill = || async move { Ok(reader.first_fill(index, turn).await) };
-            return self
-                .edge
-                .images
-                .fills
-                .answer(key, known, fill)
-                .await
-                .or(Err(Failure::Busy))?;
-        }
-        match self.image.name(index) {
-            Some(name) => self.named(name, index, turn).await,
-            None => self.at_hand(index).ok_or(Failure::Busy),
+        match known() {
+            Some(ChunkRef::Zero) => Ok(Cache::zeros(self.image.len(index) as usize)),
+            Some(ChunkRef::Data(name)) => self.named(name, index, turn).await,
+            None => {
+                let (reader, key) = (self.clone(), self.key(index));
+                let landed = || self.at_hand(index).map(Ok);
+                let fill = || async move { Ok(reader.first_fill(index, turn).await) };
+                self.edge
+                    .images
+                    .fills
+                    .answer(key, landed, fill)
+                    .await
+                    .or(Err(Failure::Busy))?
+            }
         }
     }
 
@@ -182,8 +191,8 @@ impl Reader {
     }
 
     /// Whether it is held, or somebody fetches it.
-    fn is_coming(&self, index: u32) -> bool {
-        match self.image.chunk(index) {
+    fn is_coming(&self, index: u32, known: Option<ChunkRef>) -> bool {
+        match known {
             Some(ChunkRef::Zero) => true,
             Some(ChunkRef::Data(name)) => self.edge.cache.has_or_gets(name),
             None => self.edge.images.fills.has(&self.key(index)),
@@ -218,8 +227,8 @@ impl Reader {
         let failure = fill.failure.lock().take();
         Err(
             match (error == glimpse_cache::Error::Damaged, self.image.proof()) {
-                (true, None) => self.edge.discard(&self.image),
-                (true, Some(_)) => Failure::Wrong("a chunk is not that of its name"),
+                (true, None) if !self.for_peer => self.edge.discard(&self.image),
+                (true, _) => Failure::Wrong("a chunk is not that of its name"),
                 (false, _) => failure.unwrap_or(Failure::Busy),
             },
         )

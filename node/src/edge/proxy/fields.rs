@@ -20,6 +20,8 @@ const OF_ONE_HOP: [&str; 10] = [
     "http2-settings",
 ];
 
+const PSEUDONYM: &str = "glimpse-";
+
 /// Removes the fields of one connection. A length beside a transfer coding was not the message's (RFC 9112 6.3).
 pub(in crate::edge) fn end_hop(headers: &mut HeaderMap) {
     if headers.contains_key(header::TRANSFER_ENCODING) {
@@ -78,11 +80,20 @@ pub(super) fn for_upstream(
     headers
 }
 
-/// Whether a request has been at the proxy of this name.
-pub(in crate::edge) fn has_passed(headers: &HeaderMap, pseudonym: &str) -> bool {
+/// What an edge calls itself in `Via`; no other process does.
+pub(in crate::edge) fn pseudonym() -> String {
+    format!("{PSEUDONYM}{:016x}", rand::random::<u64>())
+}
+
+/// Those of the edges that a request has been at.
+pub(in crate::edge) fn edges_passed(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     let lists = headers.get_all(header::VIA).iter();
-    let mut words = lists.flat_map(|list| list.as_bytes().split(|byte| b", ".contains(byte)));
-    words.any(|word| word == pseudonym.as_bytes())
+    let words = lists.flat_map(|list| list.as_bytes().split(|byte| b", ".contains(byte)));
+    let words = words.filter_map(|word| std::str::from_utf8(word).ok());
+    words.filter(|word| {
+        word.strip_prefix(PSEUDONYM)
+            .is_some_and(|number| number.len() == 16)
+    })
 }
 
 /// An interim answer as it is written.

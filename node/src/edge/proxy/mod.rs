@@ -17,7 +17,7 @@ use super::{
     Edge, Failure,
     data::Tee,
     offline::Documents,
-    upstream::{Answer, Progress},
+    upstream::{Answer, Lane, Progress},
 };
 use crate::serve::Client;
 
@@ -55,7 +55,7 @@ pub(super) async fn pass(
         }
         request
     };
-    let mut sending = pin!(edge.upstream.send(make, &progress));
+    let mut sending = pin!(edge.upstream.send(make, Lane::Proxied(&progress)));
     let response = loop {
         tokio::select! {
             biased;

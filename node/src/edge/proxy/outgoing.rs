@@ -125,7 +125,7 @@ impl Flow {
         }
         let frame = self.body.frame().await.transpose()?;
         let piece = frame.and_then(|frame| frame.into_data().ok());
-        self.progress.note();
+        self.progress.note(piece.as_ref().map_or(0, Bytes::len));
         if let (Some(tee), Some(piece)) = (&self.tee, &piece) {
             // The upload does not need the cache.
             drop(tee.send(piece.clone()).await);

@@ -32,8 +32,10 @@ pub(super) async fn ask(
     let answer = hear(&edge, &caller, id).await;
     let mut table = edge.rights.table.lock();
     match answer {
-        Ok((right, grant, ticket)) => {
-            if table.changes(id) == changes && table.put(id, caller.key, grant, ticket) {
+        Ok((right, grant)) => {
+            if table.changes(id) == changes
+                && table.put(id, caller.key, grant, right.ticket.clone())
+            {
                 edge.rights.tickets.notify_one();
                 edge.rights.ended.notify_one();
             }
@@ -67,7 +69,7 @@ async fn hear(
     edge: &Arc<Edge>,
     caller: &Arc<Caller>,
     id: ImageId,
-) -> Result<(Right, Grant, Option<String>), Failure> {
+) -> Result<(Right, Grant), Failure> {
     let began = Instant::now();
     // A doorman judges others by the record, which must be as new as the right then.
     let before = edge.rights.table.lock().grant(id, &caller.key).cloned();
@@ -107,13 +109,14 @@ async fn hear(
         renewing: false,
     };
     let ticket = text(&offer.headers, &TICKET).filter(|ticket| ticket.len() <= TICKET_BYTES);
+    edge.documents.learn_schemas(edge, caller).await;
     Ok((
         Right {
             image,
             age: asked.elapsed(),
+            ticket: ticket.map(Arc::from),
         },
         grant,
-        ticket.map(str::to_owned),
     ))
 }
 

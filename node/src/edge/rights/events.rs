@@ -5,9 +5,11 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use glimpse_registry::image::ImageId;
 use http::{HeaderValue, Method, StatusCode, header};
 use serde_json::json;
 
+use super::Ticket;
 use crate::edge::{Edge, Failure, caller, upstream};
 
 /// Tickets that an upstream takes at once.
@@ -24,30 +26,23 @@ pub(in crate::edge) async fn listen(edge: Arc<Edge>) {
     loop {
         edge.upstream.connected().await;
         let tickets = edge.rights.table.lock().tickets(MOST);
-        let listening = async {
-            if tickets.is_empty() {
-                return std::future::pending().await;
-            }
-            if let Err(cause) = hear(&edge, &tickets).await {
-                tracing::debug!(%cause, "changes are not told; edge.right_ttl is the bound");
-            }
+        if tickets.is_empty() {
+            outdated(&edge).await;
+        } else if let Err(cause) = hear(&edge, &tickets).await {
+            tracing::debug!(%cause, "changes are not told; edge.right_ttl is the bound");
             upstream::pause(&edge.config.edge).await;
-        };
-        let outdated = async {
-            edge.rights.tickets.notified().await;
-            tokio::time::sleep(GATHER).await;
-        };
-        tokio::select! {
-            () = listening => {}
-            () = outdated => {}
         }
     }
 }
 
-async fn hear(
-    edge: &Edge,
-    tickets: &[(glimpse_registry::image::ImageId, String)],
-) -> Result<(), Failure> {
+/// Waits until there are other tickets.
+async fn outdated(edge: &Edge) {
+    edge.rights.tickets.notified().await;
+    tokio::time::sleep(GATHER).await;
+}
+
+/// Listens until then. The upstream always gets to tell what is out of date already, however often tickets change.
+async fn hear(edge: &Edge, tickets: &[(ImageId, Ticket)]) -> Result<(), Failure> {
     let by_id: HashMap<_, _> = tickets
         .iter()
         .map(|(id, ticket)| (id.to_string(), ticket))
@@ -64,15 +59,21 @@ async fn hear(
         return Err(Failure::Refused(head.status));
     }
     let mut line = String::new();
-    while let Some(piece) = events.piece().await? {
+    let mut outdated = std::pin::pin!(outdated(edge));
+    loop {
+        let piece = tokio::select! {
+        piece = events.piece() => piece?.ok_or(Failure::Wrong("its events have ended"))?,
+        () = &mut outdated => return Ok(()),
+        };
         for byte in piece {
             if byte != b'\n' && line.len() < LINE {
                 line.push(byte.into());
                 continue;
             }
+            let now = |id| edge.rights.table.lock().ticket(id);
             if let (Ok(id), Some(told)) = (line.parse(), by_id.get(&line))
                 // Who has asked since has the newer one.
-                && edge.ticket(id).as_ref() == Some(*told)
+                && now(id).as_ref() == Some(*told)
             {
                 edge.metrics.edge_invalidations.inc();
                 edge.rights.doubt(id);
@@ -80,5 +81,4 @@ async fn hear(
             line.clear();
         }
     }
-    Ok(())
 }

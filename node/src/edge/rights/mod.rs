@@ -32,14 +32,20 @@ pub(crate) struct Right {
     pub(crate) image: Arc<Image>,
     /// Since the upstream said so.
     pub(super) age: Duration,
+    /// What a Glimpse upstream gave with it.
+    pub(super) ticket: Option<Ticket>,
 }
+
+/// Stands for an image as it was when a right was given (`events`).
+type Ticket = Arc<str>;
 
 /// See the module.
 pub(super) struct Rights {
     /// Of the hashes that callers are known by.
     pub(super) salt: [u8; 32],
     table: Mutex<Table>,
-    flights: Flights<Result<Right, Failure>>,
+    /// Questions about new callers, and apart those about known ones: anybody can make tokens up.
+    flights: [Flights<Result<Right, Failure>>; 2],
     /// There are other tickets to listen with.
     tickets: Notify,
     /// A right has ended, which must not come back with a restart.
@@ -54,7 +60,7 @@ impl Rights {
         Self {
             salt,
             table: Mutex::new(table),
-            flights: Flights::new(config.limits.concurrent_downloads),
+            flights: [(); 2].map(|()| Flights::new(config.limits.concurrent_downloads)),
             tickets: Notify::new(),
             ended: Notify::new(),
         }
@@ -121,6 +127,7 @@ impl Edge {
         let asked = match self.fresh_right(caller, id) {
             Some(known) => return known,
             None if self.upstream.is_cut() => Err(Failure::CutOff),
+            None if caller.is_outsized => Err(Failure::Unfit("the credentials are too long")),
             None => Box::pin(self.ask_once(caller, id)).await,
         };
         match asked {
@@ -137,7 +144,8 @@ impl Edge {
         caller: &Caller,
         id: ImageId,
     ) -> Result<(Right, Bytes), Failure> {
-        let grace = self.grace();
+        // Before the right: it is then never the newer one.
+        let (ticket, grace) = (self.rights.table.lock().ticket(id), self.grace());
         let mut grant = self.rights.remembered(id, caller, grace, false);
         if let (None, Some(doorman)) = (&grant, &self.doorman)
             // First, so that the time of an answer does not tell what is held.
@@ -150,7 +158,7 @@ impl Edge {
         let grant = grant.ok_or(Failure::CutOff)?;
         let image = self.images.get(id, &grant.tag).ok_or(Failure::CutOff)?;
         let age = grant.asked.elapsed();
-        Ok((Right { image, age }, grant.record))
+        Ok((Right { image, age, ticket }, grant.record))
     }
 
     /// How long a right lasts at most.
@@ -159,11 +167,6 @@ impl Edge {
             .edge
             .offline_grace
             .max(self.config.edge.right_ttl)
-    }
-
-    /// The ticket for changes of an image, for an edge below this one.
-    pub(super) fn ticket(&self, id: ImageId) -> Option<String> {
-        self.rights.table.lock().ticket(id).map(str::to_owned)
     }
 
     fn fresh_right(
@@ -184,13 +187,14 @@ impl Edge {
         let (tag, age) = (grant.tag, grant.asked.elapsed());
         // In time, so that a running boot never waits for it.
         let renews = age > ttl / 4 * 3 && !std::mem::replace(&mut grant.renewing, true);
+        let ticket = table.ticket(id);
         drop(table);
         if renews {
             let (edge, caller) = (Arc::clone(self), Arc::clone(caller));
             tokio::spawn(async move { edge.ask_once(&caller, id).await.map(drop) });
         }
         let image = self.images.get(id, &tag)?;
-        Some(Ok(Right { image, age }))
+        Some(Ok(Right { image, age, ticket }))
     }
 
     /// Asks the upstream, once for all who want to know the same since the image's last change.
@@ -199,10 +203,13 @@ impl Edge {
         caller: &Arc<Caller>,
         id: ImageId,
     ) -> Result<Right, Failure> {
-        let changes = self.rights.table.lock().changes(id);
+        let (changes, is_known) = {
+            let table = self.rights.table.lock();
+            (table.changes(id), table.grant(id, &caller.key).is_some())
+        };
         let key = blake3::keyed_hash(&caller.key, &[&id.0[..], &changes.to_le_bytes()].concat());
         let ask = || ask::ask(Arc::clone(self), Arc::clone(caller), id, changes);
-        let answer = self.rights.flights.answer(
+        let answer = self.rights.flights[usize::from(is_known)].answer(
             key.into(),
             || None,
             || {
@@ -210,7 +217,10 @@ impl Edge {
                 async { Ok(asking.await) }
             },
         );
-        answer.await.unwrap_or(Err(Failure::Busy))
+        answer.await.unwrap_or(Err(match is_known {
+            true => Failure::Busy,
+            false => Failure::Unfit("too many callers are new"),
+        }))
     }
 }
 

@@ -1,6 +1,11 @@
 //! What the upstream has said, by image and caller, within bounds.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    hash::{BuildHasher as _, RandomState},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use glimpse_registry::image::{ImageId, Timestamp};
@@ -8,11 +13,15 @@ use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::Ticket;
 use crate::edge::{
     caller::{Caller, Key},
     data::Tag,
     keeper,
 };
+
+/// Places that count changes.
+const CHANGES: usize = 1024;
 
 /// A yes.
 #[derive(Clone)]
@@ -40,8 +49,8 @@ impl Grant {
 
 #[derive(Default)]
 struct OfImage {
-    /// What a Glimpse upstream gave with all grants that are not in doubt.
-    ticket: Option<String>,
+    /// That of all grants that are not in doubt.
+    ticket: Option<Ticket>,
     grants: HashMap<Key, Grant>,
 }
 
@@ -52,7 +61,8 @@ pub(super) struct Table {
     /// Apart, so that whoever makes tokens up drives out no grant.
     refusals: HashMap<(ImageId, Key), (StatusCode, Instant)>,
     /// Counts the changes of images, of many in each place: an answer to a question from before one is not kept.
-    changes: [u64; 256],
+    changes: [u64; CHANGES],
+    places: RandomState,
     unsaved: bool,
 }
 
@@ -62,7 +72,7 @@ pub(in crate::edge) struct Saved {
     salt: [u8; 32],
     at: Timestamp,
     records: Vec<String>,
-    tickets: Vec<(ImageId, String)>,
+    tickets: Vec<(ImageId, Ticket)>,
     grants: Vec<SavedGrant>,
 }
 
@@ -82,7 +92,8 @@ impl Table {
             count: 0,
             most,
             refusals: HashMap::new(),
-            changes: [0; 256],
+            changes: [0; CHANGES],
+            places: RandomState::new(),
             unsaved: true,
         }
     }
@@ -92,7 +103,11 @@ impl Table {
     }
 
     pub(super) fn changes(&self, id: ImageId) -> u64 {
-        self.changes[usize::from(id.0[15])]
+        self.changes[self.place(id)]
+    }
+
+    fn place(&self, id: ImageId) -> usize {
+        self.places.hash_one(id) as usize % CHANGES
     }
 
     pub(super) fn grant(&self, id: ImageId, caller: &Key) -> Option<&Grant> {
@@ -115,12 +130,12 @@ impl Table {
         self.refusals.get(&(id, *caller)).copied()
     }
 
-    pub(super) fn ticket(&self, id: ImageId) -> Option<&str> {
-        self.images.get(&id)?.ticket.as_deref()
+    pub(super) fn ticket(&self, id: ImageId) -> Option<Ticket> {
+        self.images.get(&id)?.ticket.clone()
     }
 
     /// Those of so many images at `most`, the latest first.
-    pub(super) fn tickets(&self, most: usize) -> Vec<(ImageId, String)> {
+    pub(super) fn tickets(&self, most: usize) -> Vec<(ImageId, Ticket)> {
         let mut all: Vec<_> = self
             .images
             .iter()
@@ -139,7 +154,7 @@ impl Table {
         id: ImageId,
         caller: Key,
         mut grant: Grant,
-        ticket: Option<String>,
+        ticket: Option<Ticket>,
     ) -> bool {
         if self.count >= self.most {
             self.drop_oldest();
@@ -213,7 +228,7 @@ impl Table {
     }
 
     pub(super) fn doubt(&mut self, id: ImageId) {
-        self.changes[usize::from(id.0[15])] += 1;
+        self.changes[self.place(id)] += 1;
         if let Some(of) = self.images.get_mut(&id) {
             of.ticket = None;
             of.grants

@@ -42,19 +42,29 @@ pub(super) fn says_away(status: StatusCode) -> bool {
     matches!(status.as_u16(), 502..=504 | 508)
 }
 
-/// Counts the pieces of a request's body that were taken: no answer is due while they are.
+/// Bytes that a stream of HTTP/2 may be ahead of its reader. A connection may be by those of all its streams.
+const STREAM_WINDOW: u32 = 4 << 20;
+
+/// An upload that moves so many bytes between two looks at it shows a server that reads; fewer may lie in the socket.
+const MOVING: u64 = 256 << 10;
+
+/// Counts the bytes of a request's body that were taken: no answer is due while they are.
 #[derive(Clone, Default)]
 pub(in crate::edge) struct Progress(Arc<AtomicU64>);
 
 impl Progress {
-    /// One more.
-    pub(in crate::edge) fn note(&self) {
-        self.0.fetch_add(1, Ordering::Relaxed);
+    pub(in crate::edge) fn note(&self, bytes: usize) {
+        self.0.fetch_add(bytes as u64, Ordering::Relaxed);
     }
+}
 
-    fn take(&self) -> bool {
-        self.0.swap(0, Ordering::Relaxed) > 0
-    }
+/// Which connections a request takes. With HTTP/2, clients that do not read could else hold up all others, and have the
+/// edge believe that it is cut off.
+#[derive(Clone, Copy)]
+pub(in crate::edge) enum Lane<'a> {
+    Health,
+    Own,
+    Proxied(&'a Progress),
 }
 
 /// A request without an answer.
@@ -87,20 +97,27 @@ pub(in crate::edge) struct Endpoint {
 }
 
 struct Connections {
-    client: Client<HttpsConnector<HttpConnector>, Body>,
+    /// One for each lane.
+    clients: [Client<HttpsConnector<HttpConnector>, Body>; 3],
     given_up: CancellationToken,
 }
 
 impl Connections {
     fn new(connector: &HttpsConnector<HttpConnector>, http2_only: bool) -> Arc<Self> {
-        let client = Client::builder(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .pool_timer(TokioTimer::new())
-            .http2_only(http2_only)
-            .http2_adaptive_window(true)
-            .build(connector.clone());
+        let client = || {
+            Client::builder(TokioExecutor::new())
+                .timer(TokioTimer::new())
+                .pool_timer(TokioTimer::new())
+                .http2_only(http2_only)
+                .http2_initial_stream_window_size(STREAM_WINDOW)
+                .http2_initial_connection_window_size(u32::MAX >> 1)
+                .build(connector.clone())
+        };
         let given_up = CancellationToken::new();
-        Arc::new(Self { client, given_up })
+        Arc::new(Self {
+            clients: [client(), client(), client()],
+            given_up,
+        })
     }
 }
 
@@ -185,7 +202,7 @@ impl Endpoint {
     pub(in crate::edge) async fn send(
         self: &Arc<Self>,
         mut request: Request<Body>,
-        progress: &Progress,
+        lane: Lane<'_>,
     ) -> Result<Response<Answer>, Failed> {
         let sent = |cause| Failed {
             cause,
@@ -195,20 +212,29 @@ impl Endpoint {
             .below(request.uri())
             .map_err(|error| sent(Failure::unreachable(&error)))?;
         let connections = self.connections.load_full();
+        let [health, own, proxied] = &connections.clients;
+        let (client, progress) = match lane {
+            Lane::Health => (health, None),
+            Lane::Own => (own, None),
+            Lane::Proxied(progress) => (proxied, Some(progress)),
+        };
         let silence = async {
             let mut moved = Instant::now();
             while moved.elapsed() < self.answer_timeout {
-                sleep(self.answer_timeout.min(self.health_timeout) / 2).await;
-                // A server that takes an upload may have no time for anything else.
-                if progress.take() {
+                sleep(self.answer_timeout.min(self.health_timeout) / 4).await;
+                let bytes = progress.map_or(0, |progress| progress.0.swap(0, Ordering::Relaxed));
+                if bytes > 0 {
                     moved = Instant::now();
+                }
+                // A server that takes an upload may have no time for anything else.
+                if bytes >= MOVING {
                     self.note_heard();
                 }
             }
         };
         let response = tokio::select! {
             biased;
-            answered = connections.client.request(request) => answered.map_err(|error| Failed {
+            answered = client.request(request) => answered.map_err(|error| Failed {
                 cause: Failure::unreachable(&error),
                 unsent: error.is_connect(),
             })?,
@@ -248,7 +274,8 @@ impl Endpoint {
                 said => said,
             }
         };
-        let said = timeout(self.health_timeout, greet)
+        let quiet = self.heard.lock().elapsed().min(self.health_timeout / 2);
+        let said = timeout(self.health_timeout - quiet, greet)
             .await
             .unwrap_or(Err(Failure::Silent));
         *looked = Some(Instant::now());
@@ -274,7 +301,7 @@ impl Endpoint {
         request
             .headers_mut()
             .extend(via.map(|via| (header::VIA, via)));
-        let response = self.send(request, &Progress::default()).await;
+        let response = self.send(request, Lane::Health).await;
         let (head, body) = response.map_err(|failed| failed.cause)?.into_parts();
         if says_away(head.status) {
             return Err(Failure::Refused(head.status));

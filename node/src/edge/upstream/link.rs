@@ -43,10 +43,14 @@ impl Priority {
         http::HeaderValue::from_static(["u=1", "u=3", "u=5", "u=7"][self as usize])
     }
 
-    /// What a request says so.
-    pub(in crate::edge) fn of(headers: &http::HeaderMap) -> Self {
+    /// The same, or a later one that a request asks for.
+    pub(in crate::edge) fn lowered(self, headers: &http::HeaderMap) -> Self {
         let said = |one: &Self| headers.get("priority") == Some(&one.field());
-        Self::ALL.into_iter().find(said).unwrap_or(Self::Bulk)
+        Self::ALL
+            .into_iter()
+            .skip(self as usize)
+            .find(said)
+            .unwrap_or(self)
     }
 }
 

@@ -19,7 +19,7 @@ use tokio::{sync::watch, time::Instant};
 pub(crate) use self::link::Priority;
 pub(super) use self::{
     answer::Answer,
-    endpoint::{Endpoint, Progress},
+    endpoint::{Endpoint, Lane, Progress},
     link::{Link, Turn},
 };
 use super::{Edge, Failure};
@@ -112,7 +112,7 @@ impl Upstream {
         &self,
         make: impl Fn() -> Request<Body>,
     ) -> Result<Response<Answer>, Failure> {
-        let response = self.send(make, &Progress::default()).await?;
+        let response = self.send(make, Lane::Own).await?;
         // A balancer may be all that is left of it.
         if endpoint::says_away(response.status()) {
             for endpoint in self.endpoints.iter().filter(|one| one.is_up()) {
@@ -142,7 +142,7 @@ impl Upstream {
     pub(super) async fn send(
         &self,
         make: impl Fn() -> Request<Body>,
-        progress: &Progress,
+        lane: Lane<'_>,
     ) -> Result<Response<Answer>, Failure> {
         let mut tries = 0..self.endpoints.len();
         loop {
@@ -155,7 +155,7 @@ impl Upstream {
             request.headers_mut().append(header::VIA, self.via());
             let is_harmless =
                 request.method().is_safe() && http_body::Body::is_end_stream(request.body());
-            let failed = match endpoint.send(request, progress).await {
+            let failed = match endpoint.send(request, lane).await {
                 Ok(response) => return Ok(response),
                 Err(failed) => failed,
             };

@@ -189,3 +189,44 @@ async fn an_id_that_is_used_again_never_gives_the_bytes_of_before() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn to_name_anothers_image_in_a_write_does_not_end_the_rights_to_it() {
+    let centre = Centre::stranger().await;
+    let edge = centre.edge().start().await;
+    let ((id, _), other) = (
+        centre.image(1000, 7).await,
+        edge.client_of(&Persona::member("other")),
+    );
+    owner(&edge).download(&id).await.expect(200);
+    other
+        .tag(&other.created(json!({})).await, &id)
+        .await
+        .expect(204);
+    owner(&edge).download(&id).await.expect(200);
+    assert_eq!(edge.metric("edge_right_questions_total").await, 1.0);
+}
+
+#[tokio::test]
+async fn what_an_edge_asks_for_all_has_nothing_of_a_caller_that_a_server_would_stumble_over() {
+    let data = random_bytes(1000, 8);
+    let liar = Liar::start(move |head| honest(head, &record(&data), &data)).await;
+    let edge = edge_of(&liar.url).start().await;
+    let (id, long) = (uuid::Uuid::new_v4().to_string(), "x".repeat(5000));
+    for name in ["via", "x-openstack-request-id", "x-service-token"] {
+        edge.client()
+            .with(name, &long)
+            .download(&id)
+            .await
+            .expect(200);
+    }
+    let own: Vec<_> = liar
+        .seen()
+        .into_iter()
+        .filter(|head| head.contains("glimpse-edge"))
+        .collect();
+    assert!(
+        !own.is_empty() && own.iter().all(|head| head.len() < 500),
+        "{own:?}"
+    );
+}
