@@ -134,3 +134,34 @@ async fn downloads_are_right_whatever_a_full_disk_does_to_the_pool() {
     drop(node);
     drop(disk);
 }
+
+#[tokio::test]
+#[ignore = "needs root: cargo xtask test --servers"]
+async fn an_edge_on_a_full_disk_serves_and_no_right_that_has_ended_comes_back() {
+    let mut node = Setup::new().start().await;
+    let setup = Setup::new().set("edge.upstream", format!("http://{}", node.address()));
+    let disk = SmallDisk::mount(setup.folder().join("data"), "24m");
+    let mut edge = setup
+        .set("cache.size", "8MiB")
+        .set("cache.memory", "8MiB")
+        .start()
+        .await;
+    let (gone, data) = (
+        node.client().active(json!({}), "gone").await,
+        random_bytes(30 * MIB, 1),
+    );
+    edge.client().download(&gone).await.expect(200);
+    edge.stop().await;
+    edge.restart().await;
+    disk.fill();
+    let id = node.client().active(json!({}), data.clone()).await;
+    assert!(edge.client().download(&id).await.expect(200).body == data);
+    edge.client().remove(&gone).await.expect(204);
+    edge.stop().await;
+    node.kill();
+    disk.free();
+    edge.restart().await;
+    edge.client().download(&gone).await.expect(503);
+    drop(edge);
+    drop(disk);
+}

@@ -11,7 +11,7 @@ mod body;
 mod cache;
 mod cache_status;
 mod caller;
-mod chunks;
+pub(crate) mod chunks;
 mod cors;
 pub mod create_rate;
 mod deleted;

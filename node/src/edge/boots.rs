@@ -30,6 +30,9 @@ use crate::data::boot_set::{BootSet, MOST_CHUNKS};
 /// Who reads fewer chunks only looks at the image's header.
 const LEAST_CHUNKS: usize = 3;
 
+/// Who reads nearly all of an image of so many chunks copies it, as `qemu-img convert` does by small ranges.
+const LARGE: usize = 64;
+
 /// Bytes of a set as the upstream has it, at most.
 const SET_BYTES: usize = 1 << 20;
 
@@ -177,7 +180,8 @@ pub(super) async fn learn(edge: &Arc<Edge>, all: bool) -> usize {
         !all && (boot.open.is_some() || boot.quiet.elapsed() < window.max(TICK * 2))
     });
     over.retain(|Open { reader, order, .. }| {
-        let is_one = !window.is_zero() && order.len() >= LEAST_CHUNKS;
+        let is_copy = order.len() >= LARGE && order.len() * 10 >= reader.image.count() as usize * 9;
+        let is_one = !window.is_zero() && order.len() >= LEAST_CHUNKS && !is_copy;
         is_one
             && reader
                 .image

@@ -26,11 +26,11 @@ use super::{
     caller::Caller,
     data::{Proof, Reader, Run},
     offline,
-    rights::{Right, TICKET},
+    rights::Right,
     upstream::Priority,
 };
 use crate::{
-    api::error::ApiError,
+    api::{chunks::TICKET, error::ApiError},
     data::{batch, slots::Slot},
     http::{
         conditional::{self, Condition},
@@ -65,7 +65,10 @@ pub(super) async fn file(
         Priority::Bulk,
     );
     reader.image.note_use();
-    reader.ready().await?;
+    match head.method {
+        Method::HEAD => reader.image.check()?,
+        _ => reader.ready().await?,
+    }
     let (proof, etag) = reader.image.proof().unzip();
     let tag = etag
         .as_ref()
@@ -115,7 +118,7 @@ pub(super) async fn file(
     let out = response.headers_mut();
     out.extend(etag.map(|etag| (header::ETAG, etag)));
     out.insert(VERIFIED, Proof::field(proof));
-    offline::mark(edge, out, right.age);
+    offline::mark(edge, out, right.age, right.away);
     if headers.contains_key(TICKET) {
         out.insert(header::AGE, right.age.as_secs().into());
         let ticket = right

@@ -17,6 +17,7 @@ mod admin;
 mod boots;
 mod caller;
 mod data;
+mod documents;
 mod download;
 mod failure;
 mod keeper;
@@ -49,9 +50,9 @@ pub(crate) struct Edge {
     rights: rights::Rights,
     images: data::Images,
     boots: boots::Boots,
-    documents: offline::Documents,
+    documents: documents::Documents,
     /// Who verifies tokens while the link is cut.
-    doorman: Option<offline::Doorman>,
+    doorman: Option<rights::Doorman>,
     downloads: Arc<Slots>,
     /// A place for each processor.
     compressing: tokio::sync::Semaphore,

@@ -10,10 +10,10 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Edge, admin, boots,
     data::Images,
+    documents::Documents,
     keeper::{self, Keeper},
     nbd,
-    offline::{Documents, Doorman},
-    rights::{self, Rights},
+    rights::{self, Doorman, Rights},
     service::Api,
     site::{self, Peers, Site},
     upstream::{self, Upstream},

@@ -97,7 +97,12 @@ impl Service for Api {
                 "not answered"
             );
             let mut response = error.render(accept.as_ref());
-            offline::mark(edge, response.headers_mut(), std::time::Duration::ZERO);
+            offline::mark(
+                edge,
+                response.headers_mut(),
+                std::time::Duration::ZERO,
+                None,
+            );
             response
         });
         edge.metrics
@@ -138,7 +143,7 @@ async fn answer(
     let local = Local::of(&head, &body);
     line.route = local.map_or("proxied", |(local, _)| local.template());
     let Some((local, id)) = local else {
-        return Ok(Box::pin(pass(edge, &head, body, address)).await?);
+        return Ok(Box::pin(forward(edge, &head, body, address)).await?);
     };
     line.image = Some(id);
     if edge.overload.refuses(edge.config.limits.max_lateness) {
@@ -191,7 +196,7 @@ async fn serve(
 }
 
 /// Passes a request on, and takes note of what it has changed.
-async fn pass(
+async fn forward(
     edge: &Arc<Edge>,
     head: &Parts,
     body: Body,

@@ -7,6 +7,7 @@
 //! ```text
 //! GET /                                             the number that this edge draws with
 //! GET /v1/chunks/{image}/{tag}/{index}/{name or -}?{length}   the bytes, or 504; `Cache-Control: only-if-cached` is honoured
+//! HEAD of the same, with that field                 whether it is held
 //! ```
 
 use std::{cmp::Reverse, collections::HashMap, net::SocketAddr, sync::Arc};
@@ -17,13 +18,13 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use glimpse_cache::{Cache, ChunkName, ChunkRef, Source};
 use http::{HeaderValue, Method, Request, StatusCode, header};
 use rustls::ClientConfig;
 
 use super::{
-    Edge,
+    Edge, Failure,
     caller::{self, Caller},
     data::{Image, Reader, Way},
     upstream::{self, Endpoint, Lane, Priority},
@@ -32,9 +33,6 @@ use crate::{
     cluster::owners::draw,
     serve::{Client, Service},
 };
-
-/// Before an owner uses the link it asks so many who come after it: they were the owners before it came.
-const HEIRS: usize = 2;
 
 const ONLY_HELD: &str = "only-if-cached";
 
@@ -100,60 +98,99 @@ impl Site {
     /// A chunk from another edge; none: it is for this one to use the link.
     pub(super) async fn fetch(&self, reader: &Reader, index: u32) -> Option<Bytes> {
         let (before, after) = self.line(&reader.image, index);
-        let is_cut = reader.edge.upstream.is_cut();
+        let (is_cut, mut came) = (reader.edge.upstream.is_cut(), None);
         // Work only ever goes up the line, so no two edges wait for each other.
-        let before = before
-            .iter()
-            .filter(|_| !reader.for_peer)
-            .map(|peer| (peer, is_cut));
-        let after = after
-            .iter()
-            .take(if is_cut { usize::MAX } else { HEIRS })
-            .map(|peer| (peer, true));
-        let line: Vec<_> = before.chain(after).collect();
-        for (peer, only_held) in line {
-            if let Some(bytes) = ask(&peer.endpoint, reader, index, only_held).await {
-                reader
-                    .edge
-                    .metrics
-                    .edge_from_site
-                    .inc_by(bytes.len() as u64);
-                return Some(bytes);
+        for owner in before.iter().filter(|_| !(reader.for_peer || is_cut)) {
+            came = get(&owner.endpoint, reader, index, false).await;
+            if came.is_some() {
+                break;
             }
         }
-        None
+        // It may have been uploaded at another, or fetched by an owner that is gone.
+        if came.is_none()
+            && let Some(holder) = holder(before.iter().chain(&after), reader, index).await
+        {
+            came = get(holder, reader, index, true).await;
+        }
+        came.inspect(|bytes| {
+            reader
+                .edge
+                .metrics
+                .edge_from_site
+                .inc_by(bytes.len() as u64);
+        })
     }
 }
 
-async fn ask(peer: &Arc<Endpoint>, reader: &Reader, index: u32, only_held: bool) -> Option<Bytes> {
+fn request(method: Method, reader: &Reader, index: u32, only_held: bool) -> Request<Body> {
     let image = &reader.image;
     let name = image
         .name(index)
         .map_or("-".to_owned(), |name| hex::encode(name.0));
-    let len = image.len(index) as usize;
     let path = format!(
-        "/v1/chunks/{}/{}/{index}/{name}?{len}",
+        "/v1/chunks/{}/{}/{index}/{name}?{}",
         image.id,
-        hex::encode(image.tag)
+        hex::encode(image.tag),
+        image.len(index)
     );
-    let mut request = match only_held {
-        true => caller::anonymous(Method::GET, &path),
-        false => reader.caller.request(Method::GET, &path),
+    let (mut request, field) = match only_held {
+        true => (
+            caller::anonymous(method, &path),
+            ("cache-control", HeaderValue::from_static(ONLY_HELD)),
+        ),
+        false => (
+            reader.caller.request(method, &path),
+            ("priority", reader.priority.field()),
+        ),
     };
+    request.headers_mut().insert(field.0, field.1);
     request
-        .headers_mut()
-        .insert("priority", reader.priority.field());
-    if only_held {
-        request
-            .headers_mut()
-            .insert(header::CACHE_CONTROL, HeaderValue::from_static(ONLY_HELD));
+}
+
+/// The first of these to say that it holds a chunk, within `cache.peer_timeout`.
+async fn holder<'p>(
+    peers: impl Iterator<Item = &'p Peer>,
+    reader: &Reader,
+    index: u32,
+) -> Option<&'p Arc<Endpoint>> {
+    let mut asked = FuturesUnordered::new();
+    for Peer { endpoint, .. } in peers {
+        asked.push(async move {
+            let answer = endpoint
+                .send(request(Method::HEAD, reader, index, true), Lane::Own)
+                .await;
+            answer
+                .is_ok_and(|answer| answer.status() == StatusCode::OK)
+                .then_some(endpoint)
+        });
     }
-    let came = match peer.send(request, Lane::Own).await {
-        Ok(response) if response.status() == StatusCode::OK => {
-            response.into_body().whole(len).await
+    let first = async {
+        loop {
+            if let Some(holder) = asked.next().await? {
+                return Some(holder);
+            }
         }
-        Ok(_) => return None,
-        Err(failed) => Err(failed.cause),
+    };
+    tokio::time::timeout(reader.edge.config.cache.peer_timeout, first)
+        .await
+        .ok()?
+}
+
+async fn get(peer: &Arc<Endpoint>, reader: &Reader, index: u32, only_held: bool) -> Option<Bytes> {
+    let len = reader.image.len(index) as usize;
+    let came = loop {
+        match peer
+            .send(request(Method::GET, reader, index, only_held), Lane::Own)
+            .await
+        {
+            Ok(response) if response.status() == StatusCode::OK => {
+                break response.into_body().whole(len).await;
+            }
+            Ok(_) => return None,
+            // Its one download may be far from there yet, and another edge's would be no nearer.
+            Err(failed) if failed.cause == Failure::Silent && reader.image.way() == Way::Whole => {}
+            Err(failed) => break Err(failed.cause),
+        }
     };
     if came.is_err() {
         peer.look(None).await;
@@ -256,6 +293,10 @@ async fn give(edge: &Arc<Edge>, head: &http::request::Parts) -> Option<Bytes> {
         .map(|name| ChunkRef::Data(ChunkName(name)))
         .or_else(known)
     {
+        Some(ChunkRef::Zero) if head.method == Method::HEAD => return Some(Bytes::new()),
+        Some(ChunkRef::Data(name)) if head.method == Method::HEAD => {
+            return (edge.cache.count_held(&[name]) == 1).then(Bytes::new);
+        }
         Some(ChunkRef::Zero) => return Some(Cache::zeros(len as usize)),
         Some(ChunkRef::Data(name)) if edge.cache.count_held(&[name]) == 1 => {
             let found = edge

@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// Of one stream, and bytes of the body that names them. No keys: edges rely on these, and on the next.
-const MOST_TICKETS: usize = 1024;
+pub(crate) const MOST_TICKETS: usize = 1024;
 const BODY_BYTES: usize = 256 << 10;
 
 /// After so long without a line an empty one is sent.

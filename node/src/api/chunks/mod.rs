@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::events::LastLook;
 pub(super) use self::{batch::batch, events::events, expansion::Expansion};
+pub(crate) use self::{events::MOST_TICKETS, tickets::HEADER as TICKET};
 use crate::{
     api::{
         error::ApiError,

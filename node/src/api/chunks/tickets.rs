@@ -11,7 +11,7 @@ use super::Edges;
 use crate::app::App;
 
 /// `?1` in a request, and the ticket in its answer.
-pub(in crate::api) const HEADER: HeaderName = HeaderName::from_static("glimpse-ticket");
+pub(crate) const HEADER: HeaderName = HeaderName::from_static("glimpse-ticket");
 
 const KEY_NOTE: &str = "tickets/key";
 

@@ -13,7 +13,7 @@ use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::{pass::Pass, proof::Proving};
+use super::{proof::Proving, sweep::Sweep};
 use crate::{
     data::{boot_set::BootSet, hashes::Algorithm},
     edge::{Failure, keeper},
@@ -110,7 +110,7 @@ pub(crate) struct Image {
     pub(super) strikes: u32,
     pub(super) banned: Option<Instant>,
     pub(super) proving: Proving,
-    pub(super) pass: Pass,
+    pub(super) sweep: Sweep,
     pub(in crate::edge) boot_set: Mutex<BootSet>,
     /// Seconds of the clock when it was last asked for; only orders images.
     used: AtomicU64,
@@ -140,7 +140,7 @@ impl Image {
             strikes: 0,
             banned: None,
             proving: Proving::default(),
-            pass: Pass::default(),
+            sweep: Sweep::default(),
             boot_set: Mutex::default(),
             used: AtomicU64::new(keeper::now().0 / 1_000_000),
             unsaved: AtomicBool::new(true),

@@ -40,7 +40,7 @@ pub(in crate::edge) struct Images {
     /// Of chunks whose names nobody knows; the cache has those of the others.
     pub(super) fills: Flights<Result<Bytes, Failure>>,
     /// Places for images that come whole,
-    pub(super) passes: Semaphore,
+    pub(super) sweeps: Semaphore,
     /// and for uploads that are kept.
     pub(super) tees: Arc<Semaphore>,
 }
@@ -56,7 +56,7 @@ impl Images {
             folder,
             manifests: Flights::new(config.limits.concurrent_downloads),
             fills: Flights::new(config.limits.concurrent_downloads * config.edge.link.max_parallel),
-            passes: Semaphore::new(config.edge.link.max_parallel),
+            sweeps: Semaphore::new(config.edge.link.max_parallel),
             tees: Arc::new(Semaphore::new(config.limits.concurrent_uploads)),
         }
     }
@@ -85,6 +85,11 @@ impl Images {
             .get(&id)
             .filter(|image| image.tag == *tag)
             .cloned()
+    }
+
+    /// How the image of this id came last.
+    pub(in crate::edge) fn way(&self, id: ImageId) -> Option<Way> {
+        self.all.read().get(&id).map(|image| image.way())
     }
 
     /// Those that were used last first.
@@ -179,7 +184,7 @@ pub(in crate::edge) async fn meet(
     } else if image.facts.hash().is_none() {
         return Err(Failure::Unfit("it has neither a manifest nor a hash"));
     } else if image.way() == Way::Whole {
-        super::pass::check_size(edge, &image)?;
+        super::sweep::check_size(edge, &image)?;
     }
     Ok(edge.images.add(image))
 }

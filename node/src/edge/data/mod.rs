@@ -6,16 +6,16 @@
 mod image;
 mod images;
 mod origin;
-mod pass;
 mod proof;
+mod read_ahead;
 mod reader;
-mod run;
+mod sweep;
 mod tee;
 
 pub(crate) use self::{image::Image, reader::Reader};
 pub(super) use self::{
     image::{Proof, Tag, Way},
     images::{Images, Offer, meet},
-    run::Run,
+    read_ahead::Run,
     tee::Tee,
 };

@@ -6,7 +6,7 @@ use glimpse_cache::CHUNK_SIZE;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use tokio::time::{Instant, timeout};
 
-use super::{Reader, Way, pass};
+use super::{Reader, Way, sweep};
 use crate::{
     data::batch,
     edge::{
@@ -45,7 +45,7 @@ pub(super) async fn fetch(
         }
         image.set_way(Way::Whole);
     }
-    pass::wait_for(reader, index).await
+    sweep::wait_for(reader, index).await
 }
 
 /// Asks. The turn is given back if no answer begins for long: it is not the link then that is busy, and one slow image must

@@ -16,7 +16,7 @@ use self::outgoing::Outgoing;
 use super::{
     Edge, Failure,
     data::Tee,
-    offline::Documents,
+    documents::Documents,
     upstream::{Answer, Lane, Progress},
 };
 use crate::serve::Client;

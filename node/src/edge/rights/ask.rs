@@ -9,14 +9,13 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use tokio::time::Instant;
 
 use super::{Grant, Right};
+use crate::api::chunks::TICKET;
 use crate::edge::{
     Edge, Failure,
     caller::Caller,
     data::{self, Offer, Way},
+    offline::OFFLINE,
 };
-
-/// Asks for what changes are told by, and gives it.
-pub(in crate::edge) const TICKET: HeaderName = HeaderName::from_static("glimpse-ticket");
 
 /// Bytes of a ticket at most.
 const TICKET_BYTES: usize = 128;
@@ -42,23 +41,12 @@ pub(super) async fn ask(
             Ok(right)
         }
         Err(failure) => {
-            match failure {
-                Failure::Refused(status) if failure.is_denial() => {
-                    if table.refuse(id, caller.key, status) {
-                        edge.rights.ended.notify_one();
-                    }
-                }
-                // The data is gone, or is other data.
-                Failure::Refused(StatusCode::NO_CONTENT) | Failure::Unfit(_) => {
-                    table.doubt_caller(id, &caller.key)
-                }
-                Failure::Refused(_)
-                | Failure::CutOff
-                | Failure::Unreachable(_)
-                | Failure::Silent
-                | Failure::Wrong(_)
-                | Failure::Mismatch(_)
-                | Failure::Busy => {}
+            // An image that is unfit stays so, and to find that out may cost the start of a download.
+            let lasts = failure.is_denial() || matches!(failure, Failure::Unfit(_));
+            if lasts && table.refuse(id, caller.key, failure.clone()) {
+                edge.rights.ended.notify_one();
+            } else if failure == Failure::Refused(StatusCode::NO_CONTENT) {
+                table.doubt_caller(id, &caller.key);
             }
             Err(failure)
         }
@@ -80,12 +68,22 @@ async fn hear(
             offer if seen(&offer.headers) == grant.seen => (offer, grant.record, Some(image)),
             offer => (offer, record(edge, caller, id).await?, None),
         },
-        None => {
+        None if edge.images.way(id) == Some(Way::Chunks) => {
             let (offer, record) = tokio::join!(
-                probe(edge, caller, id, Way::Ranges),
+                probe(edge, caller, id, Way::Chunks),
                 record(edge, caller, id)
             );
             (offer?, record?, None)
+        }
+        None => {
+            // First: the reference fails on a range of an image that has no size.
+            let record = record(edge, caller, id).await?;
+            if serde_json::from_slice::<serde_json::Value>(&record)
+                .is_ok_and(|record| record["size"].is_null())
+            {
+                return Err(Failure::Refused(StatusCode::NO_CONTENT));
+            }
+            (probe(edge, caller, id, Way::Ranges).await?, record, None)
         }
     };
     let image = match image {
@@ -114,6 +112,10 @@ async fn hear(
         Right {
             image,
             age: asked.elapsed(),
+            away: offer
+                .headers
+                .get(OFFLINE)
+                .and_then(|away| away.to_str().ok()?.parse().ok()),
             ticket: ticket.map(Arc::from),
         },
         grant,
@@ -173,7 +175,8 @@ async fn probe(edge: &Edge, caller: &Caller, id: ImageId, mut way: Way) -> Resul
                 let length = length.and_then(|length| length.parse().ok());
                 return Ok(Offer {
                     length,
-                    has_ranges: is_part,
+                    has_ranges: is_part
+                        || text(&head.headers, &header::ACCEPT_RANGES) == Some("bytes"),
                     headers: head.headers,
                 });
             }

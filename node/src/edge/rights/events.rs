@@ -10,10 +10,8 @@ use http::{HeaderValue, Method, StatusCode, header};
 use serde_json::json;
 
 use super::Ticket;
+use crate::api::chunks::MOST_TICKETS;
 use crate::edge::{Edge, Failure, caller, upstream};
-
-/// Tickets that an upstream takes at once.
-const MOST: usize = 1024;
 
 /// New tickets are gathered for so long.
 const GATHER: Duration = Duration::from_millis(200);
@@ -25,7 +23,7 @@ const LINE: usize = 64;
 pub(in crate::edge) async fn listen(edge: Arc<Edge>) {
     loop {
         edge.upstream.connected().await;
-        let tickets = edge.rights.table.lock().tickets(MOST);
+        let tickets = edge.rights.table.lock().tickets(MOST_TICKETS);
         if tickets.is_empty() {
             outdated(&edge).await;
         } else if let Err(cause) = hear(&edge, &tickets).await {
@@ -58,13 +56,18 @@ async fn hear(edge: &Edge, tickets: &[(ImageId, Ticket)]) -> Result<(), Failure>
     if head.status != StatusCode::OK {
         return Err(Failure::Refused(head.status));
     }
-    let mut line = String::new();
+    let (mut line, mut has_told) = (String::new(), false);
     let mut outdated = std::pin::pin!(outdated(edge));
     loop {
         let piece = tokio::select! {
-        piece = events.piece() => piece?.ok_or(Failure::Wrong("its events have ended"))?,
-        () = &mut outdated => return Ok(()),
-        };
+                piece = events.piece() => match piece? {
+        Some(piece) => piece,
+        // It ends by itself when it has told of all.
+        None if has_told => return Ok(()),
+        None => return Err(Failure::Wrong("its events have ended")),
+        },
+                () = &mut outdated => return Ok(()),
+                };
         for byte in piece {
             if byte != b'\n' && line.len() < LINE {
                 line.push(byte.into());
@@ -77,6 +80,7 @@ async fn hear(edge: &Edge, tickets: &[(ImageId, Ticket)]) -> Result<(), Failure>
             {
                 edge.metrics.edge_invalidations.inc();
                 edge.rights.doubt(id);
+                has_told = true;
             }
             line.clear();
         }

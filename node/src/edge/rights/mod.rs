@@ -3,6 +3,7 @@
 //! SEMANTICS.md ("Who may read what at an edge") has the promises.
 
 mod ask;
+mod doorman;
 mod events;
 mod table;
 
@@ -16,7 +17,7 @@ use tokio::sync::Notify;
 
 use self::table::Table;
 pub(super) use self::{
-    ask::TICKET,
+    doorman::Doorman,
     events::listen,
     table::{Grant, Saved},
 };
@@ -32,6 +33,8 @@ pub(crate) struct Right {
     pub(crate) image: Arc<Image>,
     /// Since the upstream said so.
     pub(super) age: Duration,
+    /// Seconds for which an edge above this one was cut off when it gave it just now.
+    pub(super) away: Option<u64>,
     /// What a Glimpse upstream gave with it.
     pub(super) ticket: Option<Ticket>,
 }
@@ -95,7 +98,13 @@ impl Rights {
 
     /// The upstream has served one whom it had refused.
     pub(super) fn forgive(&self, id: ImageId, caller: &Caller) {
-        self.table.lock().forgive(id, &caller.key);
+        let mut table = self.table.lock();
+        if table
+            .refusal(id, &caller.key)
+            .is_some_and(|(failure, _)| failure.is_denial())
+        {
+            table.forgive(id, &caller.key);
+        }
     }
 
     /// What the upstream said within `grace` to this caller; or else, if `others` and it has not refused this one, the
@@ -158,7 +167,15 @@ impl Edge {
         let grant = grant.ok_or(Failure::CutOff)?;
         let image = self.images.get(id, &grant.tag).ok_or(Failure::CutOff)?;
         let age = grant.asked.elapsed();
-        Ok((Right { image, age, ticket }, grant.record))
+        Ok((
+            Right {
+                image,
+                age,
+                away: None,
+                ticket,
+            },
+            grant.record,
+        ))
     }
 
     /// How long a right lasts at most.
@@ -177,9 +194,8 @@ impl Edge {
         let (ttl, reach) = (self.config.edge.right_ttl, self.upstream.reach());
         let mut table = self.rights.table.lock();
         let Some(grant) = table.grant_mut(id, &caller.key) else {
-            let (status, at) = table.refusal(id, &caller.key)?;
-            return (at.elapsed() < ttl && reach.cut.is_none())
-                .then_some(Err(Failure::Refused(status)));
+            let (failure, at) = table.refusal(id, &caller.key)?;
+            return (at.elapsed() < ttl && reach.cut.is_none()).then_some(Err(failure));
         };
         if !grant.holds(ttl) || Some(grant.asked) < reach.returned {
             return None;
@@ -194,7 +210,12 @@ impl Edge {
             tokio::spawn(async move { edge.ask_once(&caller, id).await.map(drop) });
         }
         let image = self.images.get(id, &tag)?;
-        Some(Ok(Right { image, age, ticket }))
+        Some(Ok(Right {
+            image,
+            age,
+            away: None,
+            ticket,
+        }))
     }
 
     /// Asks the upstream, once for all who want to know the same since the image's last change.
@@ -249,7 +270,7 @@ pub(super) async fn confirm(edge: Arc<Edge>) {
         let answers: Vec<_> = asked.buffer_unordered(AT_ONCE).collect().await;
         let is_settled = |answer: &Result<Right, Failure>| match answer {
             Ok(right) => right.age < config.right_ttl,
-            Err(failure) => failure.is_denial(),
+            Err(failure) => failure.is_denial() || matches!(failure, Failure::Unfit(_)),
         };
         in_vain = if answers.iter().all(is_settled) {
             0

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use super::Ticket;
 use crate::edge::{
+    Failure,
     caller::{Caller, Key},
     data::Tag,
     keeper,
@@ -59,7 +60,7 @@ pub(super) struct Table {
     count: usize,
     most: usize,
     /// Apart, so that whoever makes tokens up drives out no grant.
-    refusals: HashMap<(ImageId, Key), (StatusCode, Instant)>,
+    refusals: HashMap<(ImageId, Key), (Failure, Instant)>,
     /// Counts the changes of images, of many in each place: an answer to a question from before one is not kept.
     changes: [u64; CHANGES],
     places: RandomState,
@@ -126,8 +127,8 @@ impl Table {
             .max_by_key(|grant| grant.asked)
     }
 
-    pub(super) fn refusal(&self, id: ImageId, caller: &Key) -> Option<(StatusCode, Instant)> {
-        self.refusals.get(&(id, *caller)).copied()
+    pub(super) fn refusal(&self, id: ImageId, caller: &Key) -> Option<(Failure, Instant)> {
+        self.refusals.get(&(id, *caller)).cloned()
     }
 
     pub(super) fn ticket(&self, id: ImageId) -> Option<Ticket> {
@@ -201,11 +202,13 @@ impl Table {
     }
 
     /// Keeps a no. To one who had a yes it tells more: that its token has ended, or that the image has changed.
-    pub(super) fn refuse(&mut self, id: ImageId, caller: Key, status: StatusCode) -> bool {
+    pub(super) fn refuse(&mut self, id: ImageId, caller: Key, failure: Failure) -> bool {
+        let is_of_token = failure == Failure::Refused(StatusCode::UNAUTHORIZED);
         if self.refusals.len() >= self.most {
             self.refusals.retain(|_, _| rand::random());
         }
-        self.refusals.insert((id, caller), (status, Instant::now()));
+        self.refusals
+            .insert((id, caller), (failure, Instant::now()));
         let Some(had) = self
             .images
             .get_mut(&id)
@@ -215,7 +218,7 @@ impl Table {
         };
         self.count -= 1;
         self.unsaved = true;
-        if status == StatusCode::UNAUTHORIZED {
+        if is_of_token {
             self.retain(|key, _| *key != caller);
         } else if !had.doubted {
             self.doubt(id);
@@ -388,7 +391,7 @@ mod tests {
             tokio::time::advance(Duration::from_secs(1)).await;
             match caller < 40 {
                 true => table.put(IMAGE, [caller; 32], grant(), None),
-                false => table.refuse(IMAGE, [caller; 32], StatusCode::NOT_FOUND),
+                false => table.refuse(IMAGE, [caller; 32], Failure::Refused(StatusCode::NOT_FOUND)),
             };
             assert!(table.count() <= 16);
         }

@@ -14,7 +14,7 @@ use hyper::body::Incoming;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::Endpoint;
+use super::{Endpoint, Link};
 use crate::edge::Failure;
 
 pub(super) fn given_up() -> Failure {
@@ -25,6 +25,8 @@ pub(super) fn given_up() -> Failure {
 pub(in crate::edge) struct Answer {
     body: Incoming,
     endpoint: Arc<Endpoint>,
+    /// What it is counted for and held to.
+    link: Option<Arc<Link>>,
     given_up: CancellationToken,
     /// Until the link's rate allows the next piece.
     rest: Option<Pin<Box<tokio::time::Sleep>>>,
@@ -37,9 +39,11 @@ impl Answer {
     pub(super) fn new(
         body: Incoming,
         endpoint: Arc<Endpoint>,
+        link: Option<Arc<Link>>,
         given_up: CancellationToken,
     ) -> Self {
         Self {
+            link,
             body,
             endpoint,
             given_up,
@@ -124,11 +128,7 @@ impl Body for Answer {
             return Poll::Ready(None);
         };
         this.endpoint.note_heard();
-        let free = this
-            .endpoint
-            .link
-            .as_ref()
-            .and_then(|link| link.carry(piece.len()));
+        let free = this.link.as_ref().and_then(|link| link.carry(piece.len()));
         this.rest = free.map(|free| Box::pin(sleep_until(free)));
         Poll::Ready(Some(Ok(Frame::data(piece))))
     }

@@ -87,7 +87,7 @@ pub(in crate::edge) struct Endpoint {
     health_timeout: Duration,
     pub(super) answer_timeout: Duration,
     /// What its answers come over; none: the site's own network.
-    pub(super) link: Option<Arc<Link>>,
+    link: Option<Arc<Link>>,
     connections: ArcSwap<Connections>,
     /// Why it is not there.
     away: Mutex<Option<String>>,
@@ -242,7 +242,8 @@ impl Endpoint {
             () = silence => return Err(sent(Failure::Silent)),
         };
         let (endpoint, given_up) = (Arc::clone(self), connections.given_up.clone());
-        Ok(response.map(|body| Answer::new(body, endpoint, given_up)))
+        let link = self.link.clone().filter(|_| !matches!(lane, Lane::Health));
+        Ok(response.map(|body| Answer::new(body, endpoint, link, given_up)))
     }
 
     fn below(&self, uri: &Uri) -> Result<Uri, http::Error> {

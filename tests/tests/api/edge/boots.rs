@@ -92,3 +92,20 @@ async fn a_set_stays_whatever_else_is_read_and_outlives_the_process() {
     centre.cut(&edge).await;
     boot(&edge, &id, &[4, 1, 2]).await;
 }
+
+#[tokio::test]
+async fn no_more_sets_are_pinned_than_the_budget_has_room_for() {
+    let centre = Centre::start().await;
+    let edge = centre.edge().set("cache.pinned_size", "7MiB").start().await;
+    for seed in 8..11 {
+        boot(&edge, &centre.image(4 * MIB, seed).await.0, &[0, 1, 3]).await;
+    }
+    learn(&edge).await;
+    eventually("two of three are pinned", || async {
+        let sets = edge.admin().get("/boot-sets").await.json()["boot_sets"].take();
+        let sets = sets.as_array().unwrap();
+        (sets.len() == 3 && sets.iter().filter(|set| set["pinned"] == true).count() == 2)
+            .then_some(())
+    })
+    .await;
+}

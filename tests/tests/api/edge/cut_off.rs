@@ -204,7 +204,7 @@ async fn a_right_ends_with_its_grace() {
     let centre = Centre::start().await;
     let edge = centre
         .edge()
-        .set("edge.right_ttl", "100ms")
+        .set("edge.right_ttl", "1ms")
         .set("edge.offline_grace", "1s")
         .start()
         .await;
@@ -220,7 +220,7 @@ async fn while_cut_off_what_is_held_is_served_and_listed_and_all_else_is_refused
     let setup = centre
         .edge()
         .set("edge.right_ttl", "1ms")
-        .set("edge.health_timeout", "1s");
+        .set("edge.health_timeout", "3s");
     let edge = setup.start().await;
     let (client, (id, data), (other, _)) = (
         owner(&edge),

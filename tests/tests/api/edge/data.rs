@@ -87,13 +87,14 @@ async fn an_upload_through_the_edge_lands_upstream_and_need_not_come_back() {
 async fn a_download_goes_on_when_a_link_that_was_cut_or_silent_returns() {
     for fault in [Fault::Cut, Fault::Stand] {
         let centre = Centre::start().await;
+        let (id, data) = centre.image(24 * MIB, 5).await;
         let edge = centre
             .edge()
-            .set("edge.health_timeout", "1s")
+            .set("edge.health_timeout", "2s")
             .set("edge.link.patience", "2m")
             .start()
             .await;
-        let (client, (id, data)) = (owner(&edge), centre.image(24 * MIB, 5).await);
+        let client = owner(&edge);
         // So that the answer has begun, whichever chunks come first.
         client.range(&id, &start_of(0)).await.expect(206);
         centre.link.fail_after(fault, 6 * MIB as u64);
@@ -140,6 +141,10 @@ async fn an_edge_below_an_edge_gets_chunks_from_it_also_while_that_one_is_cut_of
     let first = owner(&host).range(&id, &start_of(1)).await.expect(206);
     assert_eq!(first.header("glimpse-verified"), Some("chunks"));
     owner(&region).download(&id).await.expect(200);
+    host.client_of(&glimpse_tests::Persona::member("other"))
+        .download(&id)
+        .await
+        .expect(404);
     centre.cut(&region).await;
     assert!(owner(&host).download(&id).await.body == data);
     assert_eq!(chunks_fetched(&region).await, 3);
@@ -175,4 +180,53 @@ async fn the_links_rate_holds_a_prefetch_back_and_it_tells_how_far_it_is() {
         owner(&edge).download(&id).await.header("cache-status"),
         Some("edge; hit")
     );
+}
+
+#[tokio::test]
+async fn a_prefetch_waits_for_its_window_and_clients_do_not() {
+    let centre = Centre::start().await;
+    let edge = centre
+        .edge()
+        .set("edge.link.prefetch_window", "0 0 29 2 *")
+        .start()
+        .await;
+    let (id, data) = centre.image(2 * MIB, 10).await;
+    let mut lines = owner(&edge)
+        .call("POST", &format!("/v2/images/{id}/glimpse/v1/prefetch"))
+        .open()
+        .await;
+    for _ in 0..3 {
+        let line = lines.chunk().await.unwrap().unwrap();
+        assert!(line.starts_with(b"{\"done\":0,"), "{line:?}");
+    }
+    let running = status(&edge).await["transfers"].take();
+    assert_eq!(
+        running,
+        json!([{"image": id, "held_bytes": 0, "size": data.len()}])
+    );
+    assert!(owner(&edge).download(&id).await.body == data);
+}
+
+#[tokio::test]
+async fn a_download_outlasts_a_link_that_flaps() {
+    let centre = Centre::start().await;
+    let (id, data) = centre.image(24 * MIB, 11).await;
+    let edge = centre.edge().start().await;
+    owner(&edge).range(&id, &start_of(0)).await.expect(206);
+    centre.link.fail_after(Fault::Cut, 2 * MIB as u64);
+    let (client, flaps) = (owner(&edge), async {
+        for flap in 0..4 {
+            super::eventually("the next cut", || async {
+                (edge.log().matches("cut off from").count() > flap).then_some(())
+            })
+            .await;
+            centre.link.fail_after(Fault::Cut, 3 * MIB as u64);
+        }
+        centre.link.mend();
+        std::future::pending().await
+    });
+    tokio::select! {
+    answer = client.download(&id) => assert!(answer.expect(200).body == data),
+    () = flaps => {}
+    }
 }

@@ -29,7 +29,7 @@ async fn head_of(stream: &mut TcpStream) -> Option<String> {
 }
 
 impl Liar {
-    /// One that gives each connection with its request's head to `take`; but for an edge's looks at its health.
+    /// One that gives each connection with its request's head to `take`; but for an edge's looks at its health and schemas.
     async fn taking(take: impl Fn(String, TcpStream) + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -42,6 +42,9 @@ impl Liar {
                     let head = head_of(&mut stream).await?;
                     if head.contains("/ HTTP/1.1\r\nuser-agent: glimpse-edge") {
                         return stream.write_all(&answer(200, "", b"")).await.ok();
+                    }
+                    if head.contains("/v2/schemas/") {
+                        return stream.write_all(&answer(404, "", b"")).await.ok();
                     }
                     all.lock().push(head.clone());
                     take(head, stream);

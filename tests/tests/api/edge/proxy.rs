@@ -227,26 +227,37 @@ async fn a_body_goes_on_with_one_framing_whatever_the_client_named() {
 
 #[tokio::test]
 async fn a_client_that_expects_100_gets_it_from_the_upstream_or_gets_the_refusal() {
+    let (liar, mut connections) = Liar::by_hand().await;
+    let edge = edge_of(&liar.url).start().await;
+    let mut client = Raw::connect(&edge.address()).await;
+    client
+        .send("PUT /v2/x HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\nExpect: 100-continue\r\n\r\n")
+        .await;
+    let (_, mut upstream) = connections.recv().await.unwrap();
+    upstream.write_all(&answer(409, "", b"")).await.unwrap();
+    assert!(client.head().await.unwrap().starts_with("HTTP/1.1 409"));
+
     let centre = Centre::of(Setup::new()).await;
     let edge = centre.edge().start().await;
     let id = edge.client().created(json!({})).await;
-    for heads in [&["100", "204"][..], &["409"]] {
-        let mut client = Raw::connect(&edge.address()).await;
-        let fields =
-            "Content-Type: application/octet-stream\r\nContent-Length: 3\r\nExpect: 100-continue";
-        client
-            .send(format!(
-                "PUT /v2/images/{id}/file HTTP/1.1\r\nHost: a\r\n{fields}\r\n\r\n"
-            ))
-            .await;
-        for status in heads {
-            let head = client.head().await.unwrap();
-            assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{head}");
-            if *status == "100" {
-                client.send("abc").await;
-            }
-        }
-    }
+    let mut client = Raw::connect(&edge.address()).await;
+    let fields =
+        "Content-Type: application/octet-stream\r\nContent-Length: 3\r\nExpect: 100-continue";
+    let resumable = "Upload-Complete: ?1\r\nUpload-Draft-Interop-Version: 8";
+    client
+        .send(format!(
+            "PUT /v2/images/{id}/file HTTP/1.1\r\nHost: a\r\n{fields}\r\n{resumable}\r\n\r\n"
+        ))
+        .await;
+    let mut interims = [client.head().await.unwrap(), client.head().await.unwrap()];
+    interims.sort();
+    assert!(interims[0].starts_with("HTTP/1.1 100"), "{interims:?}");
+    assert!(
+        interims[1].starts_with("HTTP/1.1 104") && interims[1].contains("location: http://a/v2/"),
+        "{interims:?}"
+    );
+    client.send("abc").await;
+    assert!(client.head().await.unwrap().starts_with("HTTP/1.1 20"));
     assert_eq!(edge.client().download(&id).await.body, "abc");
 }
 
@@ -334,7 +345,12 @@ async fn the_next_address_stands_in_and_the_first_is_used_again_when_it_is_back(
             ([0, 1, 2].map(|at| all[at]["up"] == true) == [first_is_up, false, true]).then_some(())
         })
         .await;
-        owner(&edge).create(json!({})).await.expect(201);
+        let before = centre.link.moved();
+        owner(&edge)
+            .create(json!({"large": "x".repeat(60_000)}))
+            .await
+            .expect(201);
+        assert_eq!(centre.link.moved() - before > 100_000, first_is_up);
     }
 }
 

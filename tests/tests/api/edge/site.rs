@@ -12,11 +12,16 @@ async fn site(centre: &Centre, authorities: &[&TestAuthority]) -> Vec<Node> {
         .iter()
         .map(|port| format!("127.0.0.1:{port}"))
         .collect();
+    let names: Vec<_> = ports
+        .iter()
+        .map(|port| format!("localhost:{port}"))
+        .collect();
     let starts = authorities.iter().zip(&peers).map(|(authority, listen)| {
         let setup = centre
             .edge()
             .set("edge.site.listen", listen.as_str())
-            .set("edge.site.peers", peers.clone());
+            .set("edge.site.peers", names.clone())
+            .set("cache.peer_timeout", "30s");
         let tls = authority.write(setup.folder(), "edge.site");
         setup.set("edge.site.tls", tls).start()
     });
@@ -99,10 +104,31 @@ async fn to_be_named_as_a_peer_is_not_to_be_one() {
         [8, 8]
     );
     // Nor does one get in who believes the site, and shows no certificate.
-    let peer = status(&edges[0]).await["site"]["peers"][0]["url"].take();
+    let peers = status(&edges[0]).await["site"]["peers"].take();
+    let peer = &peers
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|peer| peer["up"] == true)
+        .unwrap()["url"];
     let careless = reqwest::Client::builder()
         .tls_danger_accept_invalid_certs(true)
         .build()
         .unwrap();
     assert!(careless.get(peer.as_str().unwrap()).send().await.is_err());
+}
+
+#[tokio::test]
+async fn what_was_uploaded_at_one_edge_reaches_the_others_without_the_link() {
+    for centre in [Centre::start().await, Centre::stranger().await] {
+        let authority = TestAuthority::generate();
+        let edges = site(&centre, &[&authority; 4]).await;
+        join_all(edges.iter().map(|edge| sees(edge, 3))).await;
+        let data = glimpse_tests::random_bytes(12 * MIB, 4);
+        let id = owner(&edges[0])
+            .active(serde_json::json!({}), data.clone())
+            .await;
+        assert!(owner(&edges[1]).download(&id).await.body == data);
+        assert_eq!(fetched_by(&edges).await, 0);
+    }
 }

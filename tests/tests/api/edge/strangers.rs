@@ -290,3 +290,43 @@ async fn whatever_an_upstream_answers_no_wrong_byte_is_called_right_and_nothing_
     }
     assert!(!edge.log().contains("panicked"));
 }
+
+#[tokio::test]
+async fn a_refusal_in_the_middle_breaks_the_transfer_and_a_failure_that_passes_does_not() {
+    let data = random_bytes(4 * MIB, 8);
+    for (status, times) in [
+        (401, usize::MAX),
+        (403, usize::MAX),
+        (404, usize::MAX),
+        (500, 4),
+        (503, 4),
+    ] {
+        let (record, sent, left) = (record(&data), data.clone(), Mutex::new(times));
+        let liar = Liar::start(move |head| {
+            let mut left = left.lock();
+            if *left > 0 && range(head).is_some_and(|(first, _)| first == 2 * MIB) {
+                *left -= 1;
+                return answer(status, "", b"no");
+            }
+            honest(head, &record, &sent)
+        })
+        .await;
+        let edge = edge_of(&liar.url).start().await;
+        assert!(
+            whole(&edge.client(), ID).await == (status >= 500).then(|| data.clone()),
+            "{status}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn an_upstream_that_is_there_and_does_not_answer_is_a_504_and_no_cut() {
+    let (liar, _unanswered) = Liar::by_hand().await;
+    let edge = edge_of(&liar.url)
+        .set("edge.answer_timeout", "2s")
+        .start()
+        .await;
+    let client = edge.client();
+    let (download, list) = tokio::join!(client.download(ID), client.list(""));
+    assert_eq!([download.status, list.status], [504, 504]);
+}

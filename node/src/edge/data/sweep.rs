@@ -13,9 +13,9 @@ use crate::edge::{Edge, Failure};
 
 type Waiting = HashMap<u32, Vec<oneshot::Sender<Result<Bytes, Failure>>>>;
 
-/// Who waits for which chunk; none: no pass runs.
+/// Who waits for which chunk; none: no sweep runs.
 #[derive(Default)]
-pub(super) struct Pass(Mutex<Option<Waiting>>);
+pub(super) struct Sweep(Mutex<Option<Waiting>>);
 
 /// Refuses an image of which chunks would have to leave: each would cost all of it again.
 pub(super) fn check_size(edge: &Edge, image: &Image) -> Result<(), Failure> {
@@ -27,12 +27,12 @@ pub(super) fn check_size(edge: &Edge, image: &Image) -> Result<(), Failure> {
     }
 }
 
-/// The chunk at `index`, when a pass comes by.
+/// The chunk at `index`, when a sweep comes by.
 pub(super) async fn wait_for(reader: &Reader, index: u32) -> Result<Bytes, Failure> {
     check_size(&reader.edge, &reader.image)?;
     let (give, take) = oneshot::channel();
     {
-        let mut waiting = reader.image.pass.0.lock();
+        let mut waiting = reader.image.sweep.0.lock();
         // It may have come by just now.
         if let Some(bytes) = reader.at_hand(index) {
             return Ok(bytes);
@@ -50,10 +50,10 @@ pub(super) async fn wait_for(reader: &Reader, index: u32) -> Result<Bytes, Failu
 }
 
 async fn run(reader: Reader) {
-    let _place = reader.edge.images.passes.acquire().await;
+    let _place = reader.edge.images.sweeps.acquire().await;
     loop {
         let passed = once(&reader).await;
-        let mut waiting = reader.image.pass.0.lock();
+        let mut waiting = reader.image.sweep.0.lock();
         let left = waiting.take().unwrap_or_default();
         match passed {
             Ok(()) if left.is_empty() => return,
@@ -96,7 +96,7 @@ async fn once(reader: &Reader) -> Result<(), Failure> {
         let chunk = chunk.freeze();
         reader.learn(index, chunk.clone()).await?;
         let waiting = image
-            .pass
+            .sweep
             .0
             .lock()
             .as_mut()

@@ -1,0 +1,92 @@
+//! The documents that clients begin with, kept for when the link is cut.
+
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicBool, Ordering},
+};
+
+use bytes::Bytes;
+use http::{Method, StatusCode};
+use parking_lot::Mutex;
+use serde_json::{Map, Value};
+
+use super::{Edge, Failure, caller::Caller};
+
+const SCHEMAS: [&str; 2] = ["/v2/schemas/image", "/v2/schemas/images"];
+
+/// What the upstream last answered where the answer is the same for all.
+pub(super) struct Documents {
+    by_path: Mutex<BTreeMap<String, String>>,
+    unsaved: AtomicBool,
+    /// Whether this process has asked for the schemas.
+    has_asked: AtomicBool,
+}
+
+impl Documents {
+    pub(super) fn new(saved: Option<BTreeMap<String, String>>) -> Self {
+        Self {
+            by_path: Mutex::new(saved.unwrap_or_default()),
+            unsaved: AtomicBool::new(false),
+            has_asked: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn is_one(path: &str) -> bool {
+        matches!(path, "/" | "/versions") || SCHEMAS.contains(&path)
+    }
+
+    /// Asks for the schemas, once: without them glanceclient, and so Nova, reads no record.
+    pub(super) async fn learn_schemas(&self, edge: &Edge, caller: &Caller) {
+        if self.has_asked.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let most = edge.config.limits.json_body_bytes;
+        futures_util::future::join_all(SCHEMAS.map(async |path| {
+            match edge
+                .upstream
+                .get(|| caller.request(Method::GET, path), most)
+                .await
+            {
+                Ok(schema) => self.keep(path, &schema),
+                Err(failure) => {
+                    self.has_asked.fetch_and(
+                        failure == Failure::Refused(StatusCode::NOT_FOUND),
+                        Ordering::Relaxed,
+                    );
+                }
+            }
+        }))
+        .await;
+    }
+
+    pub(super) fn keep(&self, path: &str, document: &[u8]) {
+        // The list of versions is taken only from the edge's own question, which no client has a say in.
+        if path == "/versions" || serde_json::from_slice::<Map<String, Value>>(document).is_err() {
+            return;
+        }
+        let document = String::from_utf8_lossy(document).into_owned();
+        if self
+            .by_path
+            .lock()
+            .insert(path.to_owned(), document.clone())
+            != Some(document)
+        {
+            self.unsaved.store(true, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn to_save(&self) -> Option<BTreeMap<String, String>> {
+        self.unsaved
+            .swap(false, Ordering::Relaxed)
+            .then(|| self.by_path.lock().clone())
+    }
+
+    pub(super) fn get(&self, path: &str) -> Result<Bytes, Failure> {
+        self.by_path
+            .lock()
+            .get(path)
+            .cloned()
+            .map(Bytes::from)
+            .ok_or(Failure::CutOff)
+    }
+}
