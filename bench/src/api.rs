@@ -3,7 +3,7 @@
 use std::{
     fs::File,
     io::{Read, Write},
-    net::TcpStream,
+    net::{SocketAddr, TcpStream},
     path::Path,
     time::{Duration, Instant},
 };
@@ -23,6 +23,10 @@ impl Api {
     /// Asked by nobody in particular.
     pub(crate) const fn at(port: u16) -> Self {
         Self { port, headers: "" }
+    }
+
+    pub(crate) fn address(self) -> SocketAddr {
+        ([127, 0, 0, 1], self.port).into()
     }
 
     /// The same endpoint, asked with these lines in each head. They are few, and kept for good.

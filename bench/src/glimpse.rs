@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::Ipv4Addr,
     path::{Path, PathBuf},
     process::Command,
     sync::Arc,
@@ -29,6 +30,7 @@ pub(crate) struct Glimpse {
     pub(crate) api: Api,
     /// Where its figures are.
     pub(crate) admin: Api,
+    listen: Ipv4Addr,
     settings: String,
 }
 
@@ -40,21 +42,34 @@ impl Glimpse {
 
     /// The same with more settings, as lines of the configuration.
     pub(crate) fn start_with(options: &Options, data: &Path, settings: &str) -> Result<Self> {
+        let glimpse = Self::listening(options, data, Ipv4Addr::LOCALHOST, settings)?;
+        glimpse.api.get("/versions")?;
+        Ok(glimpse)
+    }
+
+    /// The same with its API on that address, as soon as it takes connections.
+    pub(crate) fn listening(
+        options: &Options,
+        data: &Path,
+        listen: Ipv4Addr,
+        settings: &str,
+    ) -> Result<Self> {
         let ports @ [port, admin] = process::free_ports()?;
         let mut glimpse = Self {
-            process: spawn(options, data, ports, settings)?,
+            process: spawn(options, data, listen, ports, settings)?,
             api: Api::at(port),
             admin: Api::at(admin),
+            listen,
             settings: settings.to_owned(),
         };
         glimpse.process.wait_port(port, Duration::from_secs(60))?;
-        glimpse.api.get("/versions")?;
+        glimpse.process.wait_port(admin, Duration::from_secs(60))?;
         Ok(glimpse)
     }
 
     /// Starts it again where it was, once it was killed.
     pub(crate) fn revive(&mut self, options: &Options, data: &Path) -> Result<()> {
-        self.process = spawn(options, data, self.ports(), &self.settings)?;
+        self.process = spawn(options, data, self.listen, self.ports(), &self.settings)?;
         self.process
             .wait_port(self.api.port, Duration::from_secs(120))
     }
@@ -74,7 +89,7 @@ impl Glimpse {
     ) -> Result<f64> {
         self.process.kill();
         let begin = std::time::Instant::now();
-        self.process = spawn(options, data, self.ports(), &self.settings)?;
+        self.process = spawn(options, data, self.listen, self.ports(), &self.settings)?;
         self.process
             .wait_port(self.api.port, Duration::from_secs(120))?;
         let answer = self.api.get_bytes(path)?;
@@ -86,13 +101,17 @@ impl Glimpse {
 
 /// Writes the configuration of a node beside its data, by whose name it goes. `ports`: of API and admin.
 pub(crate) fn configure(data: &Path, ports: [u16; 2], settings: &str) -> Result<PathBuf> {
+    configure_at(data, Ipv4Addr::LOCALHOST, ports, settings)
+}
+
+fn configure_at(data: &Path, listen: Ipv4Addr, ports: [u16; 2], settings: &str) -> Result<PathBuf> {
     let [port, admin] = ports;
     let config = data.with_extension("toml");
     let name = data.file_name().unwrap_or_default();
     std::fs::write(
         &config,
         format!(
-            "[node]\nname = {name:?}\ndata_dir = {data:?}\n[admin]\nlisten = \"127.0.0.1:{admin}\"\n[api]\nlisten = \"127.0.0.1:{port}\"\n{settings}"
+            "[node]\nname = {name:?}\ndata_dir = {data:?}\n[admin]\nlisten = \"127.0.0.1:{admin}\"\n[api]\nlisten = \"{listen}:{port}\"\n{settings}"
         ),
     )?;
     Ok(config)
@@ -112,8 +131,14 @@ pub(crate) fn command(options: &Options, words: &[&str], config: &Path) -> Comma
     command
 }
 
-fn spawn(options: &Options, data: &Path, ports: [u16; 2], settings: &str) -> Result<Process> {
-    let config = configure(data, ports, settings)?;
+fn spawn(
+    options: &Options,
+    data: &Path,
+    listen: Ipv4Addr,
+    ports: [u16; 2],
+    settings: &str,
+) -> Result<Process> {
+    let config = configure_at(data, listen, ports, settings)?;
     let command = command(options, &["serve"], &config);
     Process::start(command, &data.with_extension("log"))
 }

@@ -48,6 +48,8 @@ enum Table {
     Stores(Options),
     /// Background work: what clients feel of it, audits, healing, copies between sites.
     Workers(Options),
+    /// An edge behind slow links and without, beside nginx, Varnish, qemu-nbd and a plain download.
+    Edge(Options),
     /// Have a shell run a command beside the reference image service, which is installed and started for it: on Debian,
     /// as root, with a database server from its packages
     Reference {
@@ -122,6 +124,7 @@ fn main() -> ExitCode {
         Table::Cache(options) => run("cache", rows::cache, options),
         Table::Stores(options) => run("stores", rows::stores, options),
         Table::Workers(options) => run("workers", rows::workers, options),
+        Table::Edge(options) => run("edge", rows::edge, options),
         Table::CrashTables { file } => rows::crash_tables(&file).map(|()| true),
     };
     match result {

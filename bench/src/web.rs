@@ -3,6 +3,7 @@
 
 use std::{
     fs,
+    net::SocketAddr,
     path::{Path, PathBuf},
     process::Command,
     time::Duration,
@@ -17,6 +18,13 @@ use crate::{
 
 /// Bytes a second.
 const SLOW: u32 = 200_000_000;
+
+/// The size of nginx's slices, and that which has it keep objects whole.
+pub(crate) const SLICE: &str = "4m";
+pub(crate) const NO_SLICES: &str = "0";
+
+/// Has nginx ask the upstream `o` over connections that it keeps.
+const PASS: &str = "proxy_http_version 1.1; proxy_set_header Connection ''; proxy_pass http://o;";
 
 /// A running server of the web.
 pub(crate) struct Server {
@@ -51,30 +59,44 @@ impl Server {
         start_nginx(dir, "origin", &server, "")
     }
 
-    /// nginx as a cache that fetches slices, each once at a time.
-    pub(crate) fn nginx_slices(dir: &Path, origin: Api) -> Result<Self> {
-        let kept = dir.join("slices");
-        let _ = fs::remove_dir_all(&kept);
+    /// nginx as a cache that fetches slices of that size, each once at a time, and keeps all whatever the origin says.
+    pub(crate) fn nginx_slices(dir: &Path, origin: SocketAddr, slice: &str) -> Result<Self> {
+        let name = format!("nginx-slices-{slice}");
         let http = format!(
             "proxy_cache_path {} levels=1:2 keys_zone=c:64m max_size=8g inactive=1d use_temp_path=off;
-  upstream o {{ server 127.0.0.1:{}; keepalive 64; }}",
-            kept.display(),
-            origin.port
+  upstream o {{ server {origin}; keepalive 64; }}",
+            dir.join(&name).join("kept").display(),
         );
-        let server = "sendfile on; location / { slice 4m; proxy_cache c; proxy_cache_key $uri$is_args$args$slice_range;
-    proxy_set_header Range $slice_range; proxy_http_version 1.1; proxy_set_header Connection ''; proxy_cache_valid 200 206 1h;
-    proxy_cache_lock on; proxy_cache_lock_timeout 120s; proxy_cache_lock_age 120s; proxy_pass http://o; }";
-        start_nginx(dir, "nginx-slices", server, &http)
+        // With `tcp_nopush` each range of 64 KiB from its cache waits 40 ms for an acknowledgement.
+        let server = format!(
+            "sendfile on; tcp_nopush off; location / {{ slice {slice}; proxy_cache c; proxy_cache_key $uri$is_args$args$slice_range;
+    proxy_set_header Range $slice_range; proxy_cache_valid 200 206 1h; proxy_ignore_headers Cache-Control Vary;
+    proxy_cache_lock on; proxy_cache_lock_timeout 120s; proxy_cache_lock_age 120s; {PASS} }}"
+        );
+        start_nginx(dir, &name, &server, &http)
+    }
+
+    /// nginx that passes all on, and keeps nothing but its connections.
+    pub(crate) fn nginx_proxy(dir: &Path, origin: SocketAddr) -> Result<Self> {
+        let http = format!(
+            "upstream o {{ server {origin}; keepalive 64; keepalive_requests 1000000000; }}"
+        );
+        start_nginx(
+            dir,
+            "nginx-proxy",
+            &format!("location / {{ {PASS} }}"),
+            &http,
+        )
     }
 
     /// Varnish, which keeps all in memory and streams what it fetches.
-    pub(crate) fn varnish(dir: &Path, origin: Api) -> Result<Self> {
+    pub(crate) fn varnish(dir: &Path, origin: SocketAddr) -> Result<Self> {
         process::install("varnishd", &["varnish"])?;
         let (port, rules) = (process::free_port()?, dir.join("varnish.vcl"));
         let text = format!(
-            "vcl 4.1; backend o {{ .host=\"127.0.0.1\"; .port=\"{}\"; .first_byte_timeout=120s; .between_bytes_timeout=120s; }}
-sub vcl_backend_response {{ set beresp.ttl = 1d; set beresp.do_stream = true; }}\n",
-            origin.port
+            "vcl 4.1; backend o {{ .host=\"{}\"; .port=\"{}\"; .first_byte_timeout=120s; .between_bytes_timeout=120s; }}
+sub vcl_backend_response {{ set beresp.ttl = 1d; set beresp.do_stream = true; return (deliver); }}\n",
+            origin.ip(), origin.port()
         );
         fs::write(&rules, text)?;
         let mut command = Command::new("varnishd");

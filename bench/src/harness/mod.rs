@@ -36,6 +36,7 @@ use std::{fs::File, path::Path, process::ExitCode, sync::Arc};
 use anyhow::{Context, Result};
 use clap::Subcommand;
 
+pub(crate) use content::Content;
 pub(crate) use run::interrupted;
 use target::{Address, Target};
 

@@ -47,7 +47,7 @@ enum Task {
         /// Lift the budgets: many more kill rounds, power-cut points, seeds and fuzz cases
         #[arg(long)]
         full: bool,
-        /// Let this part of a stage be left out where it cannot run: qemu, browser, full-disk, chaos, history (may be
+        /// Let this part of a stage be left out where it cannot run: qemu, browser, full-disk, chaos, site, history (may be
         /// given again)
         #[arg(long, value_name = "NAME")]
         allow_gap: Vec<String>,
@@ -69,11 +69,14 @@ enum Task {
     },
     /// Run one table of measurements beside its peers
     Bench {
-        /// The table: node
+        /// The table: node, api, cluster, cache, stores, workers or edge
         name: String,
         /// A shorter run, whose figures only tell that the bench works
         #[arg(long)]
         quick: bool,
+        /// Only this row (may be given again)
+        #[arg(long, value_name = "ID")]
+        row: Vec<String>,
     },
 }
 
@@ -98,7 +101,7 @@ fn main() -> ExitCode {
         } => Workspace::find()
             .and_then(|workspace| simulation::clusters(&workspace, seed, seeds, healing))
             .map(|()| true),
-        Task::Bench { name, quick } => bench(&name, quick),
+        Task::Bench { name, quick, row } => bench(&name, quick, &row),
     };
     match done {
         Ok(true) => ExitCode::SUCCESS,
@@ -111,7 +114,7 @@ fn main() -> ExitCode {
 }
 
 /// Runs the bench crate in release; it builds the node, installs its peers and prints its table.
-fn bench(name: &str, quick: bool) -> Result<bool, String> {
+fn bench(name: &str, quick: bool, rows: &[String]) -> Result<bool, String> {
     let workspace = Workspace::find()?;
     workspace.build_release()?;
     let mut command = workspace.cargo();
@@ -120,6 +123,7 @@ fn bench(name: &str, quick: bool) -> Result<bool, String> {
     if quick {
         command.arg("--quick");
     }
+    command.args(rows.iter().flat_map(|row| ["--row", row]));
     let status = command
         .status()
         .map_err(|error| format!("cannot start cargo: {error}"))?;

@@ -51,6 +51,23 @@ pub(crate) fn chaos(workspace: &Workspace, budget: Budget) -> Result<Outcome, St
     Ok(Outcome::Passed)
 }
 
+/// Ten edges in network namespaces: those rows of the bench whose bars are bytes, with a small image.
+pub(crate) fn site(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+    if !rustix::process::geteuid().is_root() {
+        let why = "network namespaces need root".to_owned();
+        return Ok(Outcome::Gaps(vec![("site", why)]));
+    }
+    workspace.build_harness()?;
+    let mut bench = Command::new(workspace.harness());
+    bench.args(["edge", "--quick", "--rounds", budget.of(("1", "9"))]);
+    for row in ["site-storm", "site-cut", "site-kill"] {
+        bench.args(["--row", row]);
+    }
+    bench.arg("--glimpse").arg(workspace.binary());
+    command::run(bench.arg("--dir").arg(workspace.folder("site")?))?;
+    Ok(Outcome::Passed)
+}
+
 /// Tests with the real identity service.
 pub(crate) fn keystone(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     let mut tests = beside_keystone(workspace)?;

@@ -145,6 +145,13 @@ const STAGES: &[Stage] = &[
         run: servers::chaos,
     },
     Stage {
+        name: "site",
+        what: "ten edges behind one slow link: its bytes, a cut in the middle, an edge killed",
+        servers: true,
+        minutes: 3,
+        run: servers::site,
+    },
+    Stage {
         name: "keystone",
         what: "tokens of a real Keystone: valid, expired, revoked; Keystone slow and down",
         servers: true,

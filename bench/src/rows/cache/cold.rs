@@ -9,7 +9,7 @@ use crate::{
     Options,
     load::{self, FanIn},
     row::{Bar, Row, median},
-    web::Server,
+    web::{SLICE, Server},
 };
 
 const CLIENTS: usize = 32;
@@ -50,8 +50,8 @@ pub(super) fn run(options: &Options, stage: &Stage, rows: &mut Vec<Row>) -> Resu
     if !kinds.iter().any(|(id, _)| options.wants(id)) {
         return Ok(());
     }
-    let slices = Server::nginx_slices(&options.dir, stage.origin.api)?;
-    let varnish = Server::varnish(&options.dir, stage.origin.api)?;
+    let slices = Server::nginx_slices(&options.dir, stage.origin.api.address(), SLICE)?;
+    let varnish = Server::varnish(&options.dir, stage.origin.api.address())?;
     // Its manifest is known from then on.
     stage.ours(&stage.id).whole(1, 0.1)?;
     let mut last = stage.id.clone();

@@ -46,7 +46,7 @@ pub(super) fn run(options: &Options, stage: &Stage, rows: &mut Vec<Row>) -> Resu
     let servers = [
         ("nginx", Server::nginx(dir, &files)?),
         ("nginx, buffered", Server::nginx_buffered(dir, &files)?),
-        ("Varnish", Server::varnish(dir, stage.origin.api)?),
+        ("Varnish", Server::varnish(dir, stage.origin.api.address())?),
         ("lighttpd", Server::lighttpd(dir, &files)?),
     ];
     let mut sides = vec![stage.ours(&stage.id)];

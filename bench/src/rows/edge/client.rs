@@ -1,0 +1,149 @@
+//! An image whose bytes prove themselves, and a client on one connection that compares each of them.
+
+use std::{
+    fs::File,
+    io::{BufRead, BufReader, Read, Write},
+    net::{SocketAddr, TcpStream},
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::{api::Api, harness::Content};
+
+/// Bytes that are made or compared at once.
+const PIECE: u64 = 256 << 10;
+
+/// For the next byte. A cache that takes no ranges has the whole image come first.
+const SILENCE: Duration = Duration::from_secs(300);
+
+#[derive(Clone)]
+pub(super) struct Image {
+    pub(super) id: String,
+    pub(super) size: u64,
+    content: Content,
+}
+
+impl Image {
+    /// A new record, for data that no other has.
+    pub(super) fn create(api: Api, size: u64) -> Result<Self> {
+        Ok(Self {
+            id: api.create("object")?,
+            size,
+            content: Content(uuid::Uuid::new_v4().as_u64_pair().0),
+        })
+    }
+
+    pub(super) fn path(&self) -> String {
+        format!("/v2/images/{}/file", self.id)
+    }
+
+    /// Fails unless these are its bytes from `offset` on.
+    pub(super) fn check(&self, offset: u64, bytes: &[u8]) -> Result<()> {
+        let wrong = self.content.wrong(offset, bytes);
+        ensure!(wrong == 0, "{wrong} WRONG BYTES from {offset} on");
+        Ok(())
+    }
+
+    /// Writes it to a file, and that to the disk, so that this falls into no measurement.
+    pub(super) fn save(&self, path: &Path) -> Result<()> {
+        let mut file = File::create(path)?;
+        self.write(&mut file)?;
+        Ok(file.sync_all()?)
+    }
+
+    fn write(&self, to: &mut impl Write) -> Result<()> {
+        self.pieces(|offset, piece| {
+            self.content.fill(offset, piece);
+            Ok(to.write_all(piece)?)
+        })
+    }
+
+    fn pieces(&self, mut each: impl FnMut(u64, &mut [u8]) -> Result<()>) -> Result<()> {
+        let mut room = vec![0; PIECE as usize];
+        let mut offsets = (0..self.size).step_by(room.len());
+        offsets.try_for_each(|at| each(at, &mut room[..PIECE.min(self.size - at) as usize]))
+    }
+}
+
+pub(super) struct Client {
+    stream: BufReader<TcpStream>,
+    /// The lines that each head has.
+    lines: String,
+}
+
+impl Client {
+    /// Of a server on the same machine.
+    pub(super) fn of(api: Api) -> Result<Self> {
+        Self::at(api.address(), api.headers)
+    }
+
+    pub(super) fn at(address: SocketAddr, headers: &str) -> Result<Self> {
+        let stream = TcpStream::connect(address)?;
+        stream.set_nodelay(true)?;
+        stream.set_read_timeout(Some(SILENCE))?;
+        stream.set_write_timeout(Some(SILENCE))?;
+        Ok(Self {
+            stream: BufReader::new(stream),
+            lines: format!("Host: {address}\r\n{headers}"),
+        })
+    }
+
+    /// The seconds until all of it has come.
+    pub(super) fn download(mut self, image: &Image) -> Result<f64> {
+        let begun = Instant::now();
+        self.ask("GET", image, "")?;
+        self.answer("200", image.size)?;
+        image.pieces(|offset, piece| {
+            let read = self.stream.read_exact(piece);
+            read.with_context(|| format!("the download broke after {offset} bytes"))?;
+            image.check(offset, piece)
+        })?;
+        Ok(begun.elapsed().as_secs_f64())
+    }
+
+    /// The seconds until all of it was taken.
+    pub(super) fn upload(mut self, image: &Image) -> Result<f64> {
+        let (begun, size) = (Instant::now(), image.size);
+        let lines = format!("Content-Type: application/octet-stream\r\nContent-Length: {size}\r\n");
+        self.ask("PUT", image, &lines)?;
+        image.write(self.stream.get_mut())?;
+        self.answer("204", 0)?;
+        Ok(begun.elapsed().as_secs_f64())
+    }
+
+    /// Reads a range, which is the caller's to check. The head of the answer, in lower case.
+    pub(super) fn range(&mut self, image: &Image, offset: u64, into: &mut [u8]) -> Result<String> {
+        let length = into.len() as u64;
+        let range = format!("Range: bytes={offset}-{}\r\n", offset + length - 1);
+        self.ask("GET", image, &range)?;
+        let head = self.answer("206", length)?;
+        self.stream.read_exact(into)?;
+        Ok(head)
+    }
+
+    fn ask(&mut self, method: &str, image: &Image, more: &str) -> Result<()> {
+        let head = format!(
+            "{method} {} HTTP/1.1\r\n{}{more}\r\n",
+            image.path(),
+            self.lines
+        );
+        Ok(self.stream.get_mut().write_all(head.as_bytes())?)
+    }
+
+    fn answer(&mut self, status: &str, length: u64) -> Result<String> {
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            let read = self.stream.read_line(&mut head)?;
+            ensure!(read > 0, "the connection ended without an answer");
+        }
+        head.make_ascii_lowercase();
+        let is_as_long = length == 0 || head.contains(&format!("\ncontent-length: {length}\r"));
+        ensure!(
+            head.split(' ').nth(1) == Some(status) && is_as_long,
+            "{status} with {length} bytes was due, and this came: {head}"
+        );
+        Ok(head)
+    }
+}

@@ -1,0 +1,183 @@
+//! `nbd`: random reads of 4 KiB from an edge that holds the image, and from qemu-nbd over a file in the page cache. Both
+//! give structured replies over TCP, as QEMU asks for them, and share one CPU with the client, which compares each byte.
+
+use std::{
+    io::{BufReader, Read, Write},
+    net::TcpStream,
+    process::Command,
+    thread::scope,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Result, bail, ensure};
+use glimpse_replication::random::Random;
+
+use super::{
+    MIB, NEAR, PATIENCE, by_turns,
+    client::Image,
+    joined,
+    network::Host,
+    nodes::{Node, OPEN},
+    on_cpu,
+};
+use crate::{
+    Options,
+    process::{self, Process},
+    row::{Bar, Row},
+};
+
+const BLOCK: usize = 4 << 10;
+
+/// Connections, and the reads that each has under way.
+const LOADS: [(usize, usize); 4] = [(1, 1), (4, 1), (1, 16), (4, 16)];
+
+// Of the protocol.
+const FIXED_NEWSTYLE_NO_ZEROES: u32 = 3;
+const OPT_GO: u32 = 7;
+const OPT_STRUCTURED_REPLY: u32 = 8;
+const REP_ACK: u32 = 1;
+const REP_INFO: u32 = 3;
+const REQUEST_MAGIC: u32 = 0x2560_9513;
+const STRUCTURED_REPLY_MAGIC: u32 = 0x668e_33ef;
+const FLAG_DONE: u16 = 1;
+const TYPE_NONE: u16 = 0;
+const TYPE_OFFSET_DATA: u16 = 1;
+
+pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
+    process::install("qemu-nbd", &["qemu-utils"])?;
+    let upstream = Node::upstream(options, Host::HERE, OPEN)?;
+    let image = upstream.image(if options.quick { 64 * MIB } else { 1024 * MIB })?;
+    let file = options.dir.join("edge-nbd.raw");
+    image.save(&file)?;
+    let ports @ [ours, theirs] = process::free_ports()?;
+    let time = Duration::from_secs_f64(options.seconds() / 3.0);
+    let rows = on_cpu(NEAR, || {
+        let export = format!(
+            "[[edge.nbd]]\nlisten = \"127.0.0.1:{ours}\"\nimage = {:?}\n",
+            image.id
+        );
+        let edge = Node::edge(options, "nbd", Host::HERE, upstream.address(), &export)?;
+        let mut command = Command::new("qemu-nbd");
+        command.args(["--read-only", "--persistent", "--shared=0", "--format=raw"]);
+        command.args(["--bind=127.0.0.1", "--port", &theirs.to_string()]);
+        command.args(["--export-name", &image.id]).arg(&file);
+        let mut qemu = Process::start(command, &options.dir.join("qemu-nbd.log"))?;
+        qemu.wait_port(theirs, PATIENCE)?;
+        // The first fills the cache, the second reads it back from the disk.
+        for _ in 0..2 {
+            edge.client()?.download(&image)?;
+        }
+        let row = |(connections, depth)| {
+            let load = |port: &u16| load(*port, &image, connections, depth, time);
+            let [ours, theirs] = by_turns(options, &ports, load)?;
+            let what =
+                format!("4 KiB reads, connections x depth {connections} x {depth}, qemu-nbd");
+            Ok(Row::new(
+                "nbd",
+                what,
+                "1/s",
+                &ours,
+                &theirs,
+                Bar::AtLeast(0.9),
+            ))
+        };
+        LOADS.into_iter().map(row).collect()
+    });
+    std::fs::remove_file(file)?;
+    rows
+}
+
+/// Reads a second.
+fn load(port: u16, image: &Image, connections: usize, depth: usize, time: Duration) -> Result<f64> {
+    let clients = (0..connections).map(|_| Client::open(port, &image.id));
+    let (clients, begun) = (clients.collect::<Result<Vec<_>>>()?, Instant::now());
+    let reads: Result<u64> = scope(|threads| {
+        let read = |client: Client| threads.spawn(move || client.read(image, depth, begun + time));
+        let all = Vec::from_iter(clients.into_iter().map(read));
+        all.into_iter().map(joined).sum()
+    });
+    Ok(reads? as f64 / begun.elapsed().as_secs_f64())
+}
+
+struct Client(BufReader<TcpStream>);
+
+impl Client {
+    fn open(port: u16, export: &str) -> Result<Self> {
+        let stream = TcpStream::connect(("127.0.0.1", port))?;
+        stream.set_nodelay(true)?;
+        stream.set_read_timeout(Some(PATIENCE))?;
+        let mut client = Self(BufReader::with_capacity(128 << 10, stream));
+        let greeting: [u8; 18] = client.take()?;
+        ensure!(
+            greeting.starts_with(b"NBDMAGICIHAVEOPT"),
+            "no server of NBD"
+        );
+        client.send(&[&FIXED_NEWSTYLE_NO_ZEROES.to_be_bytes()])?;
+        client.option(OPT_STRUCTURED_REPLY, &[])?;
+        let length = (export.len() as u32).to_be_bytes();
+        client.option(OPT_GO, &[&length, export.as_bytes(), &[0, 0]].concat())?;
+        Ok(client)
+    }
+
+    fn option(&mut self, option: u32, data: &[u8]) -> Result<()> {
+        let length = (data.len() as u32).to_be_bytes();
+        self.send(&[b"IHAVEOPT", &option.to_be_bytes(), &length, data])?;
+        loop {
+            self.take::<12>()?;
+            let reply = u32::from_be_bytes(self.take()?);
+            let length = u32::from_be_bytes(self.take()?);
+            let mut told = Vec::new();
+            (&mut self.0).take(length.into()).read_to_end(&mut told)?;
+            match reply {
+                REP_ACK => return Ok(()),
+                REP_INFO => {}
+                _ => bail!("option {option}: {}", String::from_utf8_lossy(&told)),
+            }
+        }
+    }
+
+    /// How many reads were answered. The cookie of each is its offset.
+    fn read(mut self, image: &Image, depth: usize, end: Instant) -> Result<u64> {
+        let mut numbers = Random::new(uuid::Uuid::new_v4().as_u64_pair().0);
+        let (mut under_way, mut answered, mut bytes) = (0, 0, 0);
+        loop {
+            while under_way < depth && Instant::now() < end {
+                let at = (numbers.below(image.size / BLOCK as u64) * BLOCK as u64).to_be_bytes();
+                let length = (BLOCK as u32).to_be_bytes();
+                self.send(&[&REQUEST_MAGIC.to_be_bytes(), &[0; 4], &at, &at, &length])?;
+                under_way += 1;
+            }
+            if under_way == 0 {
+                ensure!(bytes == answered * BLOCK, "reads were answered in part");
+                return Ok(answered as u64);
+            }
+            let magic = u32::from_be_bytes(self.take()?);
+            ensure!(magic == STRUCTURED_REPLY_MAGIC, "no structured reply");
+            let (flags, kind) = (self.take()?, u16::from_be_bytes(self.take()?));
+            let cookie = u64::from_be_bytes(self.take()?);
+            match (kind, u32::from_be_bytes(self.take()?) as usize) {
+                (TYPE_NONE, 0) => {}
+                (TYPE_OFFSET_DATA, length) if length == 8 + BLOCK => {
+                    ensure!(u64::from_be_bytes(self.take()?) == cookie, "another offset");
+                    image.check(cookie, &self.take::<BLOCK>()?)?;
+                    bytes += BLOCK;
+                }
+                (_, length) => bail!("a reply of type {kind} with {length} bytes"),
+            }
+            if u16::from_be_bytes(flags) & FLAG_DONE != 0 {
+                under_way -= 1;
+                answered += 1;
+            }
+        }
+    }
+
+    fn send(&mut self, parts: &[&[u8]]) -> Result<()> {
+        Ok(self.0.get_mut().write_all(&parts.concat())?)
+    }
+
+    fn take<const N: usize>(&mut self) -> Result<[u8; N]> {
+        let mut bytes = [0; N];
+        self.0.read_exact(&mut bytes)?;
+        Ok(bytes)
+    }
+}

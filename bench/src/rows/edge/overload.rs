@@ -1,0 +1,172 @@
+//! `overload`: downloads of a warm range come three times as fast as they can be served, whatever became of those
+//! before. Each has a connection of its own and gives up after a while; only what is complete by then counts.
+//!
+//! The ranges are long, so that one thread can ask for more than a server gives. It has one CPU and the server the other.
+
+use std::{
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Result, ensure};
+use rustix::{
+    net::{RecvFlags, recv},
+    process::{Resource, getrlimit, setrlimit},
+};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt, Interest},
+    net::TcpStream,
+    task::JoinSet,
+    time::{sleep_until, timeout_at},
+};
+
+use super::{
+    FAR, MIB, NEAR,
+    client::Image,
+    each,
+    network::Host,
+    nodes::{Node, OPEN},
+    on_cpu,
+};
+use crate::{
+    Options, process,
+    row::{Bar, Row, median},
+};
+
+const SIZE: u64 = 128 * MIB;
+const RANGE: u64 = 8 * MIB;
+const TIMES: f64 = 3.0;
+
+/// Where the kernel sends from files, those who take the bytes have more to do than the edge, and theirs is the peak.
+const COPYING: &str = "[cache]\nsendfile = false\n";
+
+/// Clients that find the peak, each of which asks again once it has its answer.
+const CLIENTS: u64 = 8;
+
+/// A client waits so long. A flood goes on for as long before it is measured, so that all queues are full.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// Downloads a second, and the part of its CPU that the server has taken.
+struct Round {
+    peak: f64,
+    offered: f64,
+    good: f64,
+    refused: f64,
+    busy: f64,
+}
+
+pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
+    let mut files = getrlimit(Resource::Nofile);
+    files.current = files.maximum;
+    setrlimit(Resource::Nofile, files)?;
+    let upstream = Node::upstream(options, Host::HERE, OPEN)?;
+    let (image, origin) = (upstream.image(SIZE)?, upstream.address());
+    let start = || Node::edge(options, "overload", Host::HERE, origin, COPYING);
+    let (edge, time) = (
+        on_cpu(NEAR, start)?,
+        Duration::from_secs_f64(options.seconds()),
+    );
+    let mut all = Vec::new();
+    edge.client()?.download(&image)?;
+    for _ in 0..options.rounds {
+        all.push(on_cpu(FAR, || {
+            round(edge.pid(), edge.api.address(), &image, time)
+        })?);
+        edge.client()?.download(&image)?;
+    }
+    let middle = |figure: fn(&Round) -> f64| median(&each(&all, figure)).unwrap_or_default();
+    let times = middle(|round| round.offered / round.peak);
+    ensure!(times > 0.95 * TIMES, "only {times:.1} x the peak was asked");
+    let what = format!(
+        "goodput at {times:.1} x the peak ({:.0}/s refused, {:.0} % CPU), peak",
+        middle(|round| round.refused),
+        middle(|round| 100.0 * round.busy)
+    );
+    let (good, peak) = (
+        each(&all, |round| round.good),
+        each(&all, |round| round.peak),
+    );
+    let bar = Bar::AtLeast(0.9);
+    Ok(vec![Row::new("overload", what, "1/s", &good, &peak, bar)])
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn round(server: u32, address: SocketAddr, image: &Image, time: Duration) -> Result<Round> {
+    let request = |number: u64| {
+        let first = number * RANGE % SIZE;
+        let (path, last) = (image.path(), first + RANGE - 1);
+        format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nRange: bytes={first}-{last}\r\n\r\n")
+    };
+    let (mut clients, end) = (JoinSet::new(), Instant::now() + time);
+    for request in (0..CLIENTS).map(request) {
+        clients.spawn(async move {
+            let mut served = 0;
+            while download(address, &request).await.unwrap_or(false) && Instant::now() < end {
+                served += 1;
+            }
+            ensure!(Instant::now() >= end, "a download failed without overload");
+            Ok(served)
+        });
+    }
+    let served: Result<u32> = clients.join_all().await.into_iter().sum();
+    let peak = f64::from(served?) / time.as_secs_f64();
+
+    let (mut flood, begun, cpu) = (JoinSet::new(), Instant::now(), process::cpu_seconds(server));
+    let measured = begun + PATIENCE..begun + PATIENCE + time;
+    for number in 0.. {
+        let due = begun + Duration::from_secs_f64(number as f64 / (TIMES * peak));
+        if due >= measured.end || Instant::now() >= measured.end {
+            break;
+        }
+        sleep_until(due.into()).await;
+        let request = request(number);
+        flood.spawn(async move {
+            let asked = Instant::now();
+            let end = timeout_at((due + PATIENCE).into(), download(address, &request)).await;
+            (asked, end.ok().and_then(Result::ok), Instant::now())
+        });
+    }
+    let busy = (process::cpu_seconds(server) - cpu) / begun.elapsed().as_secs_f64();
+    let all = flood.join_all().await;
+    let rate = |count: usize| count as f64 / time.as_secs_f64();
+    let ended = |how| {
+        let all = all.iter();
+        rate(
+            all.filter(|(_, end, at)| *end == Some(how) && measured.contains(at))
+                .count(),
+        )
+    };
+    Ok(Round {
+        peak,
+        offered: rate(all.iter().filter(|one| measured.contains(&one.0)).count()),
+        good: ended(true),
+        refused: ended(false),
+        busy,
+    })
+}
+
+/// Whether it was served. The kernel drops the body.
+async fn download(address: SocketAddr, request: &str) -> Result<bool> {
+    let mut stream = TcpStream::connect(address).await?;
+    stream.write_all(request.as_bytes()).await?;
+    let mut first = Vec::with_capacity(4 << 10);
+    let head = loop {
+        ensure!(stream.read_buf(&mut first).await? > 0, "no answer");
+        if let Some(end) = first.windows(4).position(|bytes| bytes == b"\r\n\r\n") {
+            break end + 4;
+        }
+    };
+    if !first.starts_with(b"HTTP/1.1 206") {
+        return Ok(false);
+    }
+    let mut left = RANGE as usize + head - first.len();
+    // Never written to, so that it takes no memory.
+    let mut nowhere = Vec::<u8>::with_capacity(MIB as usize);
+    while left > 0 {
+        let take = || Ok(recv(&stream, nowhere.spare_capacity_mut(), RecvFlags::TRUNC)?.1);
+        let taken = stream.async_io(Interest::READABLE, take).await?;
+        ensure!((1..=left).contains(&taken), "a body of another length");
+        left -= taken;
+    }
+    Ok(true)
+}

@@ -1,0 +1,209 @@
+//! `site-storm`, `site-narrow`, `site-cut`, `site-kill`: ten edges of one site, each on a machine of its own, download a
+//! cold image at once. Beside them, over a link of its own, goes one plain download: its bytes, counted in the same way,
+//! are what once is. No time has a bar here, so that these rows are a stage of the tests too.
+
+use std::{fs, io, path::Path, thread::scope};
+
+use anyhow::{Result, ensure};
+use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
+
+use super::{
+    LINK, MIB,
+    client::{Client, Image},
+    each, joined,
+    network::{Host, Network, Site},
+    nodes::{Node, OPEN},
+    until,
+};
+use crate::{
+    Options,
+    row::{Bar, Row},
+};
+
+const EDGES: usize = 10;
+const SITE_PORT: u16 = 9393;
+const SITE_NAME: &str = "edge.site";
+
+/// What the site meets.
+#[derive(Clone, Copy, PartialEq)]
+enum Trouble {
+    None,
+    /// The port of each machine is as slow as the link.
+    Narrow,
+    /// The link is cut at half of the image, until each edge has noticed.
+    Cut,
+    /// One edge is killed at half of the image.
+    Kill,
+}
+
+struct Transfer {
+    /// Bytes over the link.
+    bytes: u64,
+    /// Until the last one had its last byte.
+    seconds: f64,
+}
+
+pub(super) fn storm(options: &Options) -> Result<Vec<Row>> {
+    run(options, "site-storm", "all well", Trouble::None)
+}
+
+pub(super) fn narrow(options: &Options) -> Result<Vec<Row>> {
+    run(options, "site-narrow", "slow ports", Trouble::Narrow)
+}
+
+pub(super) fn cut(options: &Options) -> Result<Vec<Row>> {
+    run(options, "site-cut", "link cut", Trouble::Cut)
+}
+
+pub(super) fn kill(options: &Options) -> Result<Vec<Row>> {
+    run(options, "site-kill", "one killed", Trouble::Kill)
+}
+
+fn run(options: &Options, id: &'static str, how: &str, trouble: Trouble) -> Result<Vec<Row>> {
+    let size = match (options.quick, trouble) {
+        (true, _) => 32 * MIB,
+        (false, Trouble::None) => 1024 * MIB,
+        (false, _) => 256 * MIB,
+    };
+    // What is on its way when something fails comes again, whatever the size of the image.
+    let bar = match trouble {
+        Trouble::None | Trouble::Narrow => 1.02,
+        Trouble::Cut | Trouble::Kill => 1.0 + (32 * MIB) as f64 / size as f64,
+    };
+    let network = Network::new()?;
+    let upstream = Node::upstream(options, network.host()?, OPEN)?;
+    let image = upstream.image(size)?;
+    let (mut ours, mut plain) = (Vec::new(), Vec::new());
+    for _ in 0..options.rounds {
+        let (site, beside) = (network.site(LINK)?, network.site(LINK)?);
+        let edges = edges(options, &site, &upstream, trouble)?;
+        let host = beside.host(None)?;
+        scope(|threads| {
+            let client = host.enter(|| Client::at(upstream.address(), ""))?;
+            let download = threads.spawn(|| client.download(&image));
+            ours.push(together(&site, edges, &image, trouble)?);
+            let (seconds, bytes) = (joined(download)?, beside.received()?);
+            plain.push(Transfer { bytes, seconds });
+            anyhow::Ok(())
+        })?;
+    }
+    let row = |what: &str, unit, figure: fn(&Transfer) -> f64, bar| {
+        let what = format!(
+            "{EDGES} edges, {} MiB, {how}: {what}, one download",
+            size / MIB
+        );
+        Row::new(
+            id,
+            what,
+            unit,
+            &each(&ours, figure),
+            &each(&plain, figure),
+            bar,
+        )
+    };
+    let mebibytes = |transfer: &Transfer| transfer.bytes as f64 / MIB as f64;
+    Ok(vec![
+        row("link", "MiB", mebibytes, Bar::AtMost(bar)),
+        row("last byte", "s", |transfer| transfer.seconds, Bar::Shown),
+    ])
+}
+
+/// A client at each edge downloads the image.
+fn together(
+    site: &Site,
+    mut edges: Vec<Node>,
+    image: &Image,
+    trouble: Trouble,
+) -> Result<Transfer> {
+    let clients = edges.iter().map(Node::client);
+    let clients = clients.collect::<Result<Vec<_>>>()?;
+    let before = site.received()?;
+    scope(|threads| {
+        let download = |client: Client| threads.spawn(|| client.download(image));
+        let mut downloads = Vec::from_iter(clients.into_iter().map(download));
+        if matches!(trouble, Trouble::Cut | Trouble::Kill) {
+            until("half of the image", || {
+                let is_over = downloads.iter().all(|download| download.is_finished());
+                Ok(is_over || site.received()? - before >= image.size / 2)
+            })?;
+        }
+        if trouble == Trouble::Cut {
+            site.cut()?;
+            ensure!(
+                site.received()? - before < image.size,
+                "the cut came too late"
+            );
+            for edge in &edges {
+                until("an edge to notice the cut", || edge.is_cut_off())?;
+            }
+            site.mend()?;
+        }
+        if trouble == Trouble::Kill {
+            edges.pop();
+            let ended = downloads.pop().map(joined).transpose();
+            ensure!(
+                ended.as_ref().is_err_and(|error| error.is::<io::Error>()),
+                "the download from a killed edge did not just break: {ended:?}"
+            );
+        }
+        let all = downloads.into_iter().map(joined);
+        let seconds = all.collect::<Result<Vec<_>>>()?;
+        Ok(Transfer {
+            bytes: site.received()? - before,
+            seconds: seconds.into_iter().fold(0.0, f64::max),
+        })
+    })
+}
+
+/// New ones, once each has found the others.
+fn edges(options: &Options, site: &Site, upstream: &Node, trouble: Trouble) -> Result<Vec<Node>> {
+    let port = (trouble == Trouble::Narrow).then_some(LINK);
+    let hosts = (0..EDGES).map(|_| site.host(port));
+    let hosts = hosts.collect::<Result<Vec<_>>>()?;
+    let listen = |host: &Host| format!("{}:{SITE_PORT}", host.address);
+    let (peers, tls) = (Vec::from_iter(hosts.iter().map(listen)), tls(&options.dir)?);
+    let health = match options.quick && trouble == Trouble::Cut {
+        true => "health_interval = \"500ms\"\nhealth_timeout = \"2s\"\n",
+        false => "",
+    };
+    let start = |(number, host): (usize, Host)| {
+        // All ten have the memory of one machine.
+        let settings = format!(
+            "{health}[edge.site]\nlisten = {:?}\npeers = {peers:?}\n{tls}[cache]\nmemory = \"128MiB\"\n",
+            listen(&host)
+        );
+        let name = format!("site-{number}");
+        Node::edge(options, &name, host, upstream.address(), &settings)
+    };
+    let edges = hosts.into_iter().enumerate().map(start);
+    let edges = edges.collect::<Result<Vec<_>>>()?;
+    for edge in &edges {
+        until("an edge to find the others", || {
+            let status = edge.admin("GET", "/status")?;
+            let peers = status["edge"]["site"]["peers"].as_array();
+            let is_up = |peer: &serde_json::Value| peer["up"] == true;
+            Ok(peers.is_some_and(|all| all.len() >= EDGES - 1 && all.iter().all(is_up)))
+        })?;
+    }
+    Ok(edges)
+}
+
+/// Makes an authority, and one certificate for all. The settings that name them.
+fn tls(dir: &Path) -> Result<String> {
+    let (mut authority, signer) = (CertificateParams::new(Vec::new())?, KeyPair::generate()?);
+    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let (ca, key) = (authority.self_signed(&signer)?, KeyPair::generate()?);
+    let cert = CertificateParams::new([SITE_NAME.to_owned()])?;
+    let cert = cert.signed_by(&key, &Issuer::new(authority, signer))?;
+    let mut settings = "[edge.site.tls]\n".to_owned();
+    for (kind, text) in [
+        ("cert", cert.pem()),
+        ("key", key.serialize_pem()),
+        ("ca", ca.pem()),
+    ] {
+        let file = dir.join(format!("edge-site-{kind}.pem"));
+        fs::write(&file, text)?;
+        settings += &format!("{kind} = {file:?}\n");
+    }
+    Ok(settings)
+}

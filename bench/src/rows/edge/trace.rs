@@ -1,0 +1,104 @@
+//! A made-up boot: 100 MB in 180 chunks of a 2 GiB image, in reads of 4 to 256 KiB, one after the other without a pause.
+//!
+//! The kernel and its first file system are read in a row. The other reads come in no order from a few dozen places of
+//! 1 to 7 MiB. No byte is read twice: a guest has a page cache. A smaller image has less of everything.
+
+use std::{collections::BTreeSet, time::Instant};
+
+use anyhow::Result;
+use glimpse_replication::random::Random;
+
+use super::{MIB, client::Image};
+
+pub(super) const FULL_SIZE: u64 = 2048 * MIB;
+const BYTES: u64 = 100_000_000;
+const CHUNKS: u64 = 180;
+const KERNEL_CHUNKS: u64 = 40;
+const PAGE: u64 = 4 << 10;
+const LONGEST: u64 = 256 << 10;
+
+/// Offsets and lengths.
+pub(super) struct Trace(Vec<(u64, u64)>);
+
+impl Trace {
+    /// Always the same for one size.
+    pub(super) fn of(size: u64) -> Self {
+        let (mut numbers, part) = (Random::new(1), |full| full * size / FULL_SIZE);
+        let first = size / MIB / 16;
+        let kernel = first..first + part(KERNEL_CHUNKS);
+        let (mut others, most) = (BTreeSet::from([0]), part(CHUNKS) - part(KERNEL_CHUNKS));
+        while (others.len() as u64) < most {
+            let place = kernel.end + numbers.below(size / MIB - kernel.end - 7);
+            others.extend(place..place + (1 + numbers.below(7)).min(most - others.len() as u64));
+        }
+        let mut scattered = Vec::new();
+        for chunk in others {
+            let (mut at, end) = (chunk * MIB + PAGE, (chunk + 1) * MIB);
+            while at < end {
+                let length = (PAGE << numbers.below(7)).min(end - at);
+                scattered.push((numbers.next_u64(), at, length));
+                at += length;
+            }
+        }
+        scattered.sort_unstable();
+        let in_a_row = (kernel.start * MIB..kernel.end * MIB).step_by(LONGEST as usize);
+        let mut reads = vec![(0, PAGE)];
+        reads.extend(in_a_row.map(|at| (at, LONGEST)));
+        reads.extend(scattered.into_iter().map(|(_, at, length)| (at, length)));
+        let mut bytes = 0;
+        reads.retain(|(_, length)| {
+            bytes += length;
+            bytes - length < part(BYTES)
+        });
+        Self(reads)
+    }
+
+    pub(super) fn chunks(&self) -> usize {
+        BTreeSet::from_iter(self.0.iter().map(|(at, _)| at / MIB)).len()
+    }
+
+    fn bytes(&self) -> u64 {
+        self.0.iter().map(|(_, length)| length).sum()
+    }
+
+    /// The seconds that the reads take. Their bytes are compared afterwards.
+    pub(super) fn replay(
+        &self,
+        image: &Image,
+        mut read: impl FnMut(u64, &mut [u8]) -> Result<()>,
+    ) -> Result<f64> {
+        // Not zeros, so that its pages are there; and aligned, for reads past the page cache.
+        let mut memory = vec![1; (self.bytes() + PAGE) as usize];
+        let skipped = memory.as_ptr().align_offset(PAGE as usize);
+        let mut pass = |each: &mut dyn FnMut(u64, &mut [u8]) -> Result<()>| {
+            let mut from = skipped;
+            self.0.iter().try_for_each(|&(offset, length)| {
+                let room = &mut memory[from..from + length as usize];
+                from += room.len();
+                each(offset, room)
+            })
+        };
+        let begun = Instant::now();
+        pass(&mut read)?;
+        let seconds = begun.elapsed().as_secs_f64();
+        pass(&mut |offset, bytes| image.check(offset, bytes))?;
+        Ok(seconds)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_boot_is_what_its_rows_say() {
+        let trace = Trace::of(FULL_SIZE);
+        assert_eq!(trace.chunks() as u64, CHUNKS);
+        assert!((BYTES..BYTES + LONGEST).contains(&trace.bytes()));
+        let mut reads = trace.0;
+        assert!(reads.iter().all(|read| (PAGE..=LONGEST).contains(&read.1)));
+        reads.sort_unstable();
+        reads.push((FULL_SIZE, 0));
+        assert!(reads.windows(2).all(|two| two[0].0 + two[0].1 <= two[1].0));
+    }
+}

@@ -1,0 +1,57 @@
+//! `upload`: through an edge and straight to the upstream, at the same time, each over a link of its own.
+
+use std::thread::scope;
+
+use anyhow::Result;
+
+use super::{
+    MIB,
+    client::{Client, Image},
+    joined,
+    network::Network,
+    nodes::{Node, OPEN},
+};
+use crate::{
+    Options,
+    row::{Bar, Row},
+};
+
+/// Megabits a second.
+const LINK: u32 = 400;
+
+pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
+    let size = if options.quick { 64 * MIB } else { 1024 * MIB };
+    let network = Network::new()?;
+    let upstream = Node::upstream(options, network.host()?, OPEN)?;
+    let (site, beside) = (network.site(LINK)?, network.site(LINK)?.host(None)?);
+    let edge = Node::edge(options, "upload", site.host(None)?, upstream.address(), "")?;
+    let mut rates = [Vec::new(), Vec::new()];
+    for _ in 0..options.rounds {
+        let create = || upstream.host.enter(|| Image::create(upstream.api, size));
+        let images = [create()?, create()?];
+        let (through, direct) = (
+            edge.client()?,
+            beside.enter(|| Client::at(upstream.address(), ""))?,
+        );
+        let seconds = scope(|threads| {
+            let direct = threads.spawn(|| direct.upload(&images[1]));
+            anyhow::Ok([through.upload(&images[0])?, joined(direct)?])
+        })?;
+        for (rates, seconds) in rates.iter_mut().zip(seconds) {
+            rates.push(size as f64 * 8e-6 / seconds);
+        }
+        let before = site.received()?;
+        edge.client()?.download(&images[0])?;
+        let again = (site.received()? - before) / MIB;
+        println!("to read the upload at the edge, {again} MiB came over the link");
+        for image in &images {
+            upstream.client()?.download(image)?;
+            upstream.host.enter(|| upstream.api.delete(&image.id))?;
+        }
+    }
+    let what = format!("{} MiB over {LINK} Mbit/s, direct", size / MIB);
+    let ([ours, direct], bar) = (rates, Bar::AtLeast(0.9));
+    Ok(vec![Row::new(
+        "upload", what, "Mbit/s", &ours, &direct, bar,
+    )])
+}
