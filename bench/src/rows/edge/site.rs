@@ -117,6 +117,8 @@ fn together(
 ) -> Result<Transfer> {
     let clients = edges.iter().map(Node::client);
     let clients = clients.collect::<Result<Vec<_>>>()?;
+    // The machine of one that is killed stays.
+    let _hosts = Vec::from_iter(edges.iter().map(|edge| edge.host.clone()));
     let before = site.received()?;
     scope(|threads| {
         let download = |client: Client| threads.spawn(|| client.download(image));
