@@ -49,7 +49,8 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let image = upstream.image(if options.quick { 64 * MIB } else { 1024 * MIB })?;
     let file = options.dir.join("edge-nbd.raw");
     image.save(&file)?;
-    let ports @ [ours, theirs] = process::free_ports()?;
+    let [ours, threads] = process::free_ports()?;
+    let ports = [ours, threads, process::free_port()?];
     let time = Duration::from_secs_f64(options.seconds() / 3.0);
     let rows = on_cpu(NEAR, || {
         let export = format!(
@@ -57,31 +58,41 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
             image.id
         );
         let edge = Node::edge(options, "nbd", Host::HERE, upstream.address(), &export)?;
-        let mut command = Command::new("qemu-nbd");
-        command.args(["--read-only", "--persistent", "--shared=0", "--format=raw"]);
-        command.args(["--bind=127.0.0.1", "--port", &theirs.to_string()]);
-        command.args(["--export-name", &image.id]).arg(&file);
-        let mut qemu = Process::start(command, &options.dir.join("qemu-nbd.log"))?;
-        qemu.wait_port(theirs, PATIENCE)?;
+        let qemu = |port: u16, aio| {
+            let mut command = Command::new("qemu-nbd");
+            command.args(["--read-only", "--persistent", "--shared=0", "--format=raw"]);
+            command.args([
+                "--bind=127.0.0.1",
+                "--port",
+                &port.to_string(),
+                "--aio",
+                aio,
+            ]);
+            command.args(["--export-name", &image.id]).arg(&file);
+            let mut qemu =
+                Process::start(command, &options.dir.join(format!("qemu-nbd-{aio}.log")))?;
+            qemu.wait_port(port, PATIENCE)?;
+            anyhow::Ok(qemu)
+        };
+        let _peers = [qemu(ports[1], "threads")?, qemu(ports[2], "io_uring")?];
         // The first fills the cache, the second reads it back from the disk.
         for _ in 0..2 {
             edge.client()?.download(&image)?;
         }
-        let row = |(connections, depth)| {
+        let mut rows = Vec::new();
+        for (connections, depth) in LOADS {
             let load = |port: &u16| load(*port, &image, connections, depth, time);
-            let [ours, theirs] = by_turns(options, &ports, load)?;
-            let what =
-                format!("4 KiB reads, connections x depth {connections} x {depth}, qemu-nbd");
-            Ok(Row::new(
-                "nbd",
-                what,
-                "1/s",
-                &ours,
-                &theirs,
-                Bar::AtLeast(0.9),
-            ))
-        };
-        LOADS.into_iter().map(row).collect()
+            let [ours, threads, ring] = by_turns(options, &ports, load)?;
+            for (peer, theirs, bar) in [
+                ("qemu-nbd", threads, Bar::AtLeast(0.9)),
+                ("with io_uring", ring, Bar::Shown),
+            ] {
+                let what =
+                    format!("4 KiB reads, connections x depth {connections} x {depth}, {peer}");
+                rows.push(Row::new("nbd", what, "1/s", &ours, &theirs, bar));
+            }
+        }
+        Ok(rows)
     });
     std::fs::remove_file(file)?;
     rows
