@@ -26,7 +26,7 @@ use super::{
     each,
     network::Host,
     nodes::{Node, OPEN},
-    on_cpu,
+    on_cpu, until,
 };
 use crate::{
     Options, process,
@@ -72,6 +72,9 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         all.push(on_cpu(FAR, || {
             round(edge.pid(), edge.api.address(), &image, time)
         })?);
+        until("the edge to recover", || {
+            Ok(edge.client()?.range(&image, 0, &mut [0; 1]).is_ok())
+        })?;
         edge.client()?.download(&image)?;
     }
     let middle = |figure: fn(&Round) -> f64| median(&each(&all, figure)).unwrap_or_default();
