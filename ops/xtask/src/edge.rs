@@ -21,7 +21,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
         .args(["--test-threads", "4"])
         .env("GLIMPSE_REFERENCE", &reference)
         .env("GLIMPSE_CLIENTS", tools::clients(workspace)?);
-    command::run_tests(&mut tests, 17, &["rights::", "clients::", "nginx::"])?;
+    command::run_tests(&mut tests, 19, &["rights::", "clients::", "nginx::"])?;
     if budget == Budget::Usual {
         return Ok(Outcome::Passed);
     }

@@ -10,7 +10,7 @@ use tokio::{process::Command, sync::Mutex};
 use crate::{
     SIZE,
     cloud::{Cloud, OWNER, keystone, token},
-    fresh_data, gets, variable,
+    fresh_data, gets, variable, warms,
 };
 
 /// The words of a client's command line, in which `ID` and `FILE` stand for these.
@@ -119,6 +119,21 @@ async fn the_glance_command_uploads_and_downloads_cold_warm_and_cut_off() {
 #[ignore = "needs the clients and their cloud: cargo xtask test --stage edge"]
 async fn openstacksdk_uploads_and_downloads_cold_warm_and_cut_off() {
     Cloud::each(Keystone::setup, async |cloud| SDK.works(cloud).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the clients and their cloud: cargo xtask test --stage edge"]
+async fn clients_that_first_come_during_a_cut_get_what_the_edge_holds() {
+    Cloud::each(Keystone::setup, async |cloud| {
+        publish(&cloud).await;
+        let (id, data) = cloud.image("private").await;
+        warms(&cloud.login(OWNER).await, &id, &data).await;
+        cloud.cut().await;
+        for program in [OPENSTACK, SDK, GLANCE] {
+            program.downloads(&cloud, &id, &data).await;
+        }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

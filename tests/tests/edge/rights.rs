@@ -74,6 +74,29 @@ async fn a_reader_sees_the_record_and_cannot_download_cold_or_warm() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
+async fn an_image_without_data_or_deactivated_is_answered_as_by_the_upstream() {
+    Cloud::each(plain, async |cloud| {
+        let owner = cloud.login(OWNER).await;
+        let empty = owner.created(json!({})).await;
+        owner.download(&empty).await.expect(204);
+        owner.upload(&empty, "").await.expect(204);
+        let directly = cloud.directly(&token(OWNER).await);
+        let status = directly.download(&empty).await.status;
+        assert_eq!(owner.download(&empty).await.expect(status).text(), "");
+
+        let (id, data) = cloud.image("private").await;
+        warms(&owner, &id, &data).await;
+        directly.act(&id, "deactivate").await.expect(204);
+        tokio::time::sleep(RIGHT_TTL).await;
+        is_refused(&owner, &id, 403).await;
+        directly.act(&id, "reactivate").await.expect(204);
+        gets(&owner, &id, &data).await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
 async fn a_revoked_token_stops_within_right_ttl_and_does_not_come_back_with_a_cut() {
     Cloud::each(plain, async |cloud| {
         let (id, data) = cloud.image("private").await;
