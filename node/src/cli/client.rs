@@ -59,23 +59,23 @@ impl Server {
         &self,
         work: impl AsyncFnOnce(Client) -> Result<ExitCode, Failure>,
     ) -> ExitCode {
-        let (cloud, login, endpoint) = match self.settings() {
-            Ok(settings) => settings,
-            Err(cause) => return fail(USAGE, &cause),
-        };
-        block_on(async {
-            let client = Client::new(&cloud, login, endpoint, Stalls::Cut).await?;
-            work(client).await
-        })
+        block_on(async { work(self.client_at(None).await?).await })
+    }
+
+    /// Logs in, to ask the API at this endpoint, or at the one that the options say.
+    pub(super) async fn client_at(&self, endpoint: Option<&str>) -> Result<Client, Failure> {
+        let settings = self.settings(endpoint.or(self.endpoint.as_deref()));
+        let (cloud, login, endpoint) = settings.map_err(Failure::Usage)?;
+        Ok(Client::new(&cloud, login, endpoint, Stalls::Cut).await?)
     }
 
     /// The cloud, how to log in there, and where the API is if the catalog is not to say it.
-    fn settings(&self) -> Result<(Cloud, Login, Option<String>), String> {
+    fn settings(&self, endpoint: Option<&str>) -> Result<(Cloud, Login, Option<String>), String> {
         let is_local = self.config.config.is_some();
         let mut cloud = cloud::find(
             self.os_cloud.as_deref(),
             self.os_region_name.as_deref(),
-            self.endpoint.is_some() || is_local,
+            endpoint.is_some() || is_local,
             &cloud::environment(),
         )?;
         if let Some(region) = &self.os_region_name {
@@ -91,8 +91,8 @@ impl Server {
             cloud.set("insecure", "true");
         }
         let login = Login::of(&cloud)?;
-        let endpoint = match (&self.endpoint, login.endpoint(&cloud), &login) {
-            (Some(endpoint), ..) => Some(endpoint.clone()),
+        let endpoint = match (endpoint, login.endpoint(&cloud), &login) {
+            (Some(endpoint), ..) => Some(endpoint.to_owned()),
             (None, ..) if is_local => Some(self.local()?),
             (None, None, Login::Ready(_)) => Some(self.local()?),
             (None, known, _) => known.map(str::to_owned),

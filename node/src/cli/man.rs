@@ -127,13 +127,20 @@ fn page(command: &Command, out: &mut impl io::Write) -> io::Result<()> {
         .manual("Glimpse")
         .render(out)?;
     let name = command.get_display_name().unwrap_or_default();
-    let asks_a_cloud = ["image", "task", "metadefs", "replicate"]
-        .iter()
-        .any(|part| name.starts_with(&format!("glimpse-{part}")));
+    let asks_a_cloud = [
+        "image",
+        "task",
+        "metadefs",
+        "replicate",
+        "edge-prefetch",
+        "edge-bootset-pin",
+    ]
+    .iter()
+    .any(|part| name.starts_with(&format!("glimpse-{part}")));
     let sections: &[Section] = match command.get_name() {
         _ if asks_a_cloud => &[EXIT_STATUS, CLOUD],
         _ if name.starts_with("glimpse-worker") => &[EXIT_STATUS, ENVIRONMENT, FILES],
-        "glimpse" | "serve" => &[EXIT_STATUS, ENVIRONMENT, FILES, SIGNALS],
+        "glimpse" | "serve" | "up" => &[EXIT_STATUS, ENVIRONMENT, FILES, SIGNALS],
         "check" | "doctor" | "status" | "reload" | "list" | "explain" | "store" | "stat" => {
             &[EXIT_STATUS, ENVIRONMENT, FILES]
         }

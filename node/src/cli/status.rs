@@ -19,7 +19,7 @@ use crate::config::{Config, ConfigError};
 pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Bytes of an answer at most.
-const ANSWER_BYTES: u64 = 1 << 20;
+const ANSWER_BYTES: u64 = 64 << 20;
 
 pub(super) fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCode {
     show(loaded, output, look)
@@ -105,7 +105,7 @@ pub(crate) fn exchange(
     let first = head.lines().next().unwrap_or_default();
     let status = first.split(' ').nth(1).and_then(|text| text.parse().ok());
     let status = status.ok_or_else(|| io::Error::other(format!("it answered {first:?}")))?;
-    let value = serde_json::from_str(body);
+    let value = serde_json::from_str(if body.is_empty() { "null" } else { body });
     Ok((status, value.map_err(io::Error::other)?))
 }
 

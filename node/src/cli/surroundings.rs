@@ -55,6 +55,7 @@ pub(super) fn warnings(config: &Config) -> Vec<Problem> {
     for (key, listen) in [
         ("api.listen", &config.api.listen),
         ("admin.listen", &config.admin.listen),
+        ("edge.site.listen", &config.edge.site.listen),
     ] {
         // One that is no address is a problem of the configuration.
         if let Ok(address) = listen.parse()

@@ -10,4 +10,4 @@ mod yaml;
 
 pub(crate) use api::{Client, NO_IMAGE_API, NoClient, escape, items_of, plain};
 pub(crate) use login::Login;
-pub(crate) use wire::{Answer, Stalls, header_text};
+pub(crate) use wire::{Answer, Stalls, failed, header_text, read_answer};

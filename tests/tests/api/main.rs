@@ -14,6 +14,7 @@ mod delete;
 mod doctor;
 mod download;
 mod edge;
+mod edge_command;
 mod elsewhere;
 mod etag;
 mod for_edges;

@@ -1,10 +1,10 @@
-//! `glimpse image` and `glimpse task` with logins of a real Keystone.
+//! `glimpse image`, `glimpse task` and `glimpse edge` with logins of a real Keystone.
 
 use std::fs;
 
 use glimpse_tests::{
-    Fault, Keystone, Line, Node, Output, PASSWORD, Page, TestCertificate, Web, eventually, glimpse,
-    random_bytes,
+    Fault, Keystone, Line, Node, Output, PASSWORD, Page, Setup, TestCertificate, Web, eventually,
+    free_port, glimpse, random_bytes,
 };
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -231,4 +231,33 @@ async fn a_node_with_a_certificate_of_its_own_is_trusted_by_cacert_only() {
         let output = list(words).await;
         assert_eq!(output.code, Some(0), "{words:?}: {}", output.stderr);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Keystone: cargo xtask test --stage keystone"]
+async fn an_edge_is_set_up_from_the_catalog_and_filled_by_a_login() {
+    let keystone = shared().await;
+    keystone.user("placer", "branch", &["member"]).await;
+    let node = keystone.setup().start().await;
+    publish(keystone, &node, "Centre").await;
+    let auth = json!({"auth_url": keystone.url(), "username": "placer", "password": PASSWORD, "project_name": "branch"});
+    let folder = folder(&json!({"centre": {"auth": auth, "region_name": "Centre"}}));
+    let [listen, admin] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
+    let mut words = vec!["edge", "up", "--os-cloud", "centre", "--no-start"];
+    words.extend(["--listen", &listen, "--admin-listen", &admin]);
+    let output = run(&folder, &words, &[]).await;
+    assert!(output.stderr.contains("is a Glimpse"), "{output:?}");
+    let written = fs::read_to_string(folder.path().join("glimpse-edge.toml")).unwrap();
+    let upstream = format!("http://{}", node.address());
+    assert!(written.contains(&upstream) && !written.contains(PASSWORD));
+
+    let edge = Setup::new().set("edge.upstream", upstream).start().await;
+    let token = keystone.token("placer", "branch").await;
+    let private = json!({"name": "disk", "visibility": "private"});
+    with_token(&node, &token).active(private, "data").await;
+    let url = format!("http://{}", edge.address());
+    let words = ["edge", "prefetch", "disk", "--edge", &url, "-o", "json"];
+    assert_eq!(run(&folder, &words, &[]).await.code, Some(1));
+    let report = told(&run(&folder, &words, &[("OS_CLOUD", "centre")]).await);
+    assert_eq!(report[0]["result"], "held");
 }

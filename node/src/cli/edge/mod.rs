@@ -1,7 +1,12 @@
 //! `glimpse edge`: sets an edge up, shows how it is, and has it fetch images before they are asked for.
 
+mod authority;
+mod boot_sets;
+mod choice;
 mod export;
+mod prefetch;
 pub(super) mod status;
+mod up;
 
 use std::process::ExitCode;
 
@@ -11,6 +16,13 @@ use super::{ConfigFile, OutputFormat};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum EdgeCommand {
+    /// Write the configuration of an edge, check its upstream and this machine, and serve
+    Up(Box<up::Up>),
+    /// Have edges fetch images now or later, once or as they come; exit code 1 if any failed
+    Prefetch(Box<prefetch::Prefetch>),
+    /// Show, learn and pin what the first minutes of images read
+    #[command(subcommand)]
+    Bootset(boot_sets::BootSetCommand),
     /// Ask a running edge, through its admin listener, how its link and its cache are; exit code 1 if it is not ready
     Status {
         #[command(flatten)]
@@ -24,6 +36,9 @@ pub(super) enum EdgeCommand {
 
 pub(super) fn run(command: &EdgeCommand) -> ExitCode {
     match command {
+        EdgeCommand::Up(up) => up::run(up),
+        EdgeCommand::Prefetch(prefetch) => prefetch.run(prefetch::Part::Whole),
+        EdgeCommand::Bootset(command) => boot_sets::run(command),
         EdgeCommand::Status { config, output } => status::run(config.load(), output.output),
         EdgeCommand::Export(export) => export.run(),
     }

@@ -1,0 +1,169 @@
+//! The authority of a site, in a directory, and the certificates that it issues to edges. Those made here do not end:
+//! an edge may be cut off for long, and its clock be wrong.
+
+use std::{
+    fs::{self, DirBuilder, Permissions},
+    io::{self, Write as _},
+    os::unix::fs::{DirBuilderExt as _, PermissionsExt as _},
+    path::Path,
+};
+
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+};
+use rustls::pki_types::{CertificateDer, pem::PemObject as _};
+use tempfile::NamedTempFile;
+use x509_cert::{
+    Certificate,
+    der::{Decode as _, Tag, Tagged as _},
+};
+
+use crate::{
+    cli::output::say,
+    cluster::{check_tls, doubt_tls},
+    config::ClusterTls,
+};
+
+const CERT: &str = "ca.pem";
+const KEY: &str = "ca.key";
+
+const SECRET: u32 = 0o600;
+pub(super) const PUBLIC: u32 = 0o644;
+
+/// Sees to it that `files` are those of an edge of the site whose authority is in `dir`. Good ones stay, and then the
+/// directory need not be there any more.
+pub(super) fn provide(dir: &Path, name: &str, files: &ClusterTls) -> Result<(), String> {
+    let (cert_file, key_file) = (dir.join(CERT), dir.join(KEY));
+    if check_tls(files).is_ok() && doubt_tls(files, name).is_none() {
+        return match !cert_file.exists() || read(&cert_file)? == read(&files.ca)? {
+            true => Ok(()),
+            false => Err(format!(
+                "{} is of another authority than {}; remove it to have a new one",
+                files.cert.display(),
+                cert_file.display()
+            )),
+        };
+    }
+    if !cert_file.exists() {
+        found(dir)?;
+    }
+    let authority = read(&cert_file)?;
+    let mut params = CertificateParams::default();
+    params.distinguished_name = subject(&authority).ok_or_else(|| {
+        of(
+            &cert_file,
+            "no certificate in PEM form whose subject can be taken",
+        )
+    })?;
+    let issuer = Issuer::new(params, read_key(&key_file)?);
+    let (cert, key) = issue(name, &issuer).map_err(|cause| of(&key_file, cause))?;
+    for (path, text, mode) in [
+        (&files.key, &key, SECRET),
+        (&files.cert, &cert, PUBLIC),
+        (&files.ca, &authority, PUBLIC),
+    ] {
+        let written = draft(path, text, mode)?.persist(path);
+        written.map_err(|cause| of(path, cause.error))?;
+    }
+    if let Some(doubt) = doubt_tls(files, name) {
+        return Err(of(
+            dir,
+            format!("{CERT} and {KEY} are no authority: {doubt}"),
+        ));
+    }
+    say(&format!("issued {}", files.cert.display()));
+    Ok(())
+}
+
+/// Makes an authority. No file is replaced: of edges that do this at once in one directory, all get the same.
+fn found(dir: &Path) -> Result<(), String> {
+    let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    made.map_err(|cause| of(dir, cause))?;
+    let key = KeyPair::generate().map_err(|cause| of(dir, cause))?;
+    write_new(&dir.join(KEY), &key.serialize_pem(), SECRET)?;
+    let mut params = CertificateParams::default();
+    params.distinguished_name = named("Glimpse site authority");
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    let cert = params.self_signed(&read_key(&dir.join(KEY))?);
+    let cert = cert.map_err(|cause| of(dir, cause))?;
+    write_new(&dir.join(CERT), &cert.pem(), PUBLIC)?;
+    say(&format!(
+        "made the site's authority in {}: its other edges need this directory once, and whoever has it can join",
+        dir.display()
+    ));
+    Ok(())
+}
+
+/// A certificate and its key, PEM.
+fn issue(name: &str, issuer: &Issuer<'_, KeyPair>) -> Result<(String, String), rcgen::Error> {
+    let mut params = CertificateParams::new([name.to_owned()])?;
+    params.distinguished_name = named(name);
+    params.extended_key_usages = vec![
+        ExtendedKeyUsagePurpose::ServerAuth,
+        ExtendedKeyUsagePurpose::ClientAuth,
+    ];
+    let key = KeyPair::generate()?;
+    Ok((params.signed_by(&key, issuer)?.pem(), key.serialize_pem()))
+}
+
+fn named(common_name: &str) -> DistinguishedName {
+    let mut name = DistinguishedName::new();
+    name.push(DnType::CommonName, common_name);
+    name
+}
+
+/// Issuers are compared byte by byte, so each text keeps its kind.
+fn subject(pem: &str) -> Option<DistinguishedName> {
+    let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+    let certificate = Certificate::from_der(&der).ok()?;
+    let mut name = DistinguishedName::new();
+    for part in certificate.tbs_certificate().subject().iter() {
+        let (tag, text) = (part.value.tag(), str::from_utf8(part.value.value()).ok()?);
+        let value = if tag == Tag::PrintableString {
+            DnValue::PrintableString(text.try_into().ok()?)
+        } else if tag == Tag::Ia5String {
+            DnValue::Ia5String(text.try_into().ok()?)
+        } else {
+            text.into()
+        };
+        let oid: Vec<u64> = part.oid.arcs().map(u64::from).collect();
+        name.push(DnType::from_oid(&oid), value);
+    }
+    Some(name)
+}
+
+fn read_key(path: &Path) -> Result<KeyPair, String> {
+    KeyPair::from_pem(&read(path)?).map_err(|_| of(path, "no private key (PKCS #8, PEM) in it"))
+}
+
+fn read(path: &Path) -> Result<String, String> {
+    fs::read_to_string(path).map_err(|cause| of(path, cause))
+}
+
+/// Unless it is there.
+fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), String> {
+    match draft(path, text, mode)?.persist_noclobber(path) {
+        Err(cause) if cause.error.kind() != io::ErrorKind::AlreadyExists => {
+            Err(of(path, cause.error))
+        }
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// A whole file beside where it is to be, under another name.
+pub(super) fn draft(path: &Path, text: &str, mode: u32) -> Result<NamedTempFile, String> {
+    let write = || {
+        let mut file = NamedTempFile::new_in(path.parent().unwrap_or(path))?;
+        file.write_all(text.as_bytes())?;
+        file.as_file()
+            .set_permissions(Permissions::from_mode(mode))?;
+        file.as_file().sync_all().map(|()| file)
+    };
+    write().map_err(|cause| of(path, cause))
+}
+
+pub(super) fn of(path: &Path, cause: impl std::fmt::Display) -> String {
+    format!("{}: {cause}", path.display())
+}

@@ -1,0 +1,283 @@
+//! `glimpse edge up`: writes the configuration of an edge, checks both of its ends, and serves.
+
+use std::{
+    io::ErrorKind,
+    net::SocketAddr,
+    path::{Path, PathBuf, absolute},
+    process::ExitCode,
+};
+
+use clap::Args;
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use super::{
+    authority::{self, PUBLIC, draft, of},
+    status::{items, text},
+};
+use crate::{
+    cli::{
+        USAGE,
+        client::{Client, block_on},
+        output::{Failure, fail, say},
+        serve, surroundings,
+    },
+    client::{
+        Login, NO_IMAGE_API, Stalls,
+        cloud::{self, Cloud},
+    },
+    config::{
+        ClusterTls, Config, EdgeSiteConfig, Problem,
+        values::{parse_size, show_size},
+    },
+};
+
+const HEADING: &str = "# Written by `glimpse edge up`. All keys are in glimpse.example.toml.\n\n";
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Up {
+    /// The Image API to stand before, with its path prefix if it has one
+    #[arg(
+        long,
+        value_name = "URL",
+        required_unless_present = "os_cloud",
+        conflicts_with = "os_cloud"
+    )]
+    upstream: Option<String>,
+    /// Take it from Keystone's catalog of this cloud of clouds.yaml; the edge keeps nothing of the login
+    #[arg(long, value_name = "NAME")]
+    os_cloud: Option<String>,
+    /// Region of the cloud
+    #[arg(long, value_name = "NAME", conflicts_with = "upstream")]
+    os_region_name: Option<String>,
+    /// Which endpoint of the catalog: public, internal or admin
+    #[arg(long, value_name = "NAME", conflicts_with = "upstream")]
+    os_interface: Option<String>,
+    /// Certificates to trust at the upstream, PEM [default: those of the cloud, or of the system]
+    #[arg(long, value_name = "FILE")]
+    cafile: Option<PathBuf>,
+    /// Where to serve the Image API
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:9292")]
+    listen: SocketAddr,
+    /// Where to serve status and metrics
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:9295")]
+    admin_listen: SocketAddr,
+    /// Where the cache lies
+    #[arg(long, value_name = "DIR", default_value = "glimpse-edge")]
+    data_dir: PathBuf,
+    /// How large it is, such as 100GiB
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    cache_size: Option<u64>,
+    /// Where the other edges of the site reach this one
+    #[arg(long, value_name = "ADDRESS", requires = "site_ca")]
+    site_listen: Option<SocketAddr>,
+    /// An edge of the site, or a DNS name for several; may be repeated, and may be this one
+    #[arg(long = "peer", value_name = "HOST:PORT", requires = "site_listen")]
+    peers: Vec<String>,
+    /// The site's authority (ca.pem, ca.key), made here if there is none. This edge's certificate is written beside
+    /// the configuration
+    #[arg(long, value_name = "DIR", requires = "site_listen")]
+    site_ca: Option<PathBuf>,
+    /// The configuration to write; one that says something else is never replaced
+    #[arg(short, long, value_name = "FILE", default_value = "glimpse-edge.toml")]
+    config: PathBuf,
+    /// Only write and check; `glimpse serve --config FILE` starts it
+    #[arg(long)]
+    no_start: bool,
+}
+
+pub(super) fn run(up: &Up) -> ExitCode {
+    let prepared = block_on(async { up.prepare().await.map(|()| ExitCode::SUCCESS) });
+    if prepared != ExitCode::SUCCESS || up.no_start {
+        return prepared;
+    }
+    match Config::load(Some(&up.config), std::env::vars_os()) {
+        Ok(config) => serve(config),
+        Err(error) => fail(USAGE, &error),
+    }
+}
+
+impl Up {
+    async fn prepare(&self) -> Result<(), Failure> {
+        let (upstream, ca_file) = self.upstream().await?;
+        let (file, site) = (whole(&self.config)?, self.site_files()?);
+        let settings = self.settings(upstream.base(), ca_file, &site)?;
+        let is_known = is_written(&file, &settings)?;
+        // An edge that was set up before must start while its link is cut, and may be running.
+        let judge = |cause: String| match is_known {
+            true => {
+                say(&format!("warning: {cause}"));
+                Ok(())
+            }
+            false => Err(cause),
+        };
+        match examine(&upstream).await {
+            Ok(kind) => say(&format!("{} is {kind}", upstream.base())),
+            Err(cause) => judge(format!("upstream {}: {cause}", upstream.base()))?,
+        }
+        if let Some(dir) = &self.site_ca {
+            authority::provide(&whole(dir)?, &EdgeSiteConfig::default().name, &site)?;
+        }
+        let written = draft(&file, &format!("{HEADING}{settings}"), PUBLIC)?;
+        let config = Config::load(Some(written.path()), std::env::vars_os());
+        let config = config.map_err(|error| Failure::Usage(error.to_string()))?;
+        let obstacles = obstacles(&config);
+        if !obstacles.is_empty() {
+            judge(obstacles.join("\n"))?;
+        }
+        if !is_known {
+            let kept = written.persist_noclobber(&file);
+            kept.map_err(|cause| of(&file, cause.error))?;
+            say(&format!("wrote {}", file.display()));
+        }
+        Ok(())
+    }
+
+    /// A client of it without an identity, and the certificates that it is trusted by.
+    async fn upstream(&self) -> Result<(Client, Option<String>), Failure> {
+        let (name, region) = (self.os_cloud.as_deref(), self.os_region_name.as_deref());
+        let mut cloud = match name {
+            Some(_) => {
+                cloud::find(name, region, false, &cloud::environment()).map_err(Failure::Usage)?
+            }
+            None => Cloud::default(),
+        };
+        let cafile = self.cafile.as_ref().map(|path| path.to_string_lossy());
+        for (key, value) in [
+            ("region_name", region),
+            ("interface", self.os_interface.as_deref()),
+            ("cacert", cafile.as_deref()),
+        ] {
+            if let Some(value) = value {
+                cloud.set(key, value);
+            }
+        }
+        let login = Login::of(&cloud).map_err(Failure::Usage)?;
+        let url = match self.upstream.as_deref().or_else(|| login.endpoint(&cloud)) {
+            Some(url) => url.to_owned(),
+            None => Client::new(&cloud, login, None, Stalls::Cut)
+                .await?
+                .base()
+                .to_owned(),
+        };
+        // Before it is shown anywhere.
+        if !(url.starts_with("http://") || url.starts_with("https://")) || url.contains('@') {
+            let cause =
+                "the upstream must be a URL such as https://images.example.org, without a user";
+            return Err(Failure::Usage(cause.to_owned()));
+        }
+        // It is checked as the edge will reach it: with nothing of the cloud but whom to trust.
+        let mut trust = Cloud::default();
+        let ca_file = cloud
+            .text(&["cacert"])
+            .map(|path| whole_text(Path::new(path)))
+            .transpose()?;
+        trust.set("cacert", ca_file.as_deref().unwrap_or_default());
+        let client = Client::new(&trust, Login::Ready(None), Some(url), Stalls::Cut).await?;
+        Ok((client, ca_file))
+    }
+
+    fn site_files(&self) -> Result<ClusterTls, String> {
+        let file = whole(&self.config)?;
+        let [cert, key, ca] = ["cert.pem", "key.pem", "ca.pem"].map(|end| file.with_extension(end));
+        Ok(ClusterTls { cert, key, ca })
+    }
+
+    fn settings(
+        &self,
+        upstream: &str,
+        ca_file: Option<String>,
+        tls: &ClusterTls,
+    ) -> Result<toml::Table, String> {
+        let mut settings = json!({
+            "node": {"data_dir": whole_text(&self.data_dir)?},
+            "api": {"listen": self.listen},
+            "admin": {"listen": self.admin_listen},
+            "edge": {"upstream": upstream},
+        });
+        if let Some(size) = self.cache_size {
+            settings["cache"] = json!({"size": show_size(size)});
+        }
+        if let Some(path) = ca_file {
+            settings["edge"]["ca_file"] = path.into();
+        }
+        if let Some(listen) = self.site_listen {
+            let [cert, key, ca] = [&tls.cert, &tls.key, &tls.ca].map(|path| whole_text(path));
+            let tls = json!({"cert": cert?, "key": key?, "ca": ca?});
+            settings["edge"]["site"] = json!({"listen": listen, "peers": self.peers, "tls": tls});
+        }
+        toml::Table::try_from(settings).map_err(|cause| cause.to_string())
+    }
+}
+
+/// Whether the file is there and says this; one that says something else is an error.
+fn is_written(file: &Path, settings: &toml::Table) -> Result<bool, Failure> {
+    match std::fs::read_to_string(file) {
+        Err(cause) if cause.kind() == ErrorKind::NotFound => Ok(false),
+        Err(cause) => Err(of(file, cause).into()),
+        Ok(text) if text.parse().is_ok_and(|had: toml::Table| had == *settings) => Ok(true),
+        Ok(_) => Err(Failure::Usage(of(
+            file,
+            "it says something else, and was left as it is; start that with `glimpse serve --config`, or remove it",
+        ))),
+    }
+}
+
+/// What kind of Image API it is.
+async fn examine(upstream: &Client) -> Result<&'static str, String> {
+    let get = async |path| upstream.call(Method::GET, path, |request| request).await;
+    let versions = get("/versions").await?;
+    let document: Value = serde_json::from_slice(&versions.body).unwrap_or_default();
+    if !items(&document["versions"]).any(is_of_images) {
+        let status = versions.status;
+        return Err(format!(
+            "{NO_IMAGE_API}: /versions is {status}, and offers no version 2"
+        ));
+    }
+    // Below a wrong prefix all paths have the list of versions for an answer.
+    let status = get("/v2/images?limit=1").await?.status;
+    if !matches!(status.as_u16(), 200 | 401 | 403) {
+        return Err(format!(
+            "{NO_IMAGE_API}: /v2/images is {status}; is the path right?"
+        ));
+    }
+    Ok(match offers_chunks(upstream).await {
+        true => "a Glimpse: each chunk is verified alone, and changes to images are told at once",
+        false => {
+            "an Image API without chunks: images are verified whole, and changes hold after edge.right_ttl"
+        }
+    })
+}
+
+/// Nova has a version 2 too, which it says more of.
+fn is_of_images(version: &Value) -> bool {
+    text(&version["id"]).starts_with("v2.") && version.get("min_version").is_none()
+}
+
+/// By the one route of ours that needs no token. Without a ticket its answer ends at once.
+async fn offers_chunks(upstream: &Client) -> bool {
+    let none = json!({"tickets": {}});
+    let answer = upstream.call(Method::POST, "/v2/glimpse/v1/events", |request| {
+        request.json(&none)
+    });
+    answer.await.is_ok_and(|answer| answer.status == 200)
+}
+
+/// What keeps it from starting on this machine.
+fn obstacles(config: &Config) -> Vec<String> {
+    let mut found = surroundings::warnings(config);
+    found.retain(|problem| problem.key == "node.data_dir" || problem.key.ends_with(".listen"));
+    found.iter().map(Problem::to_string).collect()
+}
+
+/// So that the configuration holds from any directory.
+fn whole(path: &Path) -> Result<PathBuf, String> {
+    let in_home = path.strip_prefix("~").ok().zip(std::env::home_dir());
+    let path = in_home.map_or_else(|| path.to_owned(), |(rest, home)| home.join(rest));
+    absolute(&path).map_err(|cause| of(&path, cause))
+}
+
+fn whole_text(path: &Path) -> Result<String, String> {
+    let text = whole(path)?.into_os_string().into_string();
+    text.map_err(|_| of(path, "a configuration can only name paths in UTF-8"))
+}

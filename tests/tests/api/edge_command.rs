@@ -1,0 +1,453 @@
+//! `glimpse edge`: up, status, prefetch and bootset.
+
+use std::{os::unix::fs::PermissionsExt as _, path::Path, process::Stdio};
+
+use glimpse_tests::{
+    Client, Node, Output, Setup, command, eventually, free_port, glimpse, random_bytes,
+};
+use rcgen::{BasicConstraints, CertificateParams, DnType, DnValue, IsCa, KeyPair};
+use serde_json::{Value, json};
+use tempfile::{TempDir, tempdir};
+use tokio::process::Child;
+
+const MIB: usize = 1 << 20;
+
+fn url(node: &Node) -> String {
+    format!("http://{}", node.address())
+}
+
+fn address() -> String {
+    format!("127.0.0.1:{}", free_port())
+}
+
+async fn edge_of(upstream: &Node) -> Node {
+    Setup::new()
+        .set("edge.upstream", url(upstream))
+        .start()
+        .await
+}
+
+#[track_caller]
+fn ends(output: Output, code: i32, told: &str) -> Output {
+    assert_eq!(output.code, Some(code), "{output:?}");
+    assert!(
+        output.stdout.contains(told) || output.stderr.contains(told),
+        "{told}: {output:?}"
+    );
+    output
+}
+
+#[track_caller]
+fn json_of(output: Output, code: i32) -> Value {
+    serde_json::from_str(&ends(output, code, "").stdout).unwrap()
+}
+
+async fn status(edge: &Node) -> Value {
+    json_of(edge.command(&["edge", "status", "-o", "json"]).await, 0)["edge"].take()
+}
+
+/// A machine on which an edge is set up by the command.
+struct Host {
+    folder: TempDir,
+    listen: String,
+    admin: String,
+}
+
+impl Host {
+    fn new() -> Self {
+        Self {
+            folder: tempdir().unwrap(),
+            listen: address(),
+            admin: address(),
+        }
+    }
+
+    fn words<'a>(&'a self, more: &[&'a str]) -> Vec<&'a str> {
+        let listen = ["--listen", &self.listen, "--admin-listen", &self.admin];
+        [&["edge", "up", "--cache-size", "64MiB"][..], &listen, more].concat()
+    }
+
+    async fn write(&self, more: &[&str]) -> Output {
+        let words = self.words(&[more, &["--no-start"]].concat());
+        glimpse(self.folder.path(), &words, &[]).await
+    }
+
+    async fn start(&self, more: &[&str]) -> (Child, Client) {
+        let mut up = command(self.folder.path(), &self.words(more), &[]);
+        let child = up
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap();
+        eventually("the edge is ready", async || self.status().await).await;
+        (child, Client::new(&format!("http://{}", self.listen)))
+    }
+
+    async fn status(&self) -> Option<Value> {
+        let words = ["edge", "status", "-c", "glimpse-edge.toml", "-o", "json"];
+        let output = glimpse(self.folder.path(), &words, &[]).await;
+        (output.code == Some(0)).then(|| json_of(output, 0)["edge"].take())
+    }
+
+    fn file(&self, name: &str) -> Option<String> {
+        std::fs::read_to_string(self.folder.path().join(name)).ok()
+    }
+}
+
+#[tokio::test]
+async fn up_writes_nothing_unless_both_ends_will_do_and_never_replaces_another_configuration() {
+    let plain = Setup::new().set("api.chunks", false);
+    let (mut upstream, plain) = tokio::join!(Node::start(), plain.start());
+    let (host, ours) = (Host::new(), url(&upstream));
+    for (more, code, told) in [
+        (
+            &["--upstream", "images.example.org"][..],
+            2,
+            "must be a URL",
+        ),
+        (
+            &["--upstream", &format!("http://{}", address())],
+            1,
+            "refused",
+        ),
+        (
+            &["--upstream", &format!("{ours}/wrong")],
+            1,
+            "as an Image API",
+        ),
+        (
+            &["--upstream", &ours, "--data-dir", "no/such"],
+            1,
+            "node.data_dir",
+        ),
+    ] {
+        ends(host.write(more).await, code, told);
+    }
+    let taken = std::net::TcpListener::bind(&host.listen).unwrap();
+    ends(host.write(&["--upstream", &ours]).await, 1, "api.listen");
+    drop(taken);
+    assert_eq!(host.folder.path().read_dir().unwrap().count(), 0);
+
+    ends(
+        host.write(&["--upstream", &format!("{ours}/v2/")]).await,
+        0,
+        "is a Glimpse",
+    );
+    let written = host.file("glimpse-edge.toml").unwrap();
+    ends(
+        host.write(&["--upstream", &url(&plain)]).await,
+        2,
+        "says something else",
+    );
+    let other = ["--upstream", &url(&plain), "--config", "other.toml"];
+    ends(host.write(&other).await, 0, "without chunks");
+    upstream.kill();
+    ends(
+        host.write(&["--upstream", &ours]).await,
+        0,
+        "warning: upstream",
+    );
+    assert_eq!(host.file("glimpse-edge.toml"), Some(written));
+}
+
+#[tokio::test]
+async fn up_takes_the_upstream_of_a_cloud_and_keeps_nothing_of_the_login() {
+    let (upstream, host) = (Node::start().await, Host::new());
+    let auth = json!({"endpoint": url(&upstream), "token": "a secret"});
+    let clouds = json!({"clouds": {"far": {"auth_type": "admin_token", "auth": auth}}});
+    std::fs::write(host.folder.path().join("clouds.yaml"), clouds.to_string()).unwrap();
+    ends(host.write(&["--os-cloud", "far"]).await, 0, "is a Glimpse");
+    let written = host.file("glimpse-edge.toml").unwrap();
+    assert!(written.contains(&url(&upstream)) && !written.contains("secret"));
+}
+
+#[tokio::test]
+async fn edges_that_came_up_with_one_authority_are_a_site() {
+    let (upstream, shared) = (Node::start().await, tempdir().unwrap());
+    let data = random_bytes(8 * MIB, 1);
+    let id = upstream.client().active(json!({}), data.clone()).await;
+    let (ours, authority) = (url(&upstream), shared.path().join("ca"));
+    let (hosts, peers) = ([Host::new(), Host::new()], [address(), address()]);
+    let words = |number: usize| {
+        let site = [
+            "--site-listen",
+            &peers[number],
+            "--site-ca",
+            authority.to_str().unwrap(),
+        ];
+        [
+            &[
+                "--upstream",
+                &ours,
+                "--peer",
+                &peers[0],
+                "--peer",
+                &peers[1],
+            ][..],
+            &site,
+        ]
+        .concat()
+    };
+    let (first, second) = (words(0), words(1));
+    let edges = tokio::join!(hosts[0].start(&first), hosts[1].start(&second));
+    let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
+    assert_eq!(mode(&authority.join("ca.key")), 0o600);
+    assert_eq!(
+        mode(&hosts[0].folder.path().join("glimpse-edge.key.pem")),
+        0o600
+    );
+    for host in &hosts {
+        eventually("its peers are up", async || {
+            let peers = host.status().await?["site"]["peers"].take();
+            let peers = peers.as_array()?;
+            (!peers.is_empty() && peers.iter().all(|peer| peer["up"] == true)).then_some(())
+        })
+        .await;
+    }
+    for (_, client) in [&edges.0, &edges.1] {
+        assert!(client.download(&id).await.expect(200).body == data);
+    }
+    assert_ne!(
+        hosts[1].status().await.unwrap()["site"]["received_bytes"],
+        0
+    );
+
+    // The authority may be taken away: no other is made in its place.
+    let cert = hosts[0].file("glimpse-edge.cert.pem");
+    std::fs::remove_dir_all(&authority).unwrap();
+    ends(hosts[0].write(&first).await, 0, "");
+    assert!(!authority.exists() && hosts[0].file("glimpse-edge.cert.pem") == cert);
+}
+
+#[tokio::test]
+async fn an_authority_made_elsewhere_is_taken_if_its_key_is_its_own() {
+    let (upstream, host) = (Node::start().await, Host::new());
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let country = DnValue::PrintableString("NO".try_into().unwrap());
+    params.distinguished_name.push(DnType::CountryName, country);
+    let [key, other] = [(); 2].map(|()| KeyPair::generate().unwrap());
+    let cert = params.self_signed(&key).unwrap().pem();
+    let put = |name: &str, text: &str| std::fs::write(host.folder.path().join(name), text).unwrap();
+    let (ours, listen) = (url(&upstream), address());
+    let words = [
+        "--upstream",
+        &ours,
+        "--site-listen",
+        &listen,
+        "--site-ca",
+        ".",
+    ];
+    put("ca.pem", &cert);
+    put("ca.key", &other.serialize_pem());
+    ends(host.write(&words).await, 1, "are no authority");
+    put("ca.key", &key.serialize_pem());
+    ends(host.write(&words).await, 0, "issued");
+    assert_eq!(host.file("glimpse-edge.ca.pem"), Some(cert));
+    put("ca.pem", &params.self_signed(&other).unwrap().pem());
+    ends(host.write(&words).await, 1, "another authority");
+}
+
+#[tokio::test]
+async fn status_tells_of_hits_and_of_a_cut_link() {
+    let mut upstream = Node::start().await;
+    let edge = edge_of(&upstream).await;
+    let id = upstream
+        .client()
+        .active(json!({}), random_bytes(MIB, 1))
+        .await;
+    assert_eq!(status(&edge).await["hit_ratio"], Value::Null);
+    for _ in 0..4 {
+        edge.client().download(&id).await.expect(200);
+    }
+    assert_eq!(status(&edge).await["hit_ratio"], 0.75);
+    ends(edge.command(&["status"]).await, 0, "75.0 % of bytes");
+    ends(upstream.command(&["edge", "status"]).await, 1, "is no edge");
+    ends(
+        upstream.command(&["edge", "bootset", "show"]).await,
+        1,
+        "is no edge",
+    );
+    upstream.kill();
+    eventually("it is offline", async || {
+        let table = edge.command(&["edge", "status"]).await.stdout;
+        (table.contains("is down") && table.contains("since 2")).then_some(())
+    })
+    .await;
+    ends(
+        edge.command(&["edge", "prefetch", "--all"]).await,
+        1,
+        "failed",
+    );
+}
+
+#[tokio::test]
+async fn prefetch_fills_each_edge_with_what_matches_and_reports_those_that_fail() {
+    let upstream = Node::start().await;
+    let (edges, client) = (
+        tokio::join!(edge_of(&upstream), edge_of(&upstream)),
+        upstream.client(),
+    );
+    let mut ids = Vec::new();
+    for record in [
+        json!({"name": "named"}),
+        json!({"os_distro": "x"}),
+        json!({"os_distro": "y"}),
+    ] {
+        ids.push(
+            client
+                .active(record, random_bytes(MIB + 1, ids.len() as u64))
+                .await,
+        );
+    }
+    client.created(json!({"os_distro": "x"})).await;
+    let urls = [
+        url(&edges.0),
+        format!("http://{}", address()),
+        url(&edges.1),
+        url(&upstream),
+    ];
+    let mut words = vec![
+        "edge",
+        "prefetch",
+        "named",
+        "--property",
+        "os_distro=x",
+        "-o",
+        "json",
+    ];
+    words.extend(["--rate", "100MiB", "--at", "2020-01-01T00:00Z"]);
+    words.extend(urls.iter().flat_map(|url| ["--edge", url]));
+    let report = json_of(glimpse(upstream.folder(), &words, &[]).await, 1);
+    let rows = report.as_array().unwrap();
+    let results: Vec<_> = rows
+        .iter()
+        .map(|row| row["result"].as_str().unwrap())
+        .collect();
+    assert_eq!(
+        results.join(" "),
+        "held held failed failed held held failed failed",
+        "{report}"
+    );
+    assert_eq!(
+        rows[4],
+        json!({"edge": urls[2], "image": ids[0], "name": "named", "result": "held", "bytes": MIB + 1})
+    );
+    assert!(rows[6]["cause"].as_str().unwrap().contains("--edge"));
+    for edge in [&edges.0, &edges.1] {
+        for (id, is_held) in ids.iter().zip([true, true, false]) {
+            let answer = edge.client().download(id).await.expect(200);
+            assert_eq!(
+                answer
+                    .header("cache-status")
+                    .unwrap()
+                    .ends_with("edge; hit"),
+                is_held
+            );
+        }
+    }
+    ends(
+        edges.0.command(&["edge", "prefetch", &ids[2]]).await,
+        0,
+        "held",
+    );
+    ends(edges.0.command(&["edge", "prefetch"]).await, 2, "required");
+}
+
+#[tokio::test]
+async fn a_new_image_that_matches_arrives_by_itself() {
+    let upstream = Node::start().await;
+    let (edge, client) = (edge_of(&upstream).await, upstream.client());
+    let (report, ours) = (edge.folder().join("report"), url(&edge));
+    let words = [
+        "edge",
+        "prefetch",
+        "--property",
+        "os_distro=x",
+        "--follow=50ms",
+        "--edge",
+        &ours,
+    ];
+    let mut following = command(edge.folder(), &words, &[]);
+    let _following = following
+        .stdout(std::fs::File::create(&report).unwrap())
+        .spawn()
+        .unwrap();
+    for seed in 0..2 {
+        let id = client
+            .active(json!({"os_distro": "x"}), random_bytes(MIB, seed))
+            .await;
+        eventually("it is reported", async || {
+            std::fs::read_to_string(&report)
+                .unwrap()
+                .contains(&id)
+                .then_some(())
+        })
+        .await;
+        let answer = edge.client().download(&id).await.expect(200);
+        assert!(
+            answer
+                .header("cache-status")
+                .unwrap()
+                .ends_with("edge; hit")
+        );
+    }
+    assert_eq!(
+        std::fs::read_to_string(&report)
+            .unwrap()
+            .matches("held")
+            .count(),
+        2
+    );
+}
+
+#[tokio::test]
+async fn a_boot_set_that_one_edge_has_learned_is_pinned_at_another() {
+    let upstream = Node::start().await;
+    let ((learner, cold), client) = (
+        tokio::join!(edge_of(&upstream), edge_of(&upstream)),
+        upstream.client(),
+    );
+    let id = client.active(json!({}), random_bytes(12 * MIB, 1)).await;
+    let never_booted = client.active(json!({}), "data").await;
+    for chunk in [9, 2, 5] {
+        let range = format!("bytes={0}-{0}", chunk * MIB);
+        learner.client().range(&id, &range).await.expect(206);
+    }
+    ends(learner.command(&["edge", "bootset", "learn"]).await, 0, &id);
+    ends(
+        learner.command(&["edge", "bootset", "show", &id]).await,
+        0,
+        "\n9 2 5\n",
+    );
+    ends(
+        learner
+            .command(&["edge", "bootset", "show", &never_booted])
+            .await,
+        1,
+        "no boot set",
+    );
+    eventually("the upstream has it", async || {
+        let set = client
+            .get(&format!("/v2/images/{id}/glimpse/v1/bootset"))
+            .await;
+        (set.json()["boots"] == json!([[9, 2, 5]])).then_some(())
+    })
+    .await;
+    let pinned = ends(
+        cold.command(&["edge", "bootset", "pin", "--all"]).await,
+        0,
+        "no boot set",
+    );
+    ends(pinned, 0, "3.00 MiB  held");
+    eventually("it is pinned", async || {
+        let sets = json_of(
+            cold.command(&["edge", "bootset", "show", "-o", "json"])
+                .await,
+            0,
+        );
+        (sets[0]["image"] == id && sets[0]["pinned"] == true).then_some(())
+    })
+    .await;
+    assert!(status(&cold).await["link"]["bytes"].as_u64().unwrap() < 4 * MIB as u64);
+}
