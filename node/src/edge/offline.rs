@@ -130,7 +130,7 @@ fn is_listed(record: &Value, query: Option<&str>) -> bool {
                 .is_some_and(|tags| tags.contains(&value.into())),
             (_, Value::String(has)) => match value.strip_prefix("in:") {
                 Some(list) => list.split(',').any(|one| one == has),
-                None => *has == value,
+                None => has == value.strip_prefix("eq:").unwrap_or(&value),
             },
             (_, other) => !other.is_null() && other.to_string().eq_ignore_ascii_case(&value),
         })

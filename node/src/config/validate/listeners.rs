@@ -11,14 +11,16 @@ impl Config {
     pub(super) fn check_listeners(&self, found: &mut Vec<Problem>) {
         let form = "must be an IP address and a port, such as \"127.0.0.1:9292\" or \"[::1]:9292\"";
         let api = self.api.listen.parse::<SocketAddr>();
+        let is_guarded = match self.auth.mode {
+            AuthMode::Keystone => true,
+            // There the upstream says who may do what.
+            AuthMode::None => self.edge.is_on(),
+            AuthMode::TrustedHeaders => false,
+        };
         match api {
             Err(_) => found.push(Problem::new("api.listen", form)),
             Ok(address)
-                if !address.ip().is_loopback()
-                    && !self.auth.allow_insecure
-                    && self.auth.mode != AuthMode::Keystone
-                    // There the upstream says who may do what.
-                    && !(self.auth.mode == AuthMode::None && self.edge.is_on()) =>
+                if !(address.ip().is_loopback() || self.auth.allow_insecure || is_guarded) =>
             {
                 let mode = self.auth.mode.as_str();
                 found.push(Problem::new(
