@@ -68,6 +68,23 @@ pub(crate) fn site(workspace: &Workspace, budget: Budget) -> Result<Outcome, Str
     Ok(Outcome::Passed)
 }
 
+/// A real machine's boot through an edge, and the real clients of NBD.
+pub(crate) fn boot(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+    if !rustix::process::geteuid().is_root() || std::env::consts::ARCH != "x86_64" {
+        let why = "its packages need root, and are those of x86-64".to_owned();
+        return Ok(Outcome::Gaps(vec![("boot", why)]));
+    }
+    let folder = workspace.folder("tools/boot")?;
+    command::run(Command::new(workspace.path("tests/boot/prepare.sh")).arg(&folder))?;
+    workspace.build()?;
+    let mut tests = black_box(workspace);
+    tests
+        .args(["--test", "boot", "--", "--include-ignored", "--nocapture"])
+        .env("GLIMPSE_BOOT", folder);
+    command::run_tests(&mut tests, 4, &[])?;
+    Ok(Outcome::Passed)
+}
+
 /// Tests with the real identity service.
 pub(crate) fn keystone(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     let mut tests = beside_keystone(workspace)?;

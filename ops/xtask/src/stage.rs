@@ -172,6 +172,13 @@ const STAGES: &[Stage] = &[
         minutes: 3,
         run: edge::run,
     },
+    Stage {
+        name: "boot",
+        what: "QEMU boots Linux through an edge, by HTTP and by NBD; NBD's tools",
+        servers: true,
+        minutes: 2,
+        run: servers::boot,
+    },
     // Last, since their servers stay until the end.
     Stage {
         name: "stores",
