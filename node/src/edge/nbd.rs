@@ -17,7 +17,8 @@ use super::{
     Edge, Failure,
     caller::Caller,
     data::{Image, Reader},
-    upstream::Priority,
+    rights::Right,
+    upstream::{self, Priority},
 };
 use crate::{
     client::Login,
@@ -139,10 +140,27 @@ struct Opened {
 }
 
 impl Opened {
-    /// Asked for with each request, so that a right ends also under a connection.
+    /// Asked for with each request, so that it ends also under a connection. An upstream that says neither yes nor no is
+    /// waited for as it is for data: a guest does not try again.
+    async fn right(&self, caller: &Arc<Caller>) -> Result<Right, Failure> {
+        let (edge, mut since) = (&self.account.edge, None);
+        loop {
+            match edge.right(caller, self.image.id).await {
+                Err(failure)
+                    if !failure.is_denial()
+                        && since.get_or_insert_with(Instant::now).elapsed()
+                            < edge.config.edge.link.patience =>
+                {
+                    Box::pin(upstream::pause(&edge.config.edge)).await;
+                }
+                known => return known,
+            }
+        }
+    }
+
     async fn reader(&self, caller: Arc<Caller>) -> Result<Reader, Failure> {
         let edge = &self.account.edge;
-        if edge.right(&caller, self.image.id).await?.image.tag != self.image.tag {
+        if self.right(&caller).await?.image.tag != self.image.tag {
             return Err(Failure::Wrong(
                 "the image has other data than when it was opened",
             ));

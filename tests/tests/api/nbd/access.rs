@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use glimpse_tests::{Node, Setup, command, eventually, free_port, glimpse};
+use glimpse_tests::{Fault, Line, Node, Setup, command, eventually, free_port, glimpse};
 use serde_json::json;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
@@ -204,4 +204,41 @@ async fn the_command_exports_an_image_by_its_name_until_it_is_told_to_stop() {
     rustix::process::kill_process(pid, glimpse_tests::Signal::TERM).unwrap();
     assert_eq!(nbd.closes().await, 0);
     assert!(export.wait().await.unwrap().success() && !path.exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_waits_for_the_right_while_the_link_fails_also_of_an_upstream_without_chunks() {
+    let (origin, data) = (Setup::new().set("api.chunks", false).start().await, data());
+    let id = origin.client().active(json!({}), data.clone()).await;
+    let line = Line::start(origin.address(), Fault::Cut, 0, 0).await;
+    let edge = edge_of(&line.url(), &[])
+        .set("edge.health_interval", "100ms")
+        .set("edge.right_ttl", "1s")
+        .set("edge.offline_grace", "0s");
+    let edge = edge.start().await;
+    let mut nbd = connect(&edge).await.opened(&id).await;
+    // What has not come is not known to be zeros.
+    assert_eq!(
+        nbd.ask(STATUS, 0, MIB, MIB).await,
+        [Part::Extents(vec![(1 << 20, 0)])]
+    );
+    assert!(nbd.read(0, 2 * MIB).await.unwrap() == data[..2 * MIB]);
+    assert_eq!(
+        nbd.ask(STATUS, 0, MIB, MIB).await,
+        [Part::Extents(vec![(1 << 20, 3)])]
+    );
+
+    line.fail_after(Fault::Cut, 0);
+    eventually("the right has ended", async || {
+        (edge.client().range(&id, "bytes=0-0").await.status == 503).then_some(())
+    })
+    .await;
+    nbd.send(&request(READ, 0, 5, 9)).await;
+    // This one needs no right, and is answered first.
+    assert_eq!(nbd.ask(99, 0, 0, 0).await, [Part::End(EINVAL)]);
+    line.mend();
+    assert_eq!(
+        nbd.reply().await,
+        (5, vec![Part::Data(5, data[5..14].to_vec())])
+    );
 }
