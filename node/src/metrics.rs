@@ -449,6 +449,7 @@ metrics! {
     edge_from_site: Counter = "edge_from_site_bytes_total",
         "Bytes of chunks that came from other edges of the site";
     edge_to_site: Counter = "edge_to_site_bytes_total", "Bytes of chunks that went to them";
+    edge_peers: Gauge = "edge_site_peers", "Other edges of the site that are there";
     edge_rights: Gauge = "edge_rights", "Pairs of caller and image that are remembered";
     edge_right_bound: Gauge = "edge_right_bound_seconds",
         "How long a right can outlast its revocation now: edge.right_ttl, or edge.offline_grace while cut off";

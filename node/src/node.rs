@@ -75,7 +75,7 @@ pub enum StartError {
     /// What is to ask the servers that the policy names.
     #[error("{0}")]
     Remote(String),
-    /// What an edge reaches others with.
+    /// What only an edge has.
     #[error("{0}")]
     Edge(String),
     /// Staging.
@@ -697,6 +697,11 @@ pub async fn serve(
     if config.edge.is_on() {
         let edge = crate::edge::Running::start(config).await;
         let edge = edge.inspect_err(|cause| tracing::error!(%cause, "the edge does not start"))?;
+        let _hangups = AbortOnDropHandle::new(tokio::spawn(async move {
+            while hangup.recv().await.is_some() {
+                tracing::warn!("an edge takes changed keys only by a restart");
+            }
+        }));
         return Ok(edge.run(told).await?);
     }
     let node = Node::start(config)

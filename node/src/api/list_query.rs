@@ -502,7 +502,7 @@ fn in_or_eq(value: &str, make: impl FnOnce(Vec<String>) -> Filter) -> Result<Fil
 
 /// The values of an `in:` list: between commas, or in double quotes, where commas are plain. A
 /// quote after a backslash neither opens nor closes.
-fn split(list: &str) -> Result<Vec<String>, BadQuery> {
+pub(crate) fn split(list: &str) -> Result<Vec<String>, BadQuery> {
     let bad = || BadQuery::Quotes(list.to_owned());
     let mut values = Vec::new();
     let mut rest = list;

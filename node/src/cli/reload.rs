@@ -26,6 +26,12 @@ pub(super) fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCo
 
 /// The exit code and the node's answer, or `error` with what kept it from one.
 fn ask(config: &Config) -> (u8, Value) {
+    if config.edge.is_on() {
+        return (
+            1,
+            json!({"error": "an edge takes changed keys only by a restart"}),
+        );
+    }
     let listen = &config.admin.listen;
     let Ok(address) = listen.parse() else {
         let error = "admin.listen is empty: there is nobody to ask (send SIGHUP instead)";

@@ -80,6 +80,16 @@ pub(super) fn call(
     request: &str,
     patience: Duration,
 ) -> Result<(u16, Value), String> {
+    if config.edge.is_on()
+        && !["/status", "/boot-sets"]
+            .iter()
+            .any(|path| request.contains(path))
+    {
+        return Err(
+            "this is an edge, which has no registry and no workers; see `glimpse edge --help`"
+                .to_owned(),
+        );
+    }
     let listen = &config.admin.listen;
     let address = listen
         .parse()

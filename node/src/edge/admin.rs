@@ -58,6 +58,10 @@ async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
         metrics
             .download_transfers
             .set(admin.edge.downloads.running() as i64);
+        let peers = admin.edge.site.iter().flat_map(|site| site.others());
+        metrics
+            .edge_peers
+            .set(peers.filter(|(_, is_up)| *is_up).count() as i64);
         metrics.edge_offline.set(upstream.is_cut().into());
         metrics.edge_rights.set(admin.edge.rights.count() as i64);
         let bound = if upstream.is_cut() {

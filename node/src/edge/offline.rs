@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, header, request::Parts};
 use serde_json::{Value, json};
 
 use super::{Edge, Failure, caller::Caller, proxy::links::Links};
-use crate::api::error::ApiError;
+use crate::api::{error::ApiError, list_query};
 
 /// Says that an answer is not the upstream's of now: for how many seconds it has been away.
 pub(super) const OFFLINE: &str = "glimpse-offline";
@@ -129,7 +129,7 @@ fn is_listed(record: &Value, query: Option<&str>) -> bool {
                 .as_array()
                 .is_some_and(|tags| tags.contains(&value.into())),
             (_, Value::String(has)) => match value.strip_prefix("in:") {
-                Some(list) => list.split(',').any(|one| one == has),
+                Some(list) => list_query::split(list).is_ok_and(|list| list.contains(has)),
                 None => has == value.strip_prefix("eq:").unwrap_or(&value),
             },
             (_, other) => !other.is_null() && other.to_string().eq_ignore_ascii_case(&value),

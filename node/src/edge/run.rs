@@ -48,6 +48,12 @@ impl Running {
     /// Starts serving, whether the upstream is there or not. The configuration must be one without problems.
     pub(crate) async fn start(config: Config) -> Result<Self, StartError> {
         let data_dir = DataDir::open(&config.node.data_dir, SystemClock::default().wall())?;
+        if data_dir.has_registry() {
+            let dir = data_dir.root().display();
+            return Err(StartError::Edge(format!(
+                "node.data_dir: {dir} has a registry; an edge needs a directory of its own"
+            )));
+        }
         let metrics = Arc::new(Metrics::new());
         metrics
             .node_start

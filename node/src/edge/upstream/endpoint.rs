@@ -288,7 +288,9 @@ impl Endpoint {
             Ok(_) => self.note_away(None),
             // The link is full, of its answers.
             Err(Failure::Silent) if !is_silent => {}
-            Err(cause) => self.note_away(Some(cause.to_string())),
+            Err(Failure::Unreachable(cause)) => self.note_away(Some(cause.clone())),
+            Err(Failure::Refused(status)) => self.note_away(Some(format!("it answers {status}"))),
+            Err(_) => self.note_away(Some("it does not answer in time".to_owned())),
         }
         if is_silent {
             let new = Connections::new(&self.connector, self.http2_only);

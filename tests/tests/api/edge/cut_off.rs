@@ -244,6 +244,9 @@ async fn while_cut_off_what_is_held_is_served_and_listed_and_all_else_is_refused
     assert_eq!(client.get("/v2/schemas/image").await.body, schema);
     let list = client.list("name=held+one&limit=20").await.expect(200);
     assert!(list.ids("images") == [id.as_str()] && list.header("glimpse-offline").is_some());
+    for query in ["name=eq:held+one", "name=in:a,%22held+one%22"] {
+        assert_eq!(client.list(query).await.ids("images"), [id.as_str()]);
+    }
     assert_eq!(client.list("name=another").await.ids("images"), [""; 0]);
     for refused in [
         client.range(&id, &start_of(2)).await,

@@ -230,3 +230,17 @@ async fn a_download_outlasts_a_link_that_flaps() {
     () = flaps => {}
     }
 }
+
+#[tokio::test]
+async fn an_edge_does_not_start_in_the_data_directory_of_a_node() {
+    let mut node = glimpse_tests::Node::start().await;
+    node.stop().await;
+    let setup =
+        edge_of("http://127.0.0.1:1").set("node.data_dir", node.data().display().to_string());
+    let refusal = setup.refused().await;
+    assert!(
+        refusal.output.contains("has a registry"),
+        "{}",
+        refusal.output
+    );
+}
