@@ -24,7 +24,7 @@ use http_body::{Frame, SizeHint};
 use super::{
     Edge, Failure,
     caller::Caller,
-    data::{Proof, Reader, Run},
+    data::{Proof, Reader, Run, Witness},
     offline,
     rights::Right,
     upstream::Priority,
@@ -217,19 +217,23 @@ async fn streamed(reader: Reader, part: Range<u64>) -> Result<(Body, &'static st
         0 => "edge; fwd=miss",
         _ => "edge; fwd=partial",
     };
-    let proof = waits_for_proof(&reader, &part).then(|| reader.prove());
+    let proof = waits_for_proof(&reader, &part)
+        .then(|| Witness::of(&reader))
+        .transpose()?;
     let (left, last) = (part.end - part.start, indexes.end - 1);
     let run = Run::new(reader.clone(), indexes);
     let state = (run, reader, part, proof, Duration::ZERO);
     let pieces = stream::try_unfold(
         state,
-        move |(mut run, reader, part, proof, patience)| async move {
+        move |(mut run, reader, part, mut proof, patience)| async move {
             let Some(chunk) = run.next_within(patience).await? else {
                 return Ok(None);
             };
-            if chunk.index == last && proof.is_some() {
-                // Anew, if the one that ran beside this has failed by another's token.
-                reader.prove().await?;
+            if let Some(proof) = &proof {
+                proof.take(&chunk.bytes).await?;
+            }
+            if let Some(proof) = proof.take_if(|_| chunk.index == last) {
+                proof.conclude(&reader).await?;
             }
             let piece = within(&chunk.bytes, chunk.index, &part);
             reader.count_served(piece.len(), chunk.was_held);

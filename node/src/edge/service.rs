@@ -203,7 +203,8 @@ async fn forward(
     address: IpAddr,
 ) -> Result<Response, Failure> {
     let caller = || Caller::of(edge, &head.headers, address);
-    let upload = image_path(head).filter(|(_, rest)| head.method == Method::PUT && *rest == "file");
+    let upload = image_path(head)
+        .filter(|(_, rest)| head.method == Method::PUT && matches!(*rest, "file" | "stage"));
     let tee = upload.and_then(|_| Tee::new(edge));
     let response = match proxy::pass(edge, head, body, tee.as_ref()).await {
         Err(Failure::CutOff) => return offline::answer(edge, &caller(), head).await,

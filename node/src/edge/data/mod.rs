@@ -16,6 +16,7 @@ pub(crate) use self::{image::Image, reader::Reader};
 pub(super) use self::{
     image::{Proof, Tag, Way},
     images::{Images, Offer, meet},
+    proof::Witness,
     read_ahead::Run,
     tee::Tee,
 };

@@ -275,6 +275,11 @@ impl Reader {
 }
 
 impl Edge {
+    /// Whether all of an image can be counted on to stay in the cache for a while.
+    pub(super) fn has_room_for(&self, image: &Image) -> bool {
+        image.size() <= self.config.cache.size / 2
+    }
+
     /// How many of these chunks need no network.
     pub(in crate::edge) fn held(&self, image: &Image, indexes: impl Iterator<Item = u32>) -> usize {
         let (mut zeros, mut names) = (0, smallvec::SmallVec::<[_; 2]>::new());

@@ -19,12 +19,8 @@ pub(super) struct Sweep(Mutex<Option<Waiting>>);
 
 /// Refuses an image of which chunks would have to leave: each would cost all of it again.
 pub(super) fn check_size(edge: &Edge, image: &Image) -> Result<(), Failure> {
-    match image.size() > edge.config.cache.size / 2 {
-        true => Err(Failure::Unfit(
-            "it comes only whole, and is larger than half the cache",
-        )),
-        false => Ok(()),
-    }
+    let unfit = Failure::Unfit("it comes only whole, and is larger than half the cache");
+    edge.has_room_for(image).then_some(()).ok_or(unfit)
 }
 
 /// The chunk at `index`, when a sweep comes by.

@@ -49,7 +49,7 @@ impl Tee {
         self.input.clone()
     }
 
-    /// The upstream has taken the upload.
+    /// The upstream has taken the upload. What is only staged has no hash yet; a manifest will find its chunks by their names.
     pub(in crate::edge) async fn adopt(self, edge: &Arc<Edge>, caller: &Arc<Caller>, id: ImageId) {
         drop(self.input);
         let taken = tokio::time::timeout(edge.config.edge.health_timeout, self.task);

@@ -133,7 +133,7 @@ impl Edge {
         caller: &Arc<Caller>,
         id: ImageId,
     ) -> Result<Right, Failure> {
-        let asked = match self.fresh_right(caller, id) {
+        let asked = match self.known_right(caller, id) {
             Some(known) => return known,
             None if self.upstream.is_cut() => Err(Failure::CutOff),
             None if caller.is_outsized => Err(Failure::Unfit("the credentials are too long")),
@@ -186,7 +186,8 @@ impl Edge {
             .max(self.config.edge.right_ttl)
     }
 
-    fn fresh_right(
+    /// What is known without asking anybody.
+    fn known_right(
         self: &Arc<Self>,
         caller: &Arc<Caller>,
         id: ImageId,
@@ -197,12 +198,18 @@ impl Edge {
             let (failure, at) = table.refusal(id, &caller.key)?;
             return (at.elapsed() < ttl && reach.cut.is_none()).then_some(Err(failure));
         };
-        if !grant.holds(ttl) || Some(grant.asked) < reach.returned {
+        let holds = match reach.cut {
+            Some(_) => grant.holds(self.grace()),
+            None => grant.holds(ttl) && Some(grant.asked) >= reach.returned,
+        };
+        if !holds {
             return None;
         }
         let (tag, age) = (grant.tag, grant.asked.elapsed());
         // In time, so that a running boot never waits for it.
-        let renews = age > ttl / 4 * 3 && !std::mem::replace(&mut grant.renewing, true);
+        let renews = reach.cut.is_none()
+            && age > ttl / 4 * 3
+            && !std::mem::replace(&mut grant.renewing, true);
         let ticket = table.ticket(id);
         drop(table);
         if renews {

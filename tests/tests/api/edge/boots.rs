@@ -109,3 +109,36 @@ async fn no_more_sets_are_pinned_than_the_budget_has_room_for() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_set_is_fetched_in_the_order_in_which_it_was_read() {
+    use super::liar::{Liar, honest, range, record};
+    let data = glimpse_tests::random_bytes(10 * MIB, 11);
+    let record = record(&data);
+    let liar = Liar::start(move |head| honest(head, &record, &data)).await;
+    let mut edge = super::edge_of(&liar.url)
+        .set("edge.link.max_parallel", 1)
+        .start()
+        .await;
+    let id = uuid::Uuid::new_v4().to_string();
+    boot(&edge, &id, &[0, 8, 2, 6, 4]).await;
+    learn(&edge).await;
+    edge.stop().await;
+    std::fs::remove_dir_all(edge.data().join("cache")).unwrap();
+    edge.restart().await;
+    let before = liar.seen().len();
+    boot(&edge, &id, &[0]).await;
+    eventually("the set is held", || async {
+        (set_of(&edge).await["held"] == 5).then_some(())
+    })
+    .await;
+    let seen = liar.seen();
+    let asked = seen[before..]
+        .iter()
+        .filter_map(|head| range(head))
+        .map(|(first, _)| first / MIB);
+    assert_eq!(
+        asked.filter(|chunk| *chunk > 0).collect::<Vec<_>>(),
+        [8, 2, 6, 4]
+    );
+}

@@ -129,6 +129,10 @@ async fn an_image_larger_than_the_cache_passes_through_it() {
             .await;
         let (id, data) = centre.image(30 * MIB, 7).await;
         assert!(owner(&edge).download(&id).await.body == data);
+        // One that was fetched ahead may have to leave before its time.
+        assert!(chunks_fetched(&edge).await < 45);
+        let part = owner(&edge).range(&id, &start_of(0)).await;
+        assert_ne!(part.header("glimpse-verified"), Some("no"));
     }
 }
 
@@ -243,4 +247,20 @@ async fn an_edge_does_not_start_in_the_data_directory_of_a_node() {
         "{}",
         refusal.output
     );
+}
+
+#[tokio::test]
+async fn what_was_staged_through_the_edge_need_not_come_back_after_its_import() {
+    let centre = Centre::start().await;
+    let edge = centre.edge().start().await;
+    let (client, data) = (owner(&edge), random_bytes(3 * MIB, 12));
+    let id = client.created(json!({})).await;
+    client.stage(&id, data.clone()).await.expect(204);
+    client
+        .import(&id, json!({"method": {"name": "glance-direct"}}))
+        .await
+        .expect(202);
+    client.reaches(&id, "active").await;
+    assert!(client.download(&id).await.body == data);
+    assert_eq!(chunks_fetched(&edge).await, 0);
 }

@@ -116,6 +116,15 @@ async fn wrong_data_breaks_the_transfer_is_thrown_away_and_is_not_asked_for_agai
 }
 
 #[tokio::test]
+async fn wrong_data_of_an_image_larger_than_the_cache_breaks_the_transfer_too() {
+    let data = random_bytes(9 * MIB, 9);
+    let (liar, _) = serving(record(&data), &spoiled(&data, 5)).await;
+    let edge = edge_of(&liar.url).set("cache.size", "8MiB").start().await;
+    assert_eq!(whole(&edge.client(), ID).await, None);
+    assert_eq!(edge.metric("edge_mismatches_total").await, 1.0);
+}
+
+#[tokio::test]
 async fn an_edge_that_holds_back_serves_no_byte_before_the_proof() {
     let data = random_bytes(3 * MIB, 3);
     let (liar, sent) = serving(record(&data), &spoiled(&data, 3 * MIB - 1)).await;
@@ -329,4 +338,62 @@ async fn an_upstream_that_is_there_and_does_not_answer_is_a_504_and_no_cut() {
     let client = edge.client();
     let (download, list) = tokio::join!(client.download(ID), client.list(""));
     assert_eq!([download.status, list.status], [504, 504]);
+}
+
+#[tokio::test]
+async fn whatever_becomes_of_manifests_frames_and_events_no_wrong_byte_is_served() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    let (node, (liar, mut connections)) = (Node::start().await, Liar::by_hand().await);
+    let (address, mut random) = (node.address(), Random::from_env("GLIMPSE_EDGE_SEED"));
+    let mut images = Vec::new();
+    for seed in 0..40 {
+        // Plain, and compressed.
+        let data = random_bytes(5000, seed).repeat(1 + seed as usize % 2 * 50);
+        images.push((
+            node.client()
+                .active(serde_json::json!({}), data.clone())
+                .await,
+            data,
+        ));
+    }
+    let garbling = tokio::spawn(async move {
+        while let Some((head, mut edge)) = connections.recv().await {
+            let mut said = answer(200, "", &random.bytes(300));
+            if !head.starts_with("POST") {
+                let mut real = tokio::net::TcpStream::connect(&address).await.unwrap();
+                let head = head.replacen("\r\n", "\r\nconnection: close\r\n", 1);
+                real.write_all(head.as_bytes()).await.unwrap();
+                said.clear();
+                real.read_to_end(&mut said).await.unwrap();
+            }
+            if head.contains("/glimpse/v1/") && random.one_in(2) {
+                said = garble(said, &mut random);
+            }
+            tokio::spawn(async move {
+                edge.write_all(&said).await?;
+                edge.shutdown().await?;
+                edge.read_to_end(&mut Vec::new()).await
+            });
+        }
+    });
+    let edge = edge_of(&liar.url)
+        .set("edge.link.patience", "0s")
+        .start()
+        .await;
+    let client = edge.client();
+    for some in images.chunks(8) {
+        join_all(some.iter().map(async |(id, data)| {
+            assert!(eventually("a try that gets through", || whole(&client, id)).await == data);
+        }))
+        .await;
+    }
+    assert!(!garbling.is_finished() && !edge.log().contains("panicked"));
+    assert!(
+        liar.seen()
+            .iter()
+            .filter(|head| head.contains("/chunks?"))
+            .count()
+            > images.len() / 2
+    );
+    garbling.abort();
 }
