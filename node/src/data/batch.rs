@@ -4,8 +4,11 @@
 //! index u32   coding u8 (0 plain, 1 zstd, 2 zeros)   length u32   bytes      numbers are little-endian
 //! ```
 
+use std::{sync::Arc, thread::available_parallelism};
+
 use bytes::{BufMut as _, Bytes, BytesMut};
 use glimpse_cache::Cache;
+use tokio::{sync::Semaphore, task::JoinError};
 
 /// Chunks that one request asks for at most.
 pub(crate) const MOST: usize = 64;
@@ -39,8 +42,31 @@ pub(crate) fn indexes(query: Option<&str>, count: u32) -> Option<Vec<u32>> {
     (all.len() <= MOST && all.iter().all(|index| *index < count)).then_some(all)
 }
 
+/// Makes frames off the threads that serve, one for each processor at once: those that may block are needed for disks too.
+pub(crate) struct Encoder(Arc<Semaphore>);
+
+impl Default for Encoder {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(
+            available_parallelism().map_or(1, usize::from),
+        )))
+    }
+}
+
+impl Encoder {
+    /// Head and bytes of the frame of a chunk.
+    pub(crate) async fn frame(&self, index: u32, chunk: Bytes) -> Result<[Bytes; 2], JoinError> {
+        let place = Arc::clone(&self.0).acquire_owned().await;
+        let frame = tokio::task::spawn_blocking(move || {
+            let _place = place;
+            encode(index, chunk)
+        });
+        frame.await
+    }
+}
+
 /// Head and bytes of the frame of a chunk, compressed where that saves a tenth. Takes milliseconds.
-pub(crate) fn encode(index: u32, chunk: Bytes) -> [Bytes; 2] {
+fn encode(index: u32, chunk: Bytes) -> [Bytes; 2] {
     let (coding, bytes) = if chunk == Cache::zeros(chunk.len()) {
         (ZEROS, Bytes::new())
     } else {

@@ -325,10 +325,12 @@ pub(super) async fn chunks(
             return Ok(None);
         };
         reader.count_served(chunk.bytes.len(), chunk.was_held);
-        let place = reader.edge.compressing.acquire().await;
-        let frame = tokio::task::spawn_blocking(move || batch::encode(chunk.index, chunk.bytes));
-        let frame = frame.await.or(Err(Failure::Busy))?;
-        drop(place);
+        let frame = reader
+            .edge
+            .encoder
+            .frame(chunk.index, chunk.bytes)
+            .await
+            .or(Err(Failure::Busy))?;
         Ok::<_, Failure>(Some((stream::iter(frame.map(Ok)), (slot, run, reader))))
     });
     let frames = begun(frames.try_flatten().boxed()).await?;

@@ -48,8 +48,6 @@ impl Failure {
 
     /// With all causes.
     pub(super) fn unreachable(error: &(dyn std::error::Error + 'static)) -> Self {
-        let causes = std::iter::successors(Some(error), |error| error.source());
-        let causes: Vec<_> = causes.map(ToString::to_string).collect();
-        Self::Unreachable(causes.join(": "))
+        Self::Unreachable(crate::outbound::causes(error))
     }
 }

@@ -12,15 +12,16 @@
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::Duration,
 };
 
 use glimpse_registry::image::Timestamp;
+use glimpse_replication::Clock as _;
 use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::Edge;
-use crate::data_dir;
+use crate::{clock::SystemClock, data_dir};
 
 pub(super) const RIGHTS: &str = "RIGHTS";
 pub(super) const DOCUMENTS: &str = "DOCUMENTS";
@@ -33,10 +34,7 @@ const AT_MOST_EVERY: Duration = Duration::from_millis(200);
 
 /// The time of day. Nothing but windows and the age of what was saved depends on it.
 pub(super) fn now() -> Timestamp {
-    let since = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
-    Timestamp(since.as_micros() as u64)
+    Timestamp(SystemClock::default().wall().as_micros() as u64)
 }
 
 /// Makes the folder in a data directory. What another upstream has said is removed.

@@ -54,7 +54,6 @@ pub(crate) struct Edge {
     /// Who verifies tokens while the link is cut.
     doorman: Option<rights::Doorman>,
     downloads: Arc<Slots>,
-    /// A place for each processor.
-    compressing: tokio::sync::Semaphore,
+    encoder: crate::data::batch::Encoder,
     overload: Overload,
 }

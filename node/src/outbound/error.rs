@@ -73,7 +73,11 @@ fn find_refused(error: &reqwest::Error) -> Option<Refused> {
 
 /// An error with its causes, without the URL.
 pub(crate) fn chain(error: reqwest::Error) -> String {
-    let error = error.without_url();
+    causes(&error.without_url())
+}
+
+/// An error and all that led to it, on one line.
+pub(crate) fn causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {

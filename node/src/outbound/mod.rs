@@ -18,6 +18,6 @@ mod tests;
 pub use client::{Follow, Head, Outbound, Tls, shown, without_credentials};
 pub use dns::{Dns, SystemDns};
 pub use error::FetchError;
-pub(crate) use error::chain;
+pub(crate) use error::{causes, chain};
 pub use fetch::Fetch;
 pub use filter::{Filter, Refused};

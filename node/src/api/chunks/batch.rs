@@ -112,12 +112,7 @@ impl Frames {
         while (chunk.len() as u64) < len {
             chunk = [chunk, self.piece().await?].concat().into();
         }
-        let place = Arc::clone(&self.edges.compressing).acquire_owned().await;
-        let frame = tokio::task::spawn_blocking(move || {
-            let _place = place;
-            batch::encode(index, chunk)
-        });
-        Ok(Some(frame.await?))
+        Ok(Some(self.edges.encoder.frame(index, chunk).await?))
     }
 
     /// No piece reaches beyond its chunk.

@@ -9,11 +9,7 @@ mod events;
 mod expansion;
 pub(super) mod tickets;
 
-use std::{
-    num::NonZero,
-    sync::{Arc, Weak},
-    thread::available_parallelism,
-};
+use std::sync::{Arc, Weak};
 
 use axum::{body::Body, response::Response};
 use glimpse_registry::{image::Image, status::Status};
@@ -33,6 +29,7 @@ use crate::{
     app::App,
     auth::Context,
     config::EventsConfig,
+    data::batch::Encoder,
     stores::healing,
 };
 
@@ -46,21 +43,21 @@ pub(super) struct Edges {
     streams: Arc<Semaphore>,
     /// It holds the registry's tables, and so goes with the last stream.
     last_look: parking_lot::Mutex<Weak<LastLook>>,
-    /// A place for each processor: the threads that may block are those of the stores too.
-    compressing: Arc<Semaphore>,
+    encoder: Encoder,
     adding_boot: Mutex<()>,
     making_key: Mutex<()>,
 }
 
 impl Edges {
     pub(super) fn new(config: &EventsConfig) -> Self {
-        let places = |count: usize| Arc::new(Semaphore::new(count.min(Semaphore::MAX_PERMITS)));
         Self {
             config: config.clone(),
             stopping: CancellationToken::new(),
-            streams: places(config.max_streams),
+            streams: Arc::new(Semaphore::new(
+                config.max_streams.min(Semaphore::MAX_PERMITS),
+            )),
             last_look: parking_lot::Mutex::default(),
-            compressing: places(available_parallelism().map_or(1, NonZero::get)),
+            encoder: Encoder::default(),
             adding_boot: Mutex::default(),
             making_key: Mutex::default(),
         }

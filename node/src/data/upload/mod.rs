@@ -98,21 +98,40 @@ pub async fn run(app: Arc<App>, job: Job, slot: Slot) -> Result<(), UploadError>
 
 /// Reads on for a while after a refusal, in the background, so that a client that writes before it
 /// reads gets to see the answer; then the connection is closed.
-pub fn drain(app: &App, mut body: Body) {
-    let limits = &app.config.limits;
-    let (size, time) = (limits.upload_drain_size, limits.upload_drain_timeout);
-    let reading = async move {
-        let mut left = size;
-        while let Some(Ok(frame)) = body.frame().await {
-            let len = frame.data_ref().map_or(0, Bytes::len) as u64;
-            match left.checked_sub(len) {
-                Some(rest) => left = rest,
-                None => break,
-            }
+pub fn drain(app: &App, body: Body) {
+    app.data
+        .tasks
+        .spawn(Drain::of(&app.config.limits).read(body));
+}
+
+/// How much of a body that nobody wants is read, and for how long.
+#[derive(Clone, Copy)]
+pub(crate) struct Drain {
+    size: u64,
+    time: std::time::Duration,
+}
+
+impl Drain {
+    pub(crate) fn of(limits: &crate::config::Limits) -> Self {
+        Self {
+            size: limits.upload_drain_size,
+            time: limits.upload_drain_timeout,
         }
-    };
-    app.data.tasks.spawn(async move {
+    }
+
+    pub(crate) async fn read(self, mut body: Body) {
+        let Self { size, time } = self;
+        let reading = async move {
+            let mut left = size;
+            while let Some(Ok(frame)) = body.frame().await {
+                let len = frame.data_ref().map_or(0, Bytes::len) as u64;
+                match left.checked_sub(len) {
+                    Some(rest) => left = rest,
+                    None => break,
+                }
+            }
+        };
         // What is over time is dropped, which closes the connection.
         drop(tokio::time::timeout(time, reading).await);
-    });
+    }
 }

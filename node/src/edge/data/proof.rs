@@ -26,21 +26,9 @@ pub(super) struct Proving(Mutex<Option<(WeakShared<Work>, AbortHandle)>>);
 impl Proof {
     /// That of a hash.
     pub(super) fn by(algorithm: Algorithm) -> Self {
-        match algorithm {
-            Algorithm::Md5 => Self::Checksum,
-            Algorithm::Sha1
-            | Algorithm::Sha224
-            | Algorithm::Sha256
-            | Algorithm::Sha384
-            | Algorithm::Sha512
-            | Algorithm::Sha512_224
-            | Algorithm::Sha512_256
-            | Algorithm::Sha3_224
-            | Algorithm::Sha3_256
-            | Algorithm::Sha3_384
-            | Algorithm::Sha3_512
-            | Algorithm::Blake2b
-            | Algorithm::Blake2s => Self::Hash,
+        match algorithm == Algorithm::Md5 {
+            true => Self::Checksum,
+            false => Self::Hash,
         }
     }
 }

@@ -18,6 +18,7 @@ use tokio::{
 
 use crate::{
     config::Limits,
+    data::upload::Drain,
     edge::{data::Tee, upstream::Progress},
 };
 
@@ -45,7 +46,7 @@ struct Flow {
     opener: std::sync::Weak<watch::Sender<Gate>>,
     tee: Option<mpsc::Sender<Bytes>>,
     progress: Progress,
-    drain: (u64, Duration),
+    drain: Drain,
 }
 
 impl Outgoing {
@@ -67,7 +68,7 @@ impl Outgoing {
             opener: Arc::downgrade(&gate),
             tee: tee.map(Tee::input),
             progress,
-            drain: (limits.upload_drain_size, limits.upload_drain_timeout),
+            drain: Drain::of(limits),
         };
         let flow = Arc::new(Mutex::new(Some(flow)));
         Self { flow, gate }
@@ -140,14 +141,6 @@ impl Drop for Flow {
         if self.body.is_end_stream() || *self.gate.borrow() != Gate::Open {
             return;
         }
-        let (mut body, (most, patience)) = (std::mem::take(&mut self.body), self.drain);
-        tokio::spawn(timeout(patience, async move {
-            let mut read = 0;
-            while read < most
-                && let Some(Ok(frame)) = body.frame().await
-            {
-                read += frame.data_ref().map_or(0, Bytes::len) as u64;
-            }
-        }));
+        tokio::spawn(self.drain.read(std::mem::take(&mut self.body)));
     }
 }

@@ -5,11 +5,12 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use glimpse_registry::image::ImageId;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use tokio::time::Instant;
 
 use super::{Grant, Right};
 use crate::api::chunks::TICKET;
+use crate::client::header_text;
 use crate::edge::{
     Edge, Failure,
     caller::Caller,
@@ -91,7 +92,7 @@ async fn hear(
         None => data::meet(edge, caller, id, &record, &offer).await?,
     };
     // An edge above this one has had its word for a while.
-    let told = text(&offer.headers, &header::AGE).and_then(|age| age.parse().ok());
+    let told = header_text(&offer.headers, "age").and_then(|age| age.parse().ok());
     let told = Duration::from_secs(told.unwrap_or(0));
     let asked = began
         .checked_sub(told)
@@ -106,24 +107,18 @@ async fn hear(
         doubted: false,
         renewing: false,
     };
-    let ticket = text(&offer.headers, &TICKET).filter(|ticket| ticket.len() <= TICKET_BYTES);
+    let ticket =
+        header_text(&offer.headers, TICKET.as_str()).filter(|ticket| ticket.len() <= TICKET_BYTES);
     edge.documents.learn_schemas(edge, caller).await;
     Ok((
         Right {
             image,
             age: asked.elapsed(),
-            away: offer
-                .headers
-                .get(OFFLINE)
-                .and_then(|away| away.to_str().ok()?.parse().ok()),
+            away: header_text(&offer.headers, OFFLINE).and_then(|away| away.parse().ok()),
             ticket: ticket.map(Arc::from),
         },
         grant,
     ))
-}
-
-fn text<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<&'h str> {
-    headers.get(name)?.to_str().ok()
 }
 
 /// What an answer says of which data it is.
@@ -168,15 +163,15 @@ async fn probe(edge: &Edge, caller: &Caller, id: ImageId, mut way: Way) -> Resul
         match head.status {
             StatusCode::OK | StatusCode::PARTIAL_CONTENT => {
                 let length = match is_part {
-                    true => text(&head.headers, &header::CONTENT_RANGE)
+                    true => header_text(&head.headers, "content-range")
                         .and_then(|range| range.rsplit('/').next()),
-                    false => text(&head.headers, &header::CONTENT_LENGTH),
+                    false => header_text(&head.headers, "content-length"),
                 };
                 let length = length.and_then(|length| length.parse().ok());
                 return Ok(Offer {
                     length,
                     has_ranges: is_part
-                        || text(&head.headers, &header::ACCEPT_RANGES) == Some("bytes"),
+                        || header_text(&head.headers, "accept-ranges") == Some("bytes"),
                     headers: head.headers,
                 });
             }
