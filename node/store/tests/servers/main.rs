@@ -28,7 +28,7 @@ mod s3;
 mod swift;
 mod web;
 
-use std::{sync::Arc, time::Duration};
+use std::{process::Stdio, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use glimpse_store::{
@@ -40,6 +40,9 @@ use glimpse_store::{
 use tokio::{process::Command, sync::RwLock};
 
 const MIB: usize = 1 << 20;
+
+/// A program that takes so long never ends.
+const HUNG: Duration = Duration::from_secs(300);
 
 /// The key of [`round_trip`].
 const ROUND_TRIP: &str = "round-trip";
@@ -56,9 +59,13 @@ fn new_name() -> String {
     format!("test-{:08x}", rand::random::<u32>())
 }
 
-/// What a program prints, which must end well.
+/// What a program prints, which must end well. Its complaints show as they come.
 async fn output(command: &mut Command) -> String {
-    let ended = command.output().await.unwrap();
+    let child = command.stdout(Stdio::piped()).kill_on_drop(true).spawn();
+    let ended = tokio::time::timeout(HUNG, child.unwrap().wait_with_output()).await;
+    let ended = ended
+        .unwrap_or_else(|_| panic!("{command:?} does not end"))
+        .unwrap();
     assert!(ended.status.success(), "{command:?}: {ended:?}");
     String::from_utf8(ended.stdout).unwrap()
 }

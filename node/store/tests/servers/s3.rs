@@ -71,6 +71,7 @@ async fn credentials_come_from_the_environment_or_the_profile_of_the_instance() 
         let kept = std::env::vars().filter(|(name, _)| name.starts_with("RGW_") || name == "PATH");
         again.env_clear().envs(kept).envs(variables).env(AGAIN, "1");
         again.args(["--ignored", "--exact", thread::current().name().unwrap()]);
+        again.arg("--nocapture");
         assert!(output(&mut again).await.contains(" 1 passed"));
     }
 }
