@@ -105,7 +105,18 @@ pub(crate) fn paced(
     seconds: f64,
     ask: &Ask,
 ) -> Result<Figures> {
-    run(servers, connections, seconds, ask, Some(rate))
+    Ok(run(servers, connections, seconds, ask, Some(rate))?.0)
+}
+
+/// The milliseconds of each of them, in the order of their ends.
+pub(crate) fn paced_times(
+    servers: &[(u32, Api)],
+    connections: usize,
+    rate: f64,
+    seconds: f64,
+    ask: &Ask,
+) -> Result<Vec<f64>> {
+    Ok(run(servers, connections, seconds, ask, Some(rate))?.1)
 }
 
 /// The same over several servers.
@@ -115,7 +126,7 @@ pub(crate) fn spread(
     seconds: f64,
     ask: &Ask,
 ) -> Result<Figures> {
-    run(servers, connections, seconds, ask, None)
+    Ok(run(servers, connections, seconds, ask, None)?.0)
 }
 
 fn run(
@@ -124,7 +135,7 @@ fn run(
     seconds: f64,
     ask: &Ask,
     rate: Option<f64>,
-) -> Result<Figures> {
+) -> Result<(Figures, Vec<f64>)> {
     let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
     let mut asker = Asker {
         ask,
@@ -187,13 +198,14 @@ fn run(
         }
     }
     let seconds = begin.elapsed().as_secs_f64();
-    Ok(Figures {
+    let figures = Figures {
         server_cpu: cpu_of_all(servers) - cpu,
         requests,
         bytes,
         seconds,
-        p99: percentile(&mut took, 99),
-    })
+        p99: percentile(&mut took.clone(), 99),
+    };
+    Ok((figures, took))
 }
 
 /// What came of many who ask for one thing at once.

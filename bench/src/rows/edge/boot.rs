@@ -45,6 +45,13 @@ enum Cache {
     Varnish,
 }
 
+/// What it boots from without a link.
+enum Disk {
+    Edge,
+    Nginx,
+    File(File),
+}
+
 struct Boot {
     seconds: f64,
     /// Over the link.
@@ -92,7 +99,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         println!("{name}: {bytes} MiB over the link for {chunks} chunks; {seconds:.2?} s");
     }
     let [cold, set, nginx, small] = boots.map(|all| each(&all, |boot| boot.seconds));
-    let [held, cached, direct] = stage.held(&known)?;
+    let [held, served, cached, direct] = stage.held(&known)?;
     let first = [download + median(&cached).unwrap_or_default()];
     let (large_slices, small_slices) = (slices(SLICE), slices(SMALL_SLICE));
     let rows: [(_, _, &[f64], &[f64], _); _] = [
@@ -132,6 +139,13 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
             &held,
             &direct,
             Bar::AtMost(1.3),
+        ),
+        (
+            "set-boot",
+            "set held, that file from nginx",
+            &held,
+            &served,
+            Bar::Shown,
         ),
     ];
     let rows = rows.into_iter().filter(|row| options.wants(row.0));
@@ -184,29 +198,41 @@ impl Stage<'_> {
         Ok(set["boots"].as_array().map_or(0, Vec::len))
     }
 
-    /// Boots from an edge that was told to fetch the set, from a file in the page cache, and from one that is read past
-    /// that, as hypervisors do with `cache=none`.
-    fn held(&self, image: &Image) -> Result<[Vec<f64>; 3]> {
+    /// Boots from an edge that was told to fetch the set; and from a file: by nginx, from the page cache, and read past that,
+    /// as hypervisors do with `cache=none`.
+    fn held(&self, image: &Image) -> Result<[Vec<f64>; 4]> {
         let edge = self.edge("held", self.network.host()?)?;
         let fetch = format!("/v2/images/{}/glimpse/v1/prefetch?only=bootset", image.id);
         edge.host
             .enter(|| edge.api.exchange("POST", &fetch, "", b""))?;
-        let path = self.options.dir.join("edge-boot.raw");
+        let root = self.options.dir.join("edge-boot");
+        let path = root.join(image.path().trim_start_matches('/'));
+        fs::create_dir_all(path.parent().unwrap_or(&root))?;
         image.save(&path)?;
+        let nginx = edge
+            .host
+            .enter(|| Server::nginx(&self.options.dir, &root))?;
         let mut direct = File::options();
         direct.read(true).custom_flags(OFlags::DIRECT.bits() as i32);
-        let sides = [None, Some(File::open(&path)?), Some(direct.open(&path)?)];
-        fs::remove_file(path)?;
-        let mut client = edge.client()?;
-        by_turns(self.options, &sides, |file| {
-            self.trace.replay(image, |offset, into| match file {
-                Some(file) => Ok(file.read_exact_at(into, offset)?),
-                None => {
-                    let head = client.range(image, offset, into)?;
+        let sides = [
+            Disk::Edge,
+            Disk::Nginx,
+            Disk::File(File::open(&path)?),
+            Disk::File(direct.open(&path)?),
+        ];
+        let (mut ours, mut theirs) = (edge.client()?, edge.host.enter(|| Client::of(nginx.api))?);
+        let times = by_turns(self.options, &sides, |disk| {
+            self.trace.replay(image, |offset, into| match disk {
+                Disk::File(file) => Ok(file.read_exact_at(into, offset)?),
+                Disk::Nginx => theirs.range(image, offset, into).map(drop),
+                Disk::Edge => {
+                    let head = ours.range(image, offset, into)?;
                     ensure!(head.contains("edge; hit"), "the set is not held: {head}");
                     Ok(())
                 }
             })
-        })
+        });
+        fs::remove_dir_all(root)?;
+        times
     }
 }

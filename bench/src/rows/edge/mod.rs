@@ -11,6 +11,7 @@ mod network;
 mod nodes;
 mod overload;
 mod site;
+mod told;
 mod trace;
 mod upload;
 mod warm;
@@ -52,6 +53,7 @@ pub(crate) fn edge(options: &Options) -> Result<Vec<Row>> {
         (&["nbd"], nbd::run),
         (&["overload"], overload::run),
         (&["cut"], cut::run),
+        (&["told"], told::run),
     ];
     for row in &options.row {
         let is_known = all.iter().any(|(ids, _)| ids.contains(&row.as_str()));
