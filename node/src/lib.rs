@@ -15,6 +15,7 @@ pub mod config;
 pub mod data;
 pub mod data_dir;
 mod edge;
+mod flights;
 pub mod format;
 pub mod http;
 pub mod jobs;

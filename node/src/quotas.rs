@@ -10,8 +10,9 @@ use std::{
 use glimpse_registry::command::Bounds;
 
 use crate::{
-    auth::keystone::{cache::Cache, flights::Flights},
+    auth::keystone::cache::Cache,
     config::Config,
+    flights::Flights,
     keystone::{Error, Keystone, Limits},
 };
 
@@ -47,7 +48,7 @@ struct Unified {
     keystone: Arc<Keystone>,
     /// By the hash of the project.
     known: Arc<Cache<Arc<Limits>>>,
-    flights: Flights<Arc<Limits>>,
+    flights: Flights<Result<Arc<Limits>, Error>>,
     keep: Duration,
 }
 
@@ -108,8 +109,11 @@ impl Quotas {
             known.put(key, begun + keep, Arc::clone(&limits));
             Ok(limits)
         };
-        let limits = unified.flights.answer(key, remembered, ask).await?;
-        Ok(Some(limits))
+        let answer = unified
+            .flights
+            .answer(key, || remembered().map(Ok), ask)
+            .await;
+        Ok(Some(answer.unwrap_or_else(|none| Err(none.into()))?))
     }
 }
 

@@ -22,7 +22,7 @@ linux=$(apt-cache depends linux-image-cloud-amd64 | sed -n 's/ *Depends: //p')
 apt-get -qq -y install --download-only --reinstall --allow-downgrades --no-install-recommends \
     -o Dir::Cache::archives="$folder/packages" -o APT::Sandbox::User=root -o Debug::NoLocking=1 \
     qemu-system-x86 qemu-system-common qemu-system-data seabios "qemu-utils=$qemu" qemu-block-extra \
-    libnbd-bin syslinux syslinux-common mtools dosfstools fdisk e2fsprogs
+    libnbd-bin nbdkit syslinux syslinux-common mtools dosfstools fdisk e2fsprogs
 (cd packages && apt-get -qq -o APT::Sandbox::User=root download "$linux" busybox-static)
 for package in packages/*.deb; do
     case $package in

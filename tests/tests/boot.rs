@@ -226,6 +226,14 @@ async fn tools_agree(uri: &str, folder: &Path) {
     .await;
     assert!(std::fs::read(&copy).unwrap() == data);
     run("qemu-img compare -f raw -F raw", &[uri, &raw]).await;
+
+    let plugin = prepared("unpacked/usr/lib/x86_64-linux-gnu/nbdkit/plugins/nbdkit-nbd-plugin.so");
+    let compare = format!("qemu-img compare -f raw -F raw \"$uri\" '{raw}'");
+    run(
+        "nbdkit -r -U -",
+        &[&plugin, &format!("uri={uri}"), "--run", &compare],
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

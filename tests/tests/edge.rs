@@ -1,9 +1,12 @@
 //! An edge before upstreams that are the real thing: the reference service and a node, both behind a real Keystone, and
 //! nginx. Upstreams that lie are in `api/edge`. Stage `edge` installs what these need, and names the Python environment of
-//! the reference in `GLIMPSE_REFERENCE` and the folder of the clients' programs in `GLIMPSE_CLIENTS`.
+//! the reference in `GLIMPSE_REFERENCE`, the folder of the clients' programs in `GLIMPSE_CLIENTS`, and libfaketime in
+//! `GLIMPSE_FAKETIME`.
 
 #[path = "edge/clients.rs"]
 mod clients;
+#[path = "edge/clock.rs"]
+mod clock;
 #[path = "edge/cloud.rs"]
 mod cloud;
 #[path = "edge/nginx.rs"]

@@ -20,6 +20,7 @@ use crate::{
     api::{
         authorize, cache_status,
         chunks::tickets::{self, Issuer},
+        delivery::Delivery,
         error::ApiError,
         images, precondition, staleness,
     },
@@ -36,10 +37,7 @@ use crate::{
         straight::StraightBody,
         upload::{self, Job},
     },
-    http::{
-        conditional::{self, Condition},
-        range::{self, Wanted},
-    },
+    http::{conditional, range::Wanted},
     serve::Client,
     signatures::{self, Signature},
     stores::healing,
@@ -321,38 +319,15 @@ async fn answer(
     request: &http::request::Parts,
     slot: Slot,
 ) -> Result<Response, ApiError> {
-    let (method, headers) = (&request.method, &request.headers);
-    let length = names.length();
-    let etag = names.etag();
-    let tag = etag.as_ref().and_then(|etag| etag.to_str().ok());
-    match conditional::evaluate(method, headers, tag) {
-        Condition::Proceed => {}
-        Condition::NotModified => {
-            let mut response = StatusCode::NOT_MODIFIED.into_response();
-            response
-                .headers_mut()
-                .extend(etag.map(|etag| (header::ETAG, etag)));
-            return Ok(response);
-        }
-        Condition::Failed => {
-            return Err(ApiError::new(
-                StatusCode::PRECONDITION_FAILED,
-                "the image data is not what If-Match names",
-            ));
-        }
-    }
-    // RFC 9110 14.2: a range means something to GET only.
-    let wanted = if *method == Method::GET
-        && conditional::if_range_holds(headers, tag.unwrap_or_default())
-    {
-        range::wanted(headers, length).map_err(|error| ApiError::of_range(error, length))?
-    } else {
-        Wanted::Whole
+    let delivery = Delivery {
+        length: names.length(),
+        etag: names.etag(),
+        checksum: image.checksum.as_deref(),
     };
-    let (status, part) = match &wanted {
-        Wanted::Whole => (StatusCode::OK, 0..length),
-        Wanted::Part(part) => (StatusCode::PARTIAL_CONTENT, part.clone()),
+    let Some(wanted) = delivery.wanted(request)? else {
+        return Ok(delivery.not_modified());
     };
+    let part = wanted.bytes(delivery.length);
     let reader = Reader {
         class: match wanted {
             Wanted::Part(_) if part.end - part.start <= SMALL_PART => Class::Part,
@@ -369,7 +344,7 @@ async fn answer(
     };
     let chunks = request.extensions.get::<Arc<ChunkUse>>();
     let chunks = chunks.cloned().unwrap_or_default();
-    let body = if *method == Method::HEAD {
+    let body = if request.method == Method::HEAD {
         Body::empty()
     } else if let Some(body) = straight(app, &locations, &part, &chunks).await {
         Body::new(body.holding(slot))
@@ -390,28 +365,9 @@ async fn answer(
             .map_err(|error| unreadable(app, &error))?;
         Body::new(body)
     };
-    let mut response = Response::new(body);
-    *response.status_mut() = status;
-    let out = response.headers_mut();
-    // Those below, and the request's id that `layers` adds: past its room the map is made anew.
-    out.reserve(8);
-    out.insert(
-        header::CONTENT_TYPE,
-        HeaderValue::from_static("application/octet-stream"),
-    );
-    out.insert(header::CONTENT_LENGTH, (part.end - part.start).into());
-    out.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-    out.extend(etag.map(|etag| (header::ETAG, etag)));
-    out.extend(had.map(|had| (header::HeaderName::from_static("cache-status"), had)));
-    // Hex of the whole image, as clients expect it, also on 206 (image-api 1.4).
-    if let Some(md5) = image.checksum.as_deref()
-        && let Ok(md5) = HeaderValue::from_str(md5)
-    {
-        out.insert(header::HeaderName::from_static("content-md5"), md5);
-    }
-    if let Wanted::Part(part) = &wanted {
-        out.insert(header::CONTENT_RANGE, range::content_range(part, length));
-    }
+    let mut response = delivery.answer(&wanted, body);
+    let had = had.map(|had| (header::HeaderName::from_static("cache-status"), had));
+    response.headers_mut().extend(had);
     Ok(response)
 }
 

@@ -15,6 +15,7 @@ pub(crate) mod chunks;
 mod cors;
 pub mod create_rate;
 mod deleted;
+pub(crate) mod delivery;
 pub mod error;
 pub(crate) mod framing;
 pub(crate) mod healthcheck;

@@ -146,6 +146,12 @@ impl ConfigFile {
     fn load(&self) -> Result<Config, ConfigError> {
         Config::load(self.config.as_deref(), std::env::vars_os())
     }
+
+    /// The same for a command of edges: without one, that which `glimpse edge up` has written here, if it has.
+    fn load_edge(&self) -> Result<Config, ConfigError> {
+        let written = Some(std::path::Path::new(edge::CONFIG_FILE)).filter(|file| file.exists());
+        Config::load(self.config.as_deref().or(written), std::env::vars_os())
+    }
 }
 
 #[derive(Debug, Args)]

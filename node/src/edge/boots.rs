@@ -1,8 +1,11 @@
-//! Boot sets: what clients read of an image from their first touch on is noted, merged (`data/boot_set.rs`) and shared
-//! through a Glimpse upstream. At the next first touch it is fetched before it is asked for, and it stays pinned.
+//! Boot sets: what clients read of an image from its first byte on is noted, merged (`data/boot_set.rs`) and shared
+//! through a Glimpse upstream. When the next one begins, it is fetched before it is asked for, and it stays pinned.
+//!
+//! Every boot reads the first byte, for a partition table or a header. A machine that runs has that in its own cache, and
+//! what it reads now and then must not drive the boots out of a set.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{HashMap, HashSet, hash_map::Entry},
     net::IpAddr,
     ops::Range,
     sync::{
@@ -12,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use glimpse_cache::CHUNK_SIZE;
+use glimpse_cache::{CHUNK_SIZE, ChunkRef};
 use glimpse_registry::image::ImageId;
 use http::{HeaderValue, Method, header};
 use parking_lot::Mutex;
@@ -30,8 +33,11 @@ use crate::data::boot_set::{BootSet, MOST_CHUNKS};
 /// Who reads fewer chunks only looks at the image's header.
 const LEAST_CHUNKS: usize = 3;
 
-/// Who reads nearly all of an image of so many chunks copies it, as `qemu-img convert` does by small ranges.
+/// Who reads fewer chunks is never taken for a copy.
 const LARGE: usize = 64;
+
+/// By so many chunks the reads of a copy overtake each other at most.
+const DISORDER: u32 = 32;
 
 /// Bytes of a set as the upstream has it, at most.
 const SET_BYTES: usize = 1 << 20;
@@ -49,17 +55,29 @@ pub(super) struct Boots {
 
 struct Boot {
     began: Instant,
-    /// Whether it has read since the last look, and else since when it has not.
-    has_read: bool,
-    quiet: Instant,
-    /// None: its window is over, and what it reads on is no boot.
-    open: Option<Open>,
-}
-
-struct Open {
     reader: Reader,
     order: Vec<u32>,
     seen: HashSet<u32>,
+}
+
+impl Boot {
+    /// Whether it is rather a copy by small ranges, as `qemu-img convert` makes: it has nearly all of the data, or has gone
+    /// only forwards.
+    fn is_copy(&self) -> bool {
+        if self.order.len() < LARGE {
+            return false;
+        }
+        let image = &self.reader.image;
+        let has_data = |index: &u32| image.chunk(*index) != Some(ChunkRef::Zero);
+        let read = self.order.iter().copied().filter(has_data).count();
+        let mut front = 0;
+        let goes_on = |index: &u32| {
+            front = front.max(*index);
+            front - index <= DISORDER
+        };
+        read * 10 >= (0..image.count()).filter(has_data).count() * 9
+            || self.order.iter().all(goes_on)
+    }
 }
 
 impl Boots {
@@ -74,35 +92,24 @@ impl Reader {
     pub(crate) fn note_boot(&self, bytes: Range<u64>) {
         let key = (self.image.id, self.caller.address, self.caller.key);
         let mut watched = self.edge.boots.watched.lock();
-        if watched.len() >= self.edge.config.edge.boot_sets.max_boots && !watched.contains_key(&key)
-        {
-            return;
-        }
-        let boot = watched.entry(key).or_insert_with(|| {
-            tokio::spawn(self.at(Priority::Interactive).fetch_boot_set());
-            let open = Open {
-                reader: self.clone(),
-                order: Vec::new(),
-                seen: HashSet::new(),
-            };
-            Boot {
-                began: Instant::now(),
-                has_read: true,
-                quiet: Instant::now(),
-                open: Some(open),
+        let has_room = watched.len() < self.edge.config.edge.boot_sets.max_boots;
+        let boot = match watched.entry(key) {
+            Entry::Occupied(boot) => boot.into_mut(),
+            Entry::Vacant(place) if bytes.start == 0 && has_room => {
+                tokio::spawn(self.at(Priority::Interactive).fetch_boot_set());
+                place.insert(Boot {
+                    began: Instant::now(),
+                    reader: self.clone(),
+                    order: Vec::new(),
+                    seen: HashSet::new(),
+                })
             }
-        });
-        boot.has_read = true;
-        if let Some(open) = boot
-            .open
-            .as_mut()
-            .filter(|open| open.order.len() <= MOST_CHUNKS)
-        {
-            open.order.extend(
-                Self::indexes(&bytes)
-                    .take(MOST_CHUNKS + 1)
-                    .filter(|index| open.seen.insert(*index)),
-            );
+            Entry::Vacant(_) => return,
+        };
+        if boot.order.len() <= MOST_CHUNKS {
+            let indexes = Self::indexes(&bytes).take(MOST_CHUNKS + 1);
+            boot.order
+                .extend(indexes.filter(|index| boot.seen.insert(*index)));
         }
     }
 
@@ -112,6 +119,17 @@ impl Reader {
         let mut run = Run::new(self.clone(), chunks);
         while let Ok(Some(_)) = run.next_within(Duration::ZERO).await {}
         self.edge.boots.repin();
+    }
+
+    /// Pins now, and says whether the image's set is within the budget.
+    pub(super) async fn pin_boot_set(&self) -> bool {
+        let edge = Arc::clone(&self.edge);
+        let id = self.image.id;
+        let pinned = tokio::task::spawn_blocking(move || {
+            pin(&edge);
+            edge.boots.pinned.lock().contains(&id)
+        });
+        pinned.await.unwrap_or(false)
     }
 
     /// The chunks of the image's set: the upstream's, or else this edge's own.
@@ -171,26 +189,21 @@ pub(super) async fn watch(edge: Arc<Edge>) {
 /// Learns from the boots whose windows are over, or from `all` that are open; says from how many.
 pub(super) async fn learn(edge: &Arc<Edge>, all: bool) -> usize {
     let window = edge.config.edge.boot_sets.window;
-    let mut over = Vec::new();
-    edge.boots.watched.lock().retain(|_, boot| {
-        if std::mem::take(&mut boot.has_read) {
-            boot.quiet = Instant::now();
-        }
-        over.extend(boot.open.take_if(|_| all || boot.began.elapsed() >= window));
-        !all && (boot.open.is_some() || boot.quiet.elapsed() < window.max(TICK * 2))
-    });
-    over.retain(|Open { reader, order, .. }| {
-        let is_copy = order.len() >= LARGE && order.len() * 10 >= reader.image.count() as usize * 9;
-        let is_one = !window.is_zero() && order.len() >= LEAST_CHUNKS && !is_copy;
-        is_one
-            && reader
-                .image
-                .boot_set
-                .lock()
-                .add(order.clone(), reader.image.count())
+    let is_over = |_: &_, boot: &mut Boot| all || boot.began.elapsed() >= window;
+    let mut over: Vec<_> = edge
+        .boots
+        .watched
+        .lock()
+        .extract_if(is_over)
+        .map(|(_, boot)| boot)
+        .collect();
+    over.retain(|boot| {
+        let image = &boot.reader.image;
+        let is_one = !window.is_zero() && boot.order.len() >= LEAST_CHUNKS && !boot.is_copy();
+        is_one && image.boot_set.lock().add(boot.order.clone(), image.count())
     });
     let learned = over.len();
-    for Open { reader, order, .. } in over {
+    for Boot { reader, order, .. } in over {
         reader.image.changed();
         edge.boots.repin();
         reader.exchange(Some(order)).await;
@@ -205,7 +218,9 @@ pub(super) async fn learn(edge: &Arc<Edge>, all: bool) -> usize {
 /// Pins the sets of the images that were used last, as far as `cache.pinned_size` goes.
 fn pin(edge: &Edge) {
     let most = (edge.config.cache.most_pinned() / u64::from(CHUNK_SIZE)) as usize;
-    let (mut names, mut pinned) = (HashSet::new(), HashSet::new());
+    // Throughout: of two at once, the later look must count.
+    let (mut names, mut pinned) = (HashSet::new(), edge.boots.pinned.lock());
+    pinned.clear();
     for image in edge.images.all() {
         let chunks = image.boot_set.lock().chunks();
         let more: HashSet<_> = chunks
@@ -219,7 +234,6 @@ fn pin(edge: &Edge) {
         }
     }
     edge.cache.pin(names);
-    *edge.boots.pinned.lock() = pinned;
 }
 
 /// Each set for an operator, and whether all of it is held.

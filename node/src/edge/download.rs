@@ -18,7 +18,7 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 use glimpse_cache::CHUNK_SIZE;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header, request::Parts};
+use http::{HeaderName, HeaderValue, Method, header, request::Parts};
 use http_body::{Frame, SizeHint};
 
 use super::{
@@ -30,12 +30,9 @@ use super::{
     upstream::Priority,
 };
 use crate::{
-    api::{chunks::TICKET, error::ApiError},
+    api::{chunks::TICKET, delivery::Delivery},
     data::{batch, slots::Slot},
-    http::{
-        conditional::{self, Condition},
-        range::{self, Wanted},
-    },
+    http::range::Wanted,
 };
 
 /// What vouches for the bytes of an answer.
@@ -57,7 +54,7 @@ pub(super) async fn file(
     right: Right,
     head: &Parts,
 ) -> Result<Response, Failure> {
-    let (headers, size) = (&head.headers, right.image.size());
+    let headers = &head.headers;
     let mut reader = Reader::new(
         Arc::clone(edge),
         Arc::clone(caller),
@@ -69,30 +66,19 @@ pub(super) async fn file(
         Method::HEAD => reader.image.check()?,
         _ => reader.ready().await?,
     }
-    let (proof, etag) = reader.image.proof().unzip();
-    let tag = etag
-        .as_ref()
-        .and_then(|etag| etag.to_str().ok())
-        .unwrap_or_default();
-    let refusal = |error: ApiError| Ok(error.render(headers.get(header::ACCEPT)));
-    let mut response = match conditional::evaluate(&head.method, headers, Some(tag)) {
-        Condition::Failed => {
-            let message = "the image data is not what If-Match names";
-            return refusal(ApiError::new(StatusCode::PRECONDITION_FAILED, message));
-        }
-        Condition::NotModified => StatusCode::NOT_MODIFIED.into_response(),
-        Condition::Proceed if head.method == Method::HEAD => {
-            described(&reader, Body::empty(), &Wanted::Whole)
-        }
-        Condition::Proceed => {
-            let wanted = match conditional::if_range_holds(headers, tag)
-                .then(|| range::wanted(headers, size))
-            {
-                None => Wanted::Whole,
-                Some(Ok(wanted)) => wanted,
-                Some(Err(error)) => return refusal(ApiError::of_range(error, size)),
-            };
-            let part = bytes_of(&wanted, size);
+    let image = Arc::clone(&reader.image);
+    let (proof, etag) = image.proof().unzip();
+    let delivery = Delivery {
+        length: image.size(),
+        etag,
+        checksum: image.facts.checksum.as_deref(),
+    };
+    let mut response = match delivery.wanted(head) {
+        Err(error) => return Ok(error.render(headers.get(header::ACCEPT))),
+        Ok(None) => delivery.not_modified(),
+        Ok(Some(wanted)) if head.method == Method::HEAD => delivery.answer(&wanted, Body::empty()),
+        Ok(Some(wanted)) => {
+            let part = wanted.bytes(delivery.length);
             reader.priority = match part.end - part.start {
                 _ if wanted == Wanted::Whole => Priority::Bulk,
                 length if length <= BOOT_READ => Priority::Boot,
@@ -106,9 +92,9 @@ pub(super) async fn file(
             }
             let (body, status) = match at_hand(&reader, &part) {
                 Some(bytes) => (bytes.into(), "edge; hit"),
-                None => Box::pin(streamed(reader.clone(), part)).await?,
+                None => Box::pin(streamed(reader, part)).await?,
             };
-            let mut response = described(&reader, body, &wanted);
+            let mut response = delivery.answer(&wanted, body);
             response
                 .headers_mut()
                 .insert(CACHE_STATUS, HeaderValue::from_static(status));
@@ -116,7 +102,6 @@ pub(super) async fn file(
         }
     };
     let out = response.headers_mut();
-    out.extend(etag.map(|etag| (header::ETAG, etag)));
     out.insert(VERIFIED, Proof::field(proof));
     offline::mark(edge, out, right.age, right.away);
     if headers.contains_key(TICKET) {
@@ -127,37 +112,6 @@ pub(super) async fn file(
         out.extend(ticket.map(|ticket| (TICKET, ticket)));
     }
     Ok(response)
-}
-
-fn bytes_of(wanted: &Wanted, size: u64) -> Range<u64> {
-    match wanted {
-        Wanted::Whole => 0..size,
-        Wanted::Part(part) => part.clone(),
-    }
-}
-
-/// An answer with the fields that the Image API has for data (image-api 1.4).
-fn described(reader: &Reader, body: Body, wanted: &Wanted) -> Response {
-    let size = reader.image.size();
-    let part = bytes_of(wanted, size);
-    let mut out = HeaderMap::with_capacity(12);
-    out.insert(header::CONTENT_TYPE, OCTETS);
-    out.insert(header::CONTENT_LENGTH, (part.end - part.start).into());
-    out.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-    let md5 = reader
-        .image
-        .facts
-        .checksum
-        .as_deref()
-        .and_then(|md5| HeaderValue::from_str(md5).ok());
-    out.extend(md5.map(|md5| (HeaderName::from_static("content-md5"), md5)));
-    let mut response = Response::new(body);
-    if let Wanted::Part(part) = wanted {
-        out.insert(header::CONTENT_RANGE, range::content_range(part, size));
-        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
-    }
-    *response.headers_mut() = out;
-    response
 }
 
 /// What of the chunk at `index` lies in `part`.

@@ -1,19 +1,23 @@
 //! What an edge answers beside data while it is cut off: the documents that clients begin with, and the records of what
 //! the caller may download. All else is refused, and no write is kept for later.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
+use glimpse_cache::ChunkRef;
 use glimpse_registry::image::ImageId;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header, request::Parts};
 use serde_json::{Value, json};
 
-use super::{Edge, Failure, caller::Caller, proxy::links::Links};
+use super::{Edge, Failure, caller::Caller, data::Image, proxy::links::Links, rights::Right};
 use crate::api::{error::ApiError, list_query};
 
 /// Says that an answer is not the upstream's of now: for how many seconds it has been away.
 pub(super) const OFFLINE: &str = "glimpse-offline";
+
+/// A property of each image in a list: `all` or `part`.
+const HELD: &str = "glimpse_held";
 
 /// Marks an answer that rests on a word of this `age`, if the link is cut here or at an edge `above`.
 pub(super) fn mark(edge: &Edge, headers: &mut HeaderMap, age: Duration, above: Option<u64>) {
@@ -50,13 +54,16 @@ pub(super) async fn answer(
         }
         ("/v2/images", _) => {
             let mut images = Vec::new();
-            for (record, its_age) in records(edge, caller).await? {
-                age = age.max(its_age);
-                images.extend(
-                    serde_json::from_slice(&record)
-                        .ok()
-                        .filter(|one| is_listed(one, head.uri.query())),
-                );
+            for (right, record) in records(edge, caller).await? {
+                let record = serde_json::from_slice(&record).ok();
+                if let Some(Value::Object(mut record)) =
+                    record.filter(|one| is_listed(one, head.uri.query()))
+                    && let Some(held) = how_much(edge, right.image).await
+                {
+                    record.insert(HELD.to_owned(), held.into());
+                    images.push(record);
+                    age = age.max(right.age);
+                }
             }
             json!({"images": images, "first": "/v2/images", "schema": "/v2/schemas/images"})
                 .to_string()
@@ -86,8 +93,25 @@ pub(super) async fn answer(
     Ok(response)
 }
 
-/// The records of all that the caller may download, and their ages; never none.
-async fn records(edge: &Edge, caller: &Caller) -> Result<Vec<(Bytes, Duration)>, Failure> {
+/// How much of an image's data this edge holds; none: nothing.
+async fn how_much(edge: &Edge, image: Arc<Image>) -> Option<&'static str> {
+    let cache = Arc::clone(&edge.cache);
+    let count = tokio::task::spawn_blocking(move || {
+        let with_data =
+            (0..image.count()).filter(|index| image.chunk(*index) != Some(ChunkRef::Zero));
+        let names: Vec<_> = with_data.map(|index| image.name(index)).collect();
+        let known: Vec<_> = names.iter().flatten().copied().collect();
+        (cache.count_held(&known), names.len())
+    });
+    match count.await.ok()? {
+        (held, all) if held == all => Some("all"),
+        (0, _) => None,
+        _ => Some("part"),
+    }
+}
+
+/// The rights to all that the caller may download, with their records; never none.
+async fn records(edge: &Edge, caller: &Caller) -> Result<Vec<(Right, Bytes)>, Failure> {
     // Once: a Keystone that is away too would be waited for with each image.
     let is_verified = match &edge.doorman {
         Some(doorman) => doorman.identify(caller, ImageId([0; 16])).await.is_some(),
@@ -99,9 +123,9 @@ async fn records(edge: &Edge, caller: &Caller) -> Result<Vec<(Bytes, Duration)>,
             .rights
             .remembered(image.id, caller, edge.grace(), is_verified)
             .is_some()
-            && let Ok((right, record)) = edge.while_cut(caller, image.id).await
+            && let Ok(known) = edge.while_cut(caller, image.id).await
         {
-            records.push((record, right.age));
+            records.push(known);
         }
     }
     Some(records)

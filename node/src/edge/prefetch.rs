@@ -79,12 +79,17 @@ pub(super) async fn answer(
     let counted = Arc::clone(&done);
     let work = AbortOnDropHandle::new(tokio::spawn(async move {
         let _slot = slot;
-        fetch(&reader, indexes, rate, &counted).await?;
-        reader.edge.boots.repin();
-        if only_set {
-            Ok(())
-        } else {
-            reader.prove().await
+        fetch(&reader, &indexes, rate, &counted).await?;
+        if reader.held(indexes.iter().copied()) < indexes.len() {
+            return Err(Failure::Unfit("not all of it has found room in cache.size"));
+        }
+        if !only_set {
+            reader.edge.boots.repin();
+            return reader.prove().await;
+        }
+        match indexes.is_empty() || reader.pin_boot_set().await {
+            true => Ok(()),
+            false => Err(Failure::Unfit("its boot set is beyond cache.pinned_size")),
         }
     }));
     let lines = stream::unfold(Some(work), move |work| {
@@ -112,7 +117,7 @@ pub(super) async fn answer(
 /// At so many bytes a second; 0: as the link gives them.
 async fn fetch(
     reader: &Reader,
-    indexes: Vec<u32>,
+    indexes: &[u32],
     rate: u64,
     done: &AtomicU64,
 ) -> Result<(), Failure> {

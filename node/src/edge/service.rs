@@ -14,7 +14,7 @@ use percent_encoding::percent_decode_str;
 use super::{
     Edge, Failure,
     caller::Caller,
-    data::Tee,
+    data::{Proof, Tee},
     download::{self, CACHE_STATUS},
     offline, prefetch,
     proxy::{self, fields},
@@ -26,7 +26,7 @@ use crate::{
         framing,
         layers::{REQUEST_ID, adopted},
     },
-    config::AuthMode,
+    config::{AuthMode, Unverified},
     serve::{Client, Service},
     telemetry,
 };
@@ -143,7 +143,8 @@ async fn answer(
     let local = Local::of(&head, &body);
     line.route = local.map_or("proxied", |(local, _)| local.template());
     let Some((local, id)) = local else {
-        return Ok(Box::pin(forward(edge, &head, body, address)).await?);
+        let response = Box::pin(forward(edge, &head, body, address)).await?;
+        return unverified(edge, &head, response);
     };
     line.image = Some(id);
     if edge.overload.refuses(edge.config.limits.max_lateness) {
@@ -162,6 +163,26 @@ async fn answer(
     response
         .headers_mut()
         .append(CACHE_STATUS, HeaderValue::from_static("edge; fwd=bypass"));
+    unverified(edge, &head, response)
+}
+
+/// An image's data that is only passed on is marked so, or held back (`edge.unverified`).
+fn unverified(edge: &Edge, head: &Parts, mut response: Response) -> Result<Response, ApiError> {
+    let has_data = matches!(
+        response.status(),
+        StatusCode::OK | StatusCode::PARTIAL_CONTENT
+    );
+    let is_file = |parts: &[&str]| matches!(parts, ["images", _, file] if file.starts_with("file"));
+    if head.method != Method::GET || !has_data || !with_parts(head, is_file) {
+        return Ok(response);
+    }
+    if edge.config.edge.unverified == Unverified::Hold {
+        let message = "this edge cannot verify this download, and serves nothing unverified (edge.unverified)";
+        return Err(ApiError::new(StatusCode::BAD_GATEWAY, message));
+    }
+    response
+        .headers_mut()
+        .insert(download::VERIFIED, Proof::field(None));
     Ok(response)
 }
 
@@ -222,14 +243,19 @@ async fn forward(
     Ok(response)
 }
 
-/// The image that a write is to, in whatever spelling (RFC 9111 4.4). An id elsewhere in its path is anybody's to name.
+/// The image that a write is to (RFC 9111 4.4). An id elsewhere in its path is anybody's to name.
 fn changed_image(head: &Parts) -> Option<ImageId> {
-    let path = percent_decode_str(head.uri.path()).decode_utf8_lossy();
-    let parts: Vec<_> = path.split('/').filter(|part| !part.is_empty()).collect();
-    let has_version = parts.first().is_some_and(|first| first.starts_with("v2"));
-    match parts[usize::from(has_version)..] {
+    with_parts(head, |parts| match parts {
         ["images", _, "glimpse", _, "bootset"] => None,
         ["images", id, ..] | ["stores", _, id] => id.parse().ok(),
         _ => None,
-    }
+    })
+}
+
+/// Looks at the parts of a path behind its version, in whatever spelling.
+fn with_parts<T>(head: &Parts, look: impl FnOnce(&[&str]) -> T) -> T {
+    let path = percent_decode_str(head.uri.path()).decode_utf8_lossy();
+    let parts: Vec<_> = path.split('/').filter(|part| !part.is_empty()).collect();
+    let has_version = parts.first().is_some_and(|first| first.starts_with("v2"));
+    look(&parts[usize::from(has_version)..])
 }

@@ -14,6 +14,16 @@ pub enum Wanted {
     Part(Range<u64>),
 }
 
+impl Wanted {
+    /// Which of so many bytes that is.
+    pub fn bytes(&self, length: u64) -> Range<u64> {
+        match self {
+            Self::Whole => 0..length,
+            Self::Part(part) => part.clone(),
+        }
+    }
+}
+
 /// Why no answer can be given.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RangeError {

@@ -18,7 +18,7 @@ use std::{
 use http::{HeaderName, HeaderValue, StatusCode};
 use reqwest::Method;
 
-use crate::config::KeystoneConfig;
+use crate::{config::KeystoneConfig, flights::NoAnswer};
 pub use limits::Limits;
 use own_token::OwnToken;
 pub use token::{AccessRule, Project, Scope, Token, User};
@@ -50,6 +50,15 @@ pub enum Error {
     /// It is not asked: as many questions are on their way as may be.
     #[error("auth.keystone.queued_validations are running or waiting")]
     Busy,
+}
+
+impl From<NoAnswer> for Error {
+    fn from(none: NoAnswer) -> Self {
+        match none {
+            NoAnswer::Full => Self::Busy,
+            NoAnswer::Broken(cause) => Self::Unreachable(cause),
+        }
+    }
 }
 
 /// Why the HTTP client to a service cannot be made.

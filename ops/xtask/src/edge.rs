@@ -20,8 +20,13 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
         .args(["--test", "edge", "--", "--include-ignored"])
         .args(["--test-threads", "4"])
         .env("GLIMPSE_REFERENCE", &reference)
+        .env("GLIMPSE_FAKETIME", tools::faketime()?)
         .env("GLIMPSE_CLIENTS", tools::clients(workspace)?);
-    command::run_tests(&mut tests, 19, &["rights::", "clients::", "nginx::"])?;
+    command::run_tests(
+        &mut tests,
+        22,
+        &["rights::", "clock::", "clients::", "nginx::"],
+    )?;
     if budget == Budget::Usual {
         return Ok(Outcome::Passed);
     }

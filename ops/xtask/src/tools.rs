@@ -135,6 +135,16 @@ pub(crate) fn nginx() -> Result<(), String> {
     }
 }
 
+/// The library that gives a program another time of day.
+pub(crate) fn faketime() -> Result<PathBuf, String> {
+    let folder = format!("/usr/lib/{}-linux-gnu/faketime", std::env::consts::ARCH);
+    let library = Path::new(&folder).join("libfaketimeMT.so.1");
+    if !library.exists() {
+        apt(&["libfaketime"])?;
+    }
+    Ok(library)
+}
+
 /// Chromium and the program that drives it, installed where they are missing.
 pub(crate) fn browser() -> Result<(), String> {
     let start = || {

@@ -4,6 +4,7 @@ mod boots;
 mod cut_off;
 mod data;
 mod liar;
+mod link;
 mod proxy;
 mod rights;
 mod site;

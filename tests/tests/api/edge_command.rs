@@ -84,7 +84,7 @@ impl Host {
     }
 
     async fn status(&self) -> Option<Value> {
-        let words = ["edge", "status", "-c", "glimpse-edge.toml", "-o", "json"];
+        let words = ["edge", "status", "-o", "json"];
         let output = glimpse(self.folder.path(), &words, &[]).await;
         (output.code == Some(0)).then(|| json_of(output, 0)["edge"].take())
     }
@@ -410,7 +410,7 @@ async fn a_boot_set_that_one_edge_has_learned_is_pinned_at_another() {
     );
     let id = client.active(json!({}), random_bytes(12 * MIB, 1)).await;
     let never_booted = client.active(json!({}), "data").await;
-    for chunk in [9, 2, 5] {
+    for chunk in [0, 9, 5] {
         let range = format!("bytes={0}-{0}", chunk * MIB);
         learner.client().range(&id, &range).await.expect(206);
     }
@@ -418,7 +418,7 @@ async fn a_boot_set_that_one_edge_has_learned_is_pinned_at_another() {
     ends(
         learner.command(&["edge", "bootset", "show", &id]).await,
         0,
-        "\n9 2 5\n",
+        "\n0 9 5\n",
     );
     ends(
         learner
@@ -431,7 +431,7 @@ async fn a_boot_set_that_one_edge_has_learned_is_pinned_at_another() {
         let set = client
             .get(&format!("/v2/images/{id}/glimpse/v1/bootset"))
             .await;
-        (set.json()["boots"] == json!([[9, 2, 5]])).then_some(())
+        (set.json()["boots"] == json!([[0, 9, 5]])).then_some(())
     })
     .await;
     let pinned = ends(
@@ -450,4 +450,30 @@ async fn a_boot_set_that_one_edge_has_learned_is_pinned_at_another() {
     })
     .await;
     assert!(status(&cold).await["link"]["bytes"].as_u64().unwrap() < 4 * MIB as u64);
+}
+
+#[tokio::test]
+async fn a_prefetch_waits_for_its_time_and_keeps_to_its_rate() {
+    let upstream = Node::start().await;
+    let edge = edge_of(&upstream).await;
+    let id = upstream
+        .client()
+        .active(json!({}), random_bytes(3 * MIB, 1))
+        .await;
+    let at = jiff::Timestamp::now() + jiff::SignedDuration::from_secs(3);
+    let words = [
+        "edge",
+        "prefetch",
+        &id,
+        "--at",
+        &at.to_string(),
+        "--rate",
+        "1MiB",
+    ];
+    let told = ends(edge.command(&words).await, 0, "held");
+    assert!(
+        jiff::Timestamp::now() >= at + jiff::SignedDuration::from_secs(2)
+            && told.stderr.contains("begins at"),
+        "{told:?}"
+    );
 }

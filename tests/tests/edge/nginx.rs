@@ -176,6 +176,27 @@ async fn http2_without_tls_is_spoken_on_wish() {
 
 #[tokio::test]
 #[ignore = "needs nginx: cargo xtask test --stage edge"]
+async fn with_http2_clients_that_take_nothing_hold_up_no_other() {
+    let options = Options {
+        listen: "http2",
+        ..Options::default()
+    };
+    let nginx = Nginx::start(options).await;
+    let edge = nginx.edge("http", "").set("edge.http2_only", true);
+    let edge = edge.set("limits.slow_client_timeout", "10m").start().await;
+    // With a query it is passed on.
+    let (path, mut standing) = (format!("/v2/images/{ID}/file?passed"), Vec::new());
+    for _ in 0..32 {
+        let download = caller(&edge).call("GET", &path).open().await;
+        assert_eq!(download.status(), 200);
+        standing.push(download);
+    }
+    assert!(caller(&edge).get(&path).await.expect(200).body == nginx.data);
+    nginx.is_read_through(&edge).await;
+}
+
+#[tokio::test]
+#[ignore = "needs nginx: cargo xtask test --stage edge"]
 async fn an_upstream_without_ranges_gives_ranges_at_the_edge() {
     let options = Options {
         server: "max_ranges 0;",

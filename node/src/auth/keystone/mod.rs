@@ -5,7 +5,6 @@
 //! the door: "no" is 401, and where there is no telling the answer is 503.
 
 pub(crate) mod cache;
-pub(crate) mod flights;
 mod rules;
 
 use std::{
@@ -18,12 +17,12 @@ use http::{HeaderMap, HeaderValue};
 use super::{AuthError, Call, Context, Unauthorized, is_admin};
 use crate::{
     config::KeystoneConfig,
+    flights::Flights,
     keystone::{AccessRule, Error, Keystone, Scope, Token},
     metrics::Metrics,
     policy::Policy,
 };
 use cache::{Cache, Key};
-use flights::Flights;
 
 /// What is known of a valid token.
 #[derive(Debug)]
@@ -54,7 +53,7 @@ struct Inner {
     valid: Cache<Arc<Known>>,
     /// Apart, so that whoever makes tokens up drives out no valid one.
     invalid: Cache<()>,
-    flights: Flights<Option<Arc<Known>>>,
+    flights: Flights<Result<Option<Arc<Known>>, Error>>,
 }
 
 impl Tokens {
@@ -139,8 +138,9 @@ impl Tokens {
         self.0.metrics.auth_cache_misses.inc();
         let (inner, token) = (Arc::clone(&self.0), token.clone());
         let ask = || async move { inner.validate(key, &token, allow_expired).await };
-        let known = || self.0.remembered(&key, allow_expired);
-        Ok(self.0.flights.answer(key, known, ask).await?)
+        let known = || self.0.remembered(&key, allow_expired).map(Ok);
+        let answer = self.0.flights.answer(key, known, ask).await;
+        Ok(answer.unwrap_or_else(|none| Err(none.into()))?)
     }
 
     fn key(&self, token: &HeaderValue, allow_expired: bool) -> Key {

@@ -52,7 +52,7 @@ pub(super) fn run(command: &BootSetCommand) -> ExitCode {
         } => (*image, config, output),
         BootSetCommand::Learn { config, output } => (None, config, output),
     };
-    let config = match config.load() {
+    let config = match config.load_edge() {
         Ok(config) => config,
         Err(error) => return fail(USAGE, &error),
     };

@@ -14,6 +14,9 @@ use clap::Subcommand;
 
 use super::{ConfigFile, OutputFormat};
 
+/// What `up` writes, unless it is told another.
+pub(super) const CONFIG_FILE: &str = "glimpse-edge.toml";
+
 #[derive(Debug, Subcommand)]
 pub(super) enum EdgeCommand {
     /// Write the configuration of an edge, check its upstream and this machine, and serve
@@ -39,7 +42,7 @@ pub(super) fn run(command: &EdgeCommand) -> ExitCode {
         EdgeCommand::Up(up) => up::run(up),
         EdgeCommand::Prefetch(prefetch) => prefetch.run(prefetch::Part::Whole),
         EdgeCommand::Bootset(command) => boot_sets::run(command),
-        EdgeCommand::Status { config, output } => status::run(config.load(), output.output),
+        EdgeCommand::Status { config, output } => status::run(config.load_edge(), output.output),
         EdgeCommand::Export(export) => export.run(),
     }
 }

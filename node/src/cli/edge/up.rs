@@ -79,7 +79,7 @@ pub(in crate::cli) struct Up {
     #[arg(long, value_name = "DIR", requires = "site_listen")]
     site_ca: Option<PathBuf>,
     /// The configuration to write; one that says something else is never replaced
-    #[arg(short, long, value_name = "FILE", default_value = "glimpse-edge.toml")]
+    #[arg(short, long, value_name = "FILE", default_value = super::CONFIG_FILE)]
     config: PathBuf,
     /// Only write and check; `glimpse serve --config FILE` starts it
     #[arg(long)]

@@ -112,7 +112,7 @@ pub struct EdgeSiteConfig {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BootSetsConfig {
-    /// What a client reads within so long from its first touch is a boot; 0: nothing is learned.
+    /// What a client reads within so long from an image's first byte is a boot; 0: nothing is learned.
     #[serde(with = "values::duration_or_zero")]
     pub window: Duration,
     /// Boots that are watched at once.

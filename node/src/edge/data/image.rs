@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::{proof::Proving, sweep::Sweep};
 use crate::{
     data::{boot_set::BootSet, hashes::Algorithm},
-    edge::{Failure, keeper},
+    edge::{Failure, keeper, upstream::Priority},
 };
 
 /// Tells the data of an image from all that had, or will have, its id. All edges make the same of one record.
@@ -111,6 +111,8 @@ pub(crate) struct Image {
     pub(super) banned: Option<Instant>,
     pub(super) proving: Proving,
     pub(super) sweep: Sweep,
+    /// Chunks that another edge of the site has been asked for, and as what.
+    pub(super) at_site: Mutex<HashMap<u32, Priority>>,
     pub(in crate::edge) boot_set: Mutex<BootSet>,
     /// Seconds of the clock when it was last asked for; only orders images.
     used: AtomicU64,
@@ -141,6 +143,7 @@ impl Image {
             banned: None,
             proving: Proving::default(),
             sweep: Sweep::default(),
+            at_site: Mutex::default(),
             boot_set: Mutex::default(),
             used: AtomicU64::new(keeper::now().0 / 1_000_000),
             unsaved: AtomicBool::new(true),
@@ -183,7 +186,7 @@ impl Image {
         *self.way.lock()
     }
 
-    pub(super) fn set_way(&self, way: Way) {
+    pub(in crate::edge) fn set_way(&self, way: Way) {
         *self.way.lock() = way;
         self.changed();
     }

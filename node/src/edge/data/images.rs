@@ -3,7 +3,10 @@
 use std::{
     collections::{HashMap, HashSet},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use bytes::Bytes;
@@ -15,9 +18,9 @@ use tokio::{sync::Semaphore, time::Instant};
 
 use super::image::{Facts, Image, Proof, Tag, Way};
 use crate::{
-    auth::keystone::flights::Flights,
     config::Config,
     edge::{Edge, Failure, caller::Caller, download::VERIFIED, keeper},
+    flights::Flights,
 };
 
 /// The pause after a mismatch is doubled so often at most.
@@ -36,6 +39,8 @@ pub(in crate::edge) struct Images {
     all: RwLock<HashMap<ImageId, Arc<Image>>>,
     most: usize,
     folder: PathBuf,
+    /// The folder may have files of images that are not known.
+    has_leftovers: AtomicBool,
     manifests: Flights<Result<Arc<Manifest>, Failure>>,
     /// Of chunks whose names nobody knows; the cache has those of the others.
     pub(super) fills: Flights<Result<Bytes, Failure>>,
@@ -54,6 +59,7 @@ impl Images {
             all: RwLock::new(saved.map(|image| (image.id, Arc::new(image))).collect()),
             most: config.edge.max_images,
             folder,
+            has_leftovers: true.into(),
             manifests: Flights::new(config.limits.concurrent_downloads),
             fills: Flights::new(config.limits.concurrent_downloads * config.edge.link.max_parallel),
             sweeps: Semaphore::new(config.edge.link.max_parallel),
@@ -67,8 +73,10 @@ impl Images {
             name.parse()
                 .is_ok_and(|id| self.all.read().contains_key(&id))
         };
-        for gone in names_in(&self.folder).filter(|name| !is_known(name)) {
-            drop(std::fs::remove_file(self.folder.join(gone)));
+        if self.has_leftovers.swap(false, Ordering::Relaxed) {
+            for gone in names_in(&self.folder).filter(|name| !is_known(name)) {
+                drop(std::fs::remove_file(self.folder.join(gone)));
+            }
         }
         self.all()
             .iter()
@@ -112,6 +120,7 @@ impl Images {
                 .map(|image| image.id)
         {
             all.remove(&oldest);
+            self.has_leftovers.store(true, Ordering::Relaxed);
         }
         let new = Arc::new(new);
         all.insert(new.id, Arc::clone(&new));
@@ -154,9 +163,6 @@ pub(in crate::edge) async fn meet(
         ));
     }
     if let Some(known) = edge.images.get(id, &facts.tag(id)) {
-        if offer.has_ranges && known.way() == Way::Whole {
-            known.set_way(Way::Ranges);
-        }
         return Ok(known);
     }
     let image = Image::new(
@@ -212,14 +218,14 @@ async fn manifest(
                 .upstream
                 .get(|| caller.request(Method::GET, &path), most)
                 .await;
-            Ok(body.and_then(|body| {
+            body.and_then(|body| {
                 let manifest = Manifest::decode(name, &body)
                     .ok()
                     .filter(|one| one.length() == size);
                 manifest
                     .map(Arc::new)
                     .ok_or(Failure::Wrong("the manifest is not that of the image"))
-            }))
+            })
         }
     };
     match edge

@@ -3,6 +3,7 @@
 //! Of a Glimpse upstream an image comes with its manifest, and each chunk proves itself. Of any other, chunks are named as
 //! they come, and all of them together are compared with the record's hash (`proof`).
 
+mod cutter;
 mod image;
 mod images;
 mod origin;

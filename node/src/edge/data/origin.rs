@@ -20,17 +20,16 @@ use crate::{
 pub(super) async fn fetch(
     reader: &Reader,
     index: u32,
-    turn: Option<Turn>,
+    mut turn: Option<Turn>,
 ) -> Result<Bytes, Failure> {
     let (image, upstream) = (&reader.image, &reader.edge.upstream);
     if upstream.is_cut() {
         return Err(Failure::CutOff);
     }
     if image.way() != Way::Whole {
-        let mut turn = match turn {
-            Some(turn) => Some(turn),
-            None => Some(upstream.link.turn(reader.priority).await),
-        };
+        if turn.is_none() {
+            turn = Some(upstream.link.turn(reader.priority).await);
+        }
         let began = Instant::now();
         if image.way() == Way::Chunks {
             match by_index(reader, index, &mut turn).await {
@@ -45,6 +44,7 @@ pub(super) async fn fetch(
         }
         image.set_way(Way::Whole);
     }
+    drop(turn);
     sweep::wait_for(reader, index).await
 }
 

@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use glimpse_cache::{CHUNK_SIZE, Cache, ChunkName, ChunkRef, Damage, Keep, Permit, Source, Work};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -152,6 +153,9 @@ impl Reader {
         told: Option<ChunkName>,
     ) -> Result<Bytes, Failure> {
         self.image.check()?;
+        if let Some(bytes) = self.overtake(index).await {
+            return Ok(bytes);
+        }
         let known = || told.map(ChunkRef::Data).or_else(|| self.image.chunk(index));
         // Before a fill is begun: so a boot's read never joins one that stands at the end of the line.
         let needs_link = || !self.is_coming(index, known()) && self.image.way() != Way::Whole;
@@ -174,7 +178,7 @@ impl Reader {
             None => {
                 let (reader, key) = (self.clone(), self.key(index));
                 let landed = || self.at_hand(index).map(Ok);
-                let fill = || async move { Ok(reader.first_fill(index, turn).await) };
+                let fill = || async move { reader.first_fill(index, turn).await };
                 self.edge
                     .images
                     .fills
@@ -183,6 +187,23 @@ impl Reader {
                     .or(Err(Failure::Busy))?
             }
         }
+    }
+
+    /// The fill that is under way may stand far back in the line of the chunk's owner: who comes before it asks that one anew.
+    async fn overtake(&self, index: u32) -> Option<Bytes> {
+        let asked_as = self.image.at_site.lock().get(&index).copied();
+        // Work only ever goes up the line.
+        asked_as.filter(|theirs| self.priority < *theirs && !self.for_peer)?;
+        let reader = self.clone();
+        let fetch = || async move {
+            let came = reader.edge.site.as_ref()?.fetch(&reader, index).await?;
+            reader.learn(index, came.clone()).await.ok().map(|()| came)
+        };
+        let key = blake3::keyed_hash(&self.key(index), &[self.priority as u8]);
+        let landed = || self.at_hand(index).map(Ok);
+        let fetch = || fetch().map(|came| came.ok_or(Failure::Busy));
+        let answer = self.edge.images.fills.answer(key.into(), landed, fetch);
+        answer.await.ok()?.ok()
     }
 
     fn key(&self, index: u32) -> [u8; 32] {
@@ -265,10 +286,16 @@ impl Reader {
         turn: Option<Turn>,
         asks_site: bool,
     ) -> Result<Bytes, Failure> {
-        if let Some(site) = self.edge.site.as_ref().filter(|_| asks_site)
-            && let Some(bytes) = site.fetch(self, index).await
-        {
-            return Ok(bytes);
+        if let Some(site) = self.edge.site.as_ref().filter(|_| asks_site) {
+            // Who has a turn owns the chunk, and stands in nobody's line.
+            if turn.is_none() && self.image.way() != Way::Whole {
+                self.image.at_site.lock().insert(index, self.priority);
+            }
+            let came = site.fetch(self, index).await;
+            self.image.at_site.lock().remove(&index);
+            if let Some(bytes) = came {
+                return Ok(bytes);
+            }
         }
         origin::fetch(self, index, turn).await
     }

@@ -3,13 +3,14 @@
 
 use std::collections::HashMap;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http::{Method, StatusCode};
+use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, time::timeout};
 
-use super::{Image, Reader, origin};
-use crate::edge::{Edge, Failure};
+use super::{Image, Reader, cutter::Cutter, origin};
+use crate::edge::{Edge, Failure, upstream::Priority};
 
 type Waiting = HashMap<u32, Vec<oneshot::Sender<Result<Bytes, Failure>>>>;
 
@@ -76,20 +77,15 @@ async fn once(reader: &Reader) -> Result<(), Failure> {
         return Err(Failure::Refused(response.status()));
     }
     origin::check_data(reader, response.headers())?;
-    let (mut body, mut rest) = (response.into_body(), Bytes::new());
+    let mut cutter = Cutter::new(response.into_body().into_data_stream());
     for index in 0..image.count() {
-        let len = image.len(index) as usize;
-        let mut chunk = BytesMut::with_capacity(len);
-        while chunk.len() < len {
-            if rest.is_empty() {
-                rest = body
-                    .piece()
-                    .await?
-                    .ok_or(Failure::Wrong("it is too short"))?;
-            }
-            chunk.extend_from_slice(&rest.split_to(rest.len().min(len - chunk.len())));
+        // It stands in line as a copy does, but holds no place, and waits not so long that the upstream would hang up.
+        let turn = reader.edge.upstream.link.turn(Priority::Bulk);
+        drop(timeout(reader.edge.config.edge.health_timeout, turn).await);
+        let chunk = cutter.next(image.len(index)).await?;
+        if chunk.len() < image.len(index) as usize {
+            return Err(Failure::Wrong("it is too short"));
         }
-        let chunk = chunk.freeze();
         reader.learn(index, chunk.clone()).await?;
         let waiting = image
             .sweep

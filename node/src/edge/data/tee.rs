@@ -1,18 +1,19 @@
 //! An upload that passes through is kept, so that it need not come back over the link. It becomes the image's data only
 //! if its hash is the one that the upstream has recorded.
 
-use std::sync::Arc;
+use std::{convert::Infallible, sync::Arc};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
 use glimpse_cache::{CHUNK_SIZE, Keep, Manifest};
 use glimpse_registry::image::ImageId;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::Proof;
+use super::{Proof, Reader, cutter::Cutter};
 use crate::{
     data::hashes::{Algorithm, Pair},
-    edge::{Edge, caller::Caller},
+    edge::{Edge, caller::Caller, upstream::Priority},
 };
 
 /// Pieces that wait for it at most.
@@ -56,15 +57,27 @@ impl Tee {
         let (Ok(Ok(Some(taken))), Ok(right)) = tokio::join!(taken, edge.right(caller, id)) else {
             return;
         };
-        let Some((algorithm, wanted)) = right.image.facts.hash() else {
-            return;
+        let (image, [md5, hash]) = (right.image, &taken.hashes);
+        let is_wanted = |(made, hash): &(Algorithm, Vec<u8>), wanted: Option<(Algorithm, &str)>| {
+            let is_so = |(algorithm, text)| {
+                algorithm == *made && hex::encode(hash).eq_ignore_ascii_case(text)
+            };
+            wanted.is_some_and(is_so) && taken.manifest.length() == image.size()
         };
-        let mut hashes = taken.hashes.iter();
-        if hashes.any(|(made, hash)| {
-            *made == algorithm && hex::encode(hash).eq_ignore_ascii_case(wanted)
-        }) && taken.manifest.length() == right.image.size()
+        if let Some((algorithm, _)) = [md5, hash]
+            .into_iter()
+            .find(|one| is_wanted(one, image.facts.hash()))
         {
-            right.image.prove(taken.manifest, Proof::by(algorithm));
+            image.prove(taken.manifest, Proof::by(*algorithm));
+        } else if is_wanted(
+            md5,
+            Some(Algorithm::Md5).zip(image.facts.checksum.as_deref()),
+        ) {
+            // The upstream makes another hash: that is made from the cache.
+            for index in 0..image.count() {
+                image.learn(index, taken.manifest.chunk(index));
+            }
+            Reader::new(Arc::clone(edge), Arc::clone(caller), image, Priority::Bulk).prove_aside();
         }
     }
 }
@@ -72,26 +85,19 @@ impl Tee {
 async fn take(edge: &Edge, mut pieces: mpsc::Receiver<Bytes>) -> Option<Taken> {
     // Which one the upstream makes shows only afterwards.
     let algorithm = edge.config.api.hashing_algorithm;
-    let (mut manifest, mut rest) = (Manifest::default(), pieces.recv().await?);
-    let hashes = Pair::start(algorithm).ok()?;
-    let size = CHUNK_SIZE as usize;
-    loop {
-        let mut chunk = BytesMut::with_capacity(size);
-        while chunk.len() < size {
-            if rest.is_empty() {
-                let Some(piece) = pieces.recv().await else {
-                    break;
-                };
-                rest = piece;
-            }
-            chunk.extend_from_slice(&rest.split_to(rest.len().min(size - chunk.len())));
-        }
-        if chunk.is_empty() {
-            break;
-        }
-        let (len, chunk) = (chunk.len() as u32, chunk.freeze());
+    let pieces = stream::poll_fn(|context| pieces.poll_recv(context));
+    let mut cutter = Cutter::new(pieces.map(Ok::<_, Infallible>));
+    let Ok(mut chunk) = cutter.next(CHUNK_SIZE).await;
+    // Only now: an upload that is refused before its body starts no threads.
+    if chunk.is_empty() {
+        return None;
+    }
+    let (mut manifest, hashes) = (Manifest::default(), Pair::start(algorithm).ok()?);
+    while !chunk.is_empty() {
+        let len = chunk.len() as u32;
         hashes.update(&chunk).await.ok()?;
         manifest.append(edge.cache.keep(vec![chunk], Keep::Both).await.ok()?, len)?;
+        Ok(chunk) = cutter.next(CHUNK_SIZE).await;
     }
     let (md5, hash) = hashes.finish().await.ok()?;
     Some(Taken {

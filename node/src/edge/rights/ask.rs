@@ -91,6 +91,10 @@ async fn hear(
         Some(image) => image,
         None => data::meet(edge, caller, id, &record, &offer).await?,
     };
+    // One stray answer to a range does not count for ever.
+    if offer.has_ranges && image.way() == Way::Whole {
+        image.set_way(Way::Ranges);
+    }
     // An edge above this one has had its word for a while.
     let told = header_text(&offer.headers, "age").and_then(|age| age.parse().ok());
     let told = Duration::from_secs(told.unwrap_or(0));
@@ -136,8 +140,13 @@ async fn record(edge: &Edge, caller: &Caller, id: ImageId) -> Result<Bytes, Fail
         .await
 }
 
-/// Begins a download in the cheapest way that the upstream is known to understand.
-async fn probe(edge: &Edge, caller: &Caller, id: ImageId, mut way: Way) -> Result<Offer, Failure> {
+/// Begins a download in the cheapest way that the upstream may understand, of an image that `came` so.
+async fn probe(edge: &Edge, caller: &Caller, id: ImageId, came: Way) -> Result<Offer, Failure> {
+    let mut way = if came == Way::Chunks {
+        came
+    } else {
+        Way::Ranges
+    };
     let path = format!("/v2/images/{id}/file");
     loop {
         let make = || {

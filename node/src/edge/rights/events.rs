@@ -60,14 +60,15 @@ async fn hear(edge: &Edge, tickets: &[(ImageId, Ticket)]) -> Result<(), Failure>
     let mut outdated = std::pin::pin!(outdated(edge));
     loop {
         let piece = tokio::select! {
-                piece = events.piece() => match piece? {
-        Some(piece) => piece,
-        // It ends by itself when it has told of all.
-        None if has_told => return Ok(()),
-        None => return Err(Failure::Wrong("its events have ended")),
-        },
-                () = &mut outdated => return Ok(()),
-                };
+            piece = events.piece() => piece?,
+            () = &mut outdated => return Ok(()),
+        };
+        let piece = match piece {
+            Some(piece) => piece,
+            // It ends by itself when it has told of all.
+            None if has_told => return Ok(()),
+            None => return Err(Failure::Wrong("its events have ended")),
+        };
         for byte in piece {
             if byte != b'\n' && line.len() < LINE {
                 line.push(byte.into());

@@ -22,7 +22,7 @@ pub(super) use self::{
     table::{Grant, Saved},
 };
 use super::{Edge, Failure, caller::Caller, data::Image, upstream};
-use crate::auth::keystone::flights::Flights;
+use crate::flights::Flights;
 
 /// Rights that are asked for again at once while no caller waits.
 const AT_ONCE: usize = 4;
@@ -237,14 +237,7 @@ impl Edge {
         };
         let key = blake3::keyed_hash(&caller.key, &[&id.0[..], &changes.to_le_bytes()].concat());
         let ask = || ask::ask(Arc::clone(self), Arc::clone(caller), id, changes);
-        let answer = self.rights.flights[usize::from(is_known)].answer(
-            key.into(),
-            || None,
-            || {
-                let asking = ask();
-                async { Ok(asking.await) }
-            },
-        );
+        let answer = self.rights.flights[usize::from(is_known)].answer(key.into(), || None, ask);
         answer.await.unwrap_or(Err(match is_known {
             true => Failure::Busy,
             false => Failure::Unfit("too many callers are new"),

@@ -23,7 +23,7 @@ const SPARE: usize = 2;
 const BURST: Duration = Duration::from_millis(50);
 
 /// Who waits for a chunk; the first goes first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Priority {
     /// A machine that reads its disk.
     Boot,

@@ -47,7 +47,7 @@ async fn what_one_edge_has_learned_another_fetches_at_the_first_touch() {
 }
 
 #[tokio::test]
-async fn a_window_ends_by_itself_and_neither_a_look_nor_a_copy_is_a_boot() {
+async fn a_window_ends_by_itself_and_neither_a_look_nor_a_download_is_a_boot() {
     let centre = Centre::stranger().await;
     let mut edge = centre.edge().start().await;
     let (id, _) = centre.image(8 * MIB, 2).await;
@@ -59,11 +59,11 @@ async fn a_window_ends_by_itself_and_neither_a_look_nor_a_copy_is_a_boot() {
     edge.configure("edge.boot_sets.window", "100ms");
     edge.restart().await;
     owner(&edge)
-        .range(&id, &format!("bytes={MIB}-{}", 4 * MIB - 1))
+        .range(&id, &format!("bytes=0-{}", 3 * MIB - 1))
         .await
         .expect(206);
     eventually("a set", || async {
-        (set_of(&edge).await["chunks"] == json!([1, 2, 3])).then_some(())
+        (set_of(&edge).await["chunks"] == json!([0, 1, 2])).then_some(())
     })
     .await;
 }
@@ -78,7 +78,7 @@ async fn a_set_stays_whatever_else_is_read_and_outlives_the_process() {
         .start()
         .await;
     let (id, _) = centre.image(6 * MIB, 3).await;
-    boot(&edge, &id, &[4, 1, 2]).await;
+    boot(&edge, &id, &[0, 4, 2]).await;
     learn(&edge).await;
     edge.stop().await;
     edge.restart().await;
@@ -90,7 +90,7 @@ async fn a_set_stays_whatever_else_is_read_and_outlives_the_process() {
         }
     }
     centre.cut(&edge).await;
-    boot(&edge, &id, &[4, 1, 2]).await;
+    boot(&edge, &id, &[0, 4, 2]).await;
 }
 
 #[tokio::test]
@@ -141,4 +141,65 @@ async fn a_set_is_fetched_in_the_order_in_which_it_was_read() {
         asked.filter(|chunk| *chunk > 0).collect::<Vec<_>>(),
         [8, 2, 6, 4]
     );
+}
+
+#[tokio::test]
+async fn what_a_running_machine_reads_is_no_boot_and_hides_none() {
+    let centre = Centre::start().await;
+    let edge = centre
+        .edge()
+        .set("edge.boot_sets.window", "200ms")
+        .start()
+        .await;
+    let (id, _) = centre.image(9 * MIB, 12).await;
+    let read = async |range: String| drop(owner(&edge).range(&id, &range).await.expect(206));
+    for boots in 1..=2 {
+        read(format!("bytes=0-{}", 2 * MIB)).await;
+        eventually("the boot is learned", || async {
+            read(format!("bytes={}-{}", 5 * MIB, 7 * MIB)).await;
+            (set_of(&edge).await["boots"] == boots).then_some(())
+        })
+        .await;
+    }
+    read(format!("bytes={}-{}", 5 * MIB, 7 * MIB)).await;
+    learn(&edge).await;
+    assert_eq!(set_of(&edge).await["boots"], 2);
+}
+
+#[tokio::test]
+async fn a_copy_by_small_ranges_is_no_boot_whether_it_skips_holes_or_is_not_done() {
+    let centre = Centre::start().await;
+    let edge = centre.edge().start().await;
+    // One chunk for all that are no holes.
+    let (chunk, hole) = (glimpse_tests::random_bytes(MIB, 13), vec![0; MIB]);
+    let data = Vec::from_iter((0..100).map(|at| if at < 80 { &chunk[..] } else { &hole[..] }));
+    let id = owner(&centre.node).active(json!({}), data.concat()).await;
+    let backwards = |end| Vec::from_iter([0].into_iter().chain((1..end).rev()));
+    for (chunks, is_boot) in [
+        (backwards(80), false),
+        (Vec::from_iter(0..66), false),
+        (backwards(66), true),
+    ] {
+        boot(&edge, &id, &chunks).await;
+        learn(&edge).await;
+        assert_eq!(set_of(&edge).await.is_object(), is_boot, "{chunks:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_prefetch_that_does_not_stay_and_a_set_beyond_the_budget_are_told() {
+    let centre = Centre::start().await;
+    let edge = centre
+        .edge()
+        .set("cache.size", "8MiB")
+        .set("cache.memory", "0");
+    let edge = edge.set("cache.pinned_size", "2MiB").start().await;
+    let (id, _) = centre.image(16 * MIB, 14).await;
+    boot(&edge, &id, &[0, 3, 1]).await;
+    learn(&edge).await;
+    for (query, key) in [("?only=bootset", "cache.pinned_size"), ("", "cache.size")] {
+        let path = format!("/v2/images/{id}/glimpse/v1/prefetch{query}");
+        let told = owner(&edge).call("POST", &path).send().await.text();
+        assert!(told.contains(key) && !told.contains("\"end\""), "{told}");
+    }
 }

@@ -233,6 +233,13 @@ async fn while_cut_off_what_is_held_is_served_and_listed_and_all_else_is_refused
         .await
         .expect(200);
     client.range(&id, &start_of(1)).await.expect(206);
+    let (whole, _) = centre.image(9, 7).await;
+    client.download(&whole).await.expect(200);
+    client
+        .call("HEAD", &format!("/v2/images/{other}/file"))
+        .send()
+        .await
+        .expect(200);
     let schema = client.get("/v2/schemas/image").await.expect(200).body;
     // Nobody says that it is cut: the request that is under way finds out.
     centre.link.fail_after(Fault::Stand, 0);
@@ -247,6 +254,18 @@ async fn while_cut_off_what_is_held_is_served_and_listed_and_all_else_is_refused
     for query in ["name=eq:held+one", "name=in:a,%22held+one%22"] {
         assert_eq!(client.list(query).await.ids("images"), [id.as_str()]);
     }
+    let all = client.list("").await.json()["images"].take();
+    let held = |id: &str| {
+        all.as_array()
+            .unwrap()
+            .iter()
+            .find(|one| one["id"] == id)
+            .map(|one| one["glimpse_held"].as_str())
+    };
+    assert_eq!(
+        [held(&id), held(&whole), held(&other)],
+        [Some(Some("part")), Some(Some("all")), None]
+    );
     assert_eq!(client.list("name=another").await.ids("images"), [""; 0]);
     for refused in [
         client.range(&id, &start_of(2)).await,
@@ -262,7 +281,7 @@ async fn while_cut_off_what_is_held_is_served_and_listed_and_all_else_is_refused
     }
     edge.admin().get("/ready").await.expect(200);
     centre.mend(&edge).await;
-    assert_eq!(client.list_all("").await.len(), 2);
+    assert_eq!(client.list_all("").await.len(), 3);
 }
 
 #[tokio::test]

@@ -19,6 +19,8 @@ async fn many_readers_of_a_cold_image_cost_the_link_each_chunk_once() {
         assert_eq!(part.body, data[MIB - 6..MIB + 14]);
         assert_eq!(part.header("cache-status"), Some("edge; fwd=miss"));
         assert_eq!(chunks_fetched(&edge).await, 2);
+        let more = client.range(&id, "bytes=1048576-2097152").await.expect(206);
+        assert_eq!(more.header("cache-status"), Some("edge; fwd=partial"));
         for answer in join_all((0..8).map(|_| client.download(&id))).await {
             assert!(answer.expect(200).body == data);
         }
@@ -36,7 +38,7 @@ async fn many_readers_of_a_cold_image_cost_the_link_each_chunk_once() {
         client.range(&id, "bytes=99999999-").await.expect(416);
         assert_eq!(chunks_fetched(&edge).await, 9);
         let told = status(&edge).await;
-        assert_eq!(told["served_bytes"], 9 * data.len() + 20);
+        assert_eq!(told["served_bytes"], 9 * data.len() + MIB + 21);
         assert!(told["hit_bytes"].as_u64().unwrap() >= data.len() as u64);
     }
 }
@@ -163,12 +165,15 @@ async fn the_links_rate_holds_a_prefetch_back_and_it_tells_how_far_it_is() {
     let edge = centre.edge().set("edge.link.rate", "4MiB").start().await;
     let (id, data) = centre.image(6 * MIB, 9).await;
     let path = format!("/v2/images/{id}/glimpse/v1/prefetch");
+    let begun = std::time::Instant::now();
     let lines = owner(&edge)
         .call("POST", &path)
         .send()
         .await
         .expect(200)
         .text();
+    // A slow machine can only make it longer.
+    assert!(begun.elapsed().as_secs() >= 1);
     assert!(lines.lines().count() > 1, "{lines}");
     let last = lines
         .lines()
@@ -263,4 +268,21 @@ async fn what_was_staged_through_the_edge_need_not_come_back_after_its_import() 
     client.reaches(&id, "active").await;
     assert!(client.download(&id).await.body == data);
     assert_eq!(chunks_fetched(&edge).await, 0);
+}
+
+#[tokio::test]
+async fn an_upload_is_kept_also_where_the_upstream_makes_another_hash() {
+    let setup = glimpse_tests::Setup::trusted().set("api.chunks", false);
+    let centre = Centre::of(setup.set("api.hashing_algorithm", "sha256")).await;
+    let (edge, data) = (centre.edge().start().await, random_bytes(3 * MIB, 13));
+    let id = owner(&edge).active(json!({}), data.clone()).await;
+    assert!(owner(&edge).download(&id).await.body == data);
+    let again = owner(&edge).download(&id).await;
+    assert_eq!(
+        (
+            again.header("glimpse-verified"),
+            chunks_fetched(&edge).await
+        ),
+        (Some("hash"), 0)
+    );
 }

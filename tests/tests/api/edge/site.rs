@@ -1,12 +1,16 @@
 //! Several edges as one cache.
 
 use futures_util::future::join_all;
-use glimpse_tests::{Node, Persona, TestAuthority, eventually, free_port};
+use glimpse_tests::{Node, Persona, Setup, TestAuthority, eventually, free_port};
 
 use super::{Centre, MIB, chunks_fetched, is_offline, owner, status};
 
 /// An edge for each authority, which all name each other.
 async fn site(centre: &Centre, authorities: &[&TestAuthority]) -> Vec<Node> {
+    site_of(|| centre.edge(), authorities).await
+}
+
+pub(super) async fn site_of(edge: impl Fn() -> Setup, authorities: &[&TestAuthority]) -> Vec<Node> {
     let ports: Vec<_> = authorities.iter().map(|_| free_port()).collect();
     let peers: Vec<_> = ports
         .iter()
@@ -17,8 +21,7 @@ async fn site(centre: &Centre, authorities: &[&TestAuthority]) -> Vec<Node> {
         .map(|port| format!("localhost:{port}"))
         .collect();
     let starts = authorities.iter().zip(&peers).map(|(authority, listen)| {
-        let setup = centre
-            .edge()
+        let setup = edge()
             .set("edge.site.listen", listen.as_str())
             .set("edge.site.peers", names.clone())
             .set("cache.peer_timeout", "30s");
@@ -28,7 +31,7 @@ async fn site(centre: &Centre, authorities: &[&TestAuthority]) -> Vec<Node> {
     join_all(starts).await
 }
 
-async fn sees(edge: &Node, others: usize) {
+pub(super) async fn sees(edge: &Node, others: usize) {
     eventually("the edge knows its site", || async {
         let told = status(edge).await;
         let up = told["site"]["peers"]

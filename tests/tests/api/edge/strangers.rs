@@ -192,7 +192,59 @@ async fn what_nothing_can_vouch_for_is_passed_through_and_never_held() {
         (answer.header("cache-status"), &answer.body),
         (Some("edge; fwd=bypass"), &data)
     );
+    assert_eq!(answer.header("glimpse-verified"), Some("no"));
     assert_eq!(super::status(&edge).await["images"], 0);
+}
+
+#[tokio::test]
+async fn an_edge_that_holds_back_passes_no_data_through_either() {
+    let (liar, _) = serving(serde_json::json!({"size": 1000}), &random_bytes(1000, 6)).await;
+    let edge = edge_of(&liar.url)
+        .set("edge.unverified", "hold")
+        .start()
+        .await;
+    let file = format!("/v2/images/{ID}/file");
+    for (client, path) in [
+        (edge.client(), file.clone()),
+        (edge.client(), format!("{file}?any")),
+        (edge.client(), format!("/v2//images/{ID}/%66ile")),
+        (edge.client().with("origin", "https://example.org"), file),
+    ] {
+        assert!(
+            client
+                .get(&path)
+                .await
+                .expect(502)
+                .text()
+                .contains("edge.unverified")
+        );
+    }
+    edge.client().show(ID).await.expect(200);
+}
+
+#[tokio::test]
+async fn one_stray_answer_to_a_range_does_not_count_for_ever() {
+    let data = random_bytes(9 * MIB, 10);
+    let (record, sent, strays) = (record(&data), data.clone(), Mutex::new(true));
+    let liar = Liar::start(move |head| match range(head) {
+        Some((MIB, _)) if std::mem::take(&mut *strays.lock()) => answer(400, "", b""),
+        Some(_) | None => honest(head, &record, &sent),
+    })
+    .await;
+    let edge = edge_of(&liar.url)
+        .set("cache.size", "8MiB")
+        .set("edge.right_ttl", "1ms");
+    let edge = edge.start().await;
+    let status = async || {
+        let part = edge.client().range(ID, &start_of(1)).await.expect(206);
+        assert_eq!(part.body, data[MIB..][..100]);
+        part.header("cache-status").unwrap().to_owned()
+    };
+    assert_eq!(status().await, "edge; fwd=bypass");
+    eventually("ranges again", || async {
+        (status().await == "edge; hit").then_some(())
+    })
+    .await;
 }
 
 /// One way of many in which an answer is wrong.

@@ -242,3 +242,17 @@ async fn a_read_waits_for_the_right_while_the_link_fails_also_of_an_upstream_wit
         (5, vec![Part::Data(5, data[5..14].to_vec())])
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_edge_that_holds_back_gives_no_block_before_all_are_proved() {
+    let origin = Setup::new().set("api.chunks", false).start().await;
+    let (id, data) = (origin.client().active(json!({}), data()).await, data());
+    for (unverified, chunks) in [("serve", 1), ("hold", 4)] {
+        let edge = edge_of(&url(&origin), &[]).set("edge.unverified", unverified);
+        let edge = edge.start().await;
+        let mut nbd = connect(&edge).await.opened(&id).await;
+        assert_eq!(nbd.read(5, 9).await.unwrap(), data[5..14]);
+        let came = edge.metric("edge_link_bytes_total").await as usize;
+        assert_eq!(came / MIB, chunks, "{unverified}");
+    }
+}

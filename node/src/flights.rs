@@ -1,4 +1,4 @@
-//! Questions to the identity service that are on their way: whoever asks the same waits for that answer.
+//! Questions that are on their way: whoever asks the same waits for that answer.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -8,11 +8,19 @@ use futures_util::{
 };
 use parking_lot::Mutex;
 
-use super::cache::Key;
-use crate::keystone::Error;
-
-type Flight<V> = Shared<BoxFuture<'static, Result<V, Error>>>;
+/// A hash of the question.
+type Key = [u8; 32];
+type Flight<V> = Shared<BoxFuture<'static, Result<V, NoAnswer>>>;
 type Open<V> = Arc<Mutex<HashMap<Key, Flight<V>>>>;
+
+/// Why a question was not asked to its end.
+#[derive(Debug, Clone)]
+pub(crate) enum NoAnswer {
+    /// Too many others are on their way.
+    Full,
+    /// Its task has ended so.
+    Broken(String),
+}
 
 /// See the module.
 #[derive(Debug)]
@@ -22,7 +30,7 @@ pub(crate) struct Flights<V> {
 }
 
 impl<V: Clone + Send + Sync + 'static> Flights<V> {
-    /// So many at once (`auth.keystone.queued_validations`).
+    /// So many at once.
     pub(crate) fn new(most: usize) -> Self {
         Self {
             open: Arc::default(),
@@ -42,15 +50,15 @@ impl<V: Clone + Send + Sync + 'static> Flights<V> {
         key: Key,
         known: impl FnOnce() -> Option<V>,
         ask: impl FnOnce() -> F,
-    ) -> Result<V, Error>
+    ) -> Result<V, NoAnswer>
     where
-        F: Future<Output = Result<V, Error>> + Send + 'static,
+        F: Future<Output = V> + Send + 'static,
     {
         let flight = {
             let mut open = self.open.lock();
             match open.get(&key) {
                 Some(flight) => flight.clone(),
-                None if open.len() >= self.most => return Err(Error::Busy),
+                None if open.len() >= self.most => return Err(NoAnswer::Full),
                 None => match known() {
                     Some(value) => return Ok(value),
                     None => {
@@ -65,18 +73,14 @@ impl<V: Clone + Send + Sync + 'static> Flights<V> {
     }
 
     /// In a task of its own, so that a client that leaves takes nothing from others who wait for the same.
-    fn take_off(
-        &self,
-        key: Key,
-        asking: impl Future<Output = Result<V, Error>> + Send + 'static,
-    ) -> Flight<V> {
+    fn take_off(&self, key: Key, asking: impl Future<Output = V> + Send + 'static) -> Flight<V> {
         let open = Arc::clone(&self.open);
         let task = tokio::spawn(async move {
             // However this ends, the next request may ask again.
             let _landing = Landing(open, key);
             asking.await
         });
-        task.map(|done| done.unwrap_or_else(|broken| Err(Error::Unreachable(broken.to_string()))))
+        task.map(|done| done.map_err(|broken| NoAnswer::Broken(broken.to_string())))
             .boxed()
             .shared()
     }

@@ -1,0 +1,178 @@
+//! Who gets the link, seen at an upstream that lets requests wait.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use glimpse_tests::{Fault, Line, Node, Setup, TestAuthority, eventually, random_bytes};
+use parking_lot::Mutex;
+use tokio::{io::AsyncWriteExt as _, net::TcpStream};
+
+use super::{
+    MIB, edge_of, is_offline,
+    liar::{Liar, answer, honest, range, record},
+    site::{sees, site_of},
+    start_of, status,
+};
+
+/// The number of the one image that comes only whole.
+const WITHOUT_RANGES: usize = 99;
+
+/// An honest upstream with the same data for every id. The requests that `waits` picks get no answer.
+struct Upstream {
+    liar: Liar,
+    waits: Arc<Mutex<fn(&str) -> bool>>,
+    waiting: Arc<Mutex<Vec<(String, TcpStream)>>>,
+}
+
+impl Upstream {
+    async fn start(data: &Bytes, waits: fn(&str) -> bool) -> Self {
+        let (liar, mut requests) = Liar::by_hand().await;
+        let (waits, waiting) = (Arc::new(Mutex::new(waits)), Arc::<Mutex<Vec<_>>>::default());
+        let (picks, picked) = (Arc::clone(&waits), Arc::clone(&waiting));
+        let (record, data) = (record(data), data.clone());
+        tokio::spawn(async move {
+            while let Some((head, mut stream)) = requests.recv().await {
+                if picks.lock()(&head) {
+                    picked.lock().push((head, stream));
+                } else {
+                    let answer = match head.contains(&format!("{}/file", id(WITHOUT_RANGES))) {
+                        true => answer(200, "", &data),
+                        false => honest(&head, &record, &data),
+                    };
+                    tokio::spawn(async move { stream.write_all(&answer).await });
+                }
+            }
+        });
+        Self {
+            liar,
+            waits,
+            waiting,
+        }
+    }
+
+    /// The ranges of those that wait.
+    fn ranges(&self) -> Vec<(usize, usize)> {
+        let waiting = self.waiting.lock();
+        waiting.iter().filter_map(|(head, _)| range(head)).collect()
+    }
+}
+
+/// One that gives up nothing for its taking long.
+fn patient(upstream: &str) -> Setup {
+    let keys = [
+        "edge.health_timeout",
+        "edge.answer_timeout",
+        "edge.link.patience",
+    ];
+    keys.iter()
+        .fold(edge_of(upstream), |edge, key| edge.set(key, "10m"))
+}
+
+fn id(number: usize) -> String {
+    format!("11111111-1111-1111-1111-{number:012}")
+}
+
+/// Chunks that have a turn, and those that wait for one.
+async fn turns(edge: &Node) -> [usize; 2] {
+    let link = status(edge).await["link"].take();
+    ["in_flight", "waiting"].map(|key| link[key].as_u64().unwrap() as usize)
+}
+
+#[tokio::test]
+async fn a_boot_overtakes_a_prefetch_of_its_own_chunk_also_where_another_edge_owns_it() {
+    let data = random_bytes(17 * MIB, 1);
+    let upstream = Upstream::start(&data, |head| head.contains("priority: u=7")).await;
+    let authority = TestAuthority::generate();
+    let edges = site_of(|| patient(&upstream.liar.url), &[&authority; 2]).await;
+    join_all(edges.iter().map(|edge| sees(edge, 1))).await;
+    let (client, id) = (edges[0].client(), id(0));
+    let path = format!("/v2/images/{id}/glimpse/v1/prefetch");
+    let _prefetch = client.call("POST", &path).open().await;
+    let on_the_link = eventually("all chunks stand in a line", || async {
+        let ([ours, ours_behind], [theirs, theirs_behind]) =
+            (turns(&edges[0]).await, turns(&edges[1]).await);
+        let is_all = ours + ours_behind + theirs + theirs_behind == 17;
+        Some(upstream.ranges()).filter(|asked| is_all && asked.len() == ours + theirs)
+    })
+    .await;
+    // As more get onto the link, they are answered.
+    *upstream.waits.lock() = |_| false;
+    for chunk in (0..17).filter(|chunk| on_the_link.iter().all(|(first, _)| first / MIB != *chunk))
+    {
+        let part = client.range(&id, &start_of(chunk)).await.expect(206);
+        assert_eq!(part.body, data[chunk * MIB..][..100]);
+    }
+}
+
+#[tokio::test]
+async fn a_link_that_returns_meets_no_herd_of_transfers_or_questions() {
+    let data = random_bytes(3 * MIB, 2);
+    let upstream = Upstream::start(&data, |head| {
+        range(head).is_some_and(|(first, _)| first > 0)
+    })
+    .await;
+    let line = Line::start(upstream.liar.url.replace("http://", ""), Fault::Cut, 0, 0).await;
+    let edge = patient(&line.url())
+        .set("edge.link.max_parallel", 2)
+        .start()
+        .await;
+    let (client, mut downloads) = (edge.client(), Vec::new());
+    for number in 0..10 {
+        client.range(&id(number), &start_of(0)).await.expect(206);
+        let path = format!("/v2/images/{}/file", id(number));
+        // Not all of it, which would have its proof fetch too.
+        let download = client.call("GET", &path).header("range", "bytes=1-");
+        downloads.push(download.header("priority", "u=5").open().await.bytes());
+    }
+    let (downloads, ()) = tokio::join!(join_all(downloads), async {
+        let all_wait = async || (turns(&edge).await == [2, 18]).then_some(());
+        eventually("all downloads wait", all_wait).await;
+        line.fail_after(Fault::Cut, 0);
+        is_offline(&edge, true).await;
+        eventually("nothing is on its way", || async {
+            upstream.waiting.lock().clear();
+            (turns(&edge).await == [0, 0]).then_some(())
+        })
+        .await;
+        *upstream.waits.lock() = |_| true;
+        line.mend();
+        eventually("two chunks are asked for, and four rights", || async {
+            let asked = upstream.ranges();
+            let rights = asked.iter().filter(|range| **range == (0, 0)).count();
+            assert!(rights <= 4 && asked.len() - rights <= 2, "{asked:?}");
+            (turns(&edge).await == [2, 8] && asked.len() == 6).then_some(())
+        })
+        .await;
+        *upstream.waits.lock() = |_| false;
+        upstream.waiting.lock().clear();
+    });
+    assert!(downloads.into_iter().all(|body| body.unwrap() == data[1..]));
+}
+
+#[tokio::test]
+async fn a_download_without_ranges_stands_in_line_as_other_copies_do() {
+    let data = random_bytes(2 * MIB, 3);
+    let upstream = Upstream::start(&data, |head| head.contains("priority: u=5")).await;
+    let edge = patient(&upstream.liar.url).start().await;
+    let (client, ids) = (edge.client(), [id(0), id(WITHOUT_RANGES)]);
+    let are = async |wanted: [usize; 2]| {
+        let is_so =
+            async || (turns(&edge).await == wanted && upstream.ranges().len() == 2).then_some(());
+        eventually("the link's line", is_so).await;
+    };
+    let first = client.with("priority", "u=5");
+    let (part, whole, ()) = tokio::join!(
+        first.range(&ids[0], "bytes=1-"),
+        async {
+            are([2, 0]).await;
+            client.range(&ids[1], "bytes=1-").await
+        },
+        async {
+            are([2, 1]).await;
+            *upstream.waits.lock() = |_| false;
+            upstream.waiting.lock().clear();
+        }
+    );
+    assert!(part.expect(206).body == data[1..] && whole.expect(206).body == data[1..]);
+}

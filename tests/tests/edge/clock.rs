@@ -1,0 +1,99 @@
+//! An edge whose time of day jumps while it runs, by libfaketime.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use glimpse_tests::{Fault, Line, Node, Setup, eventually};
+use serde_json::json;
+
+use crate::{edge_of, fresh_data, gets, status, variable};
+
+/// In one step: the file is read at each look at the clock.
+fn set(clock: &Path, offset: &str) {
+    let next = clock.with_extension("next");
+    fs::write(&next, offset).unwrap();
+    fs::rename(next, clock).unwrap();
+}
+
+/// An edge, and the file that says by how much its clock is wrong.
+async fn edge_with_clock(setup: Setup, url: &str) -> (Node, PathBuf) {
+    let clock = setup.folder().join("clock");
+    set(&clock, "+0");
+    let edge = edge_of(setup, url)
+        .env("LD_PRELOAD", variable("GLIMPSE_FAKETIME").to_str().unwrap())
+        .env("FAKETIME_TIMESTAMP_FILE", clock.to_str().unwrap())
+        .env("FAKETIME_NO_CACHE", "1")
+        .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+    (edge.start().await, clock)
+}
+
+/// The years of the first and the last line of its log.
+fn years(edge: &Node) -> [i32; 2] {
+    let log = edge.log();
+    let stamps = log
+        .split(['"', ' ', '\n'])
+        .filter_map(|word| word.parse::<jiff::Timestamp>().ok());
+    let years: Vec<_> = stamps
+        .map(|at| at.to_string()[..4].parse().unwrap())
+        .collect();
+    [years[0], years[years.len() - 1]]
+}
+
+async fn cut(line: &Line, edge: &Node) {
+    line.fail_after(Fault::Cut, 0);
+    eventually("the edge is cut off", || async {
+        status(edge).await["offline_seconds"].as_u64()
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs libfaketime: cargo xtask test --stage edge"]
+async fn a_clock_that_jumps_ahead_ends_no_right() {
+    let (origin, data) = (Node::start().await, fresh_data());
+    let id = origin.client().active(json!({}), data.clone()).await;
+    let line = Line::start(origin.address(), Fault::Cut, 0, 0).await;
+    let (edge, clock) = edge_with_clock(Setup::new(), &line.url()).await;
+    gets(&edge.client(), &id, &data).await;
+    set(&clock, "+20y");
+    cut(&line, &edge).await;
+    let answer = gets(&edge.client(), &id, &data).await;
+    for seconds in ["age", "glimpse-offline"] {
+        assert!(answer.header(seconds).unwrap().parse::<u32>().unwrap() < 3600);
+    }
+    let [first, last] = years(&edge);
+    assert!(last - first > 15, "the clock has not jumped");
+}
+
+#[tokio::test]
+#[ignore = "needs libfaketime: cargo xtask test --stage edge"]
+async fn a_clock_that_jumps_back_makes_no_right_last_longer() {
+    let (origin, data) = (
+        Setup::new().set("api.chunks", false).start().await,
+        fresh_data(),
+    );
+    let line = Line::start(origin.address(), Fault::Cut, 0, 0).await;
+    let setup = Setup::new()
+        .set("edge.right_ttl", "2s")
+        .set("edge.offline_grace", "4s");
+    let (edge, clock) = edge_with_clock(setup, &line.url()).await;
+    let (client, mut ids) = (edge.client(), Vec::new());
+    for _ in 0..2 {
+        let id = origin.client().active(json!({}), data.clone()).await;
+        gets(&client, &id, &data).await;
+        ids.push(id);
+    }
+    let comes_to = async |id: &str, wanted: u16| {
+        let is_so = async || (client.range(id, "bytes=0-9").await.status == wanted).then_some(());
+        eventually("the right has ended", is_so).await;
+    };
+    origin.client().remove(&ids[0]).await.expect(204);
+    set(&clock, "-20y");
+    comes_to(&ids[0], 404).await;
+    cut(&line, &edge).await;
+    comes_to(&ids[1], 503).await;
+    let [first, last] = years(&edge);
+    assert!(first - last > 15, "the clock has not jumped");
+}
