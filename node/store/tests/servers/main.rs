@@ -41,7 +41,7 @@ use tokio::{process::Command, sync::RwLock};
 
 const MIB: usize = 1 << 20;
 
-/// A program that takes so long never ends.
+/// A program or a request that takes so long never ends.
 const HUNG: Duration = Duration::from_secs(300);
 
 /// The key of [`round_trip`].

@@ -1,7 +1,7 @@
 //! A bucket or container of one test, and a look at it that owes nothing to the drivers: both servers show their
 //! buckets as containers too.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use glimpse_store::{
     Secret, Store,
@@ -13,11 +13,7 @@ use http::Method;
 use reqwest::{Client, RequestBuilder, Response, Url};
 use tokio::{process::Command, sync::RwLockReadGuard};
 
-use crate::{MIB, SERVERS, env, guarded, new_name, output, settings, web};
-
-/// The tests' own requests are small. One without an answer for so long is sent again, so many times in all.
-const SILENCE: Duration = Duration::from_secs(30);
-const TRIES: u32 = 3;
+use crate::{HUNG, MIB, SERVERS, env, guarded, new_name, output, settings, web};
 
 /// A server, by how the names of its variables begin: for Swift's API, and for that of S3.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -186,8 +182,6 @@ impl Place {
         let mut curl = Command::new("curl");
         curl.args(["-fsS", "--aws-sigv4", "aws:amz:us-east-1:s3", "-u", &keys])
             .args(["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"])
-            .args(["--max-time", &SILENCE.as_secs().to_string()])
-            .args(["--retry", &(TRIES - 1).to_string()])
             .arg(format!("{}/{}?uploads=", self.origin(), self.name));
         let listing = output(&mut curl).await;
         let uploads = listing.split("<Upload>").skip(1);
@@ -206,25 +200,13 @@ impl Place {
     pub(crate) async fn end(self) {
         assert_eq!(self.held().await, [""; 0]);
         for container in self.containers().await {
-            let removal = self.of_account(Method::DELETE, &format!("/{container}"));
-            // One that stays is in nobody's way.
-            match removal.timeout(SILENCE).send().await {
-                Err(error) if error.is_timeout() => eprintln!("{container} stays: {error}"),
-                answer => drop(answer.unwrap().error_for_status().unwrap()),
-            }
+            send(self.of_account(Method::DELETE, &format!("/{container}"))).await;
         }
     }
 }
 
 /// The answer, which must be one of success.
 pub(crate) async fn send(request: RequestBuilder) -> Response {
-    for tries in 0..TRIES {
-        match request.try_clone().unwrap().timeout(SILENCE).send().await {
-            Err(error) if error.is_timeout() => eprintln!("no answer: {error}"),
-            // What was to be deleted has gone by the try before.
-            Ok(answer) if tries > 0 && answer.status() == 404 => return answer,
-            answer => return answer.unwrap().error_for_status().unwrap(),
-        }
-    }
-    panic!("the server never answers {request:?}")
+    let answer = request.timeout(HUNG).send().await;
+    answer.unwrap().error_for_status().unwrap()
 }
