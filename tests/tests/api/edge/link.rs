@@ -18,15 +18,18 @@ use super::{
 /// The number of the one image that comes only whole.
 const WITHOUT_RANGES: usize = 99;
 
+/// Requests, by their heads.
+type Picks = fn(&str) -> bool;
+
 /// An honest upstream with the same data for every id. The requests that `waits` picks get no answer.
 struct Upstream {
     liar: Liar,
-    waits: Arc<Mutex<fn(&str) -> bool>>,
+    waits: Arc<Mutex<Picks>>,
     waiting: Arc<Mutex<Vec<(String, TcpStream)>>>,
 }
 
 impl Upstream {
-    async fn start(data: &Bytes, waits: fn(&str) -> bool) -> Self {
+    async fn start(data: &Bytes, waits: Picks) -> Self {
         let (liar, mut requests) = Liar::by_hand().await;
         let (waits, waiting) = (Arc::new(Mutex::new(waits)), Arc::<Mutex<Vec<_>>>::default());
         let (picks, picked) = (Arc::clone(&waits), Arc::clone(&waiting));
