@@ -91,7 +91,7 @@ impl Server {
 
     /// Varnish, which keeps all in memory and streams what it fetches.
     pub(crate) fn varnish(dir: &Path, origin: SocketAddr) -> Result<Self> {
-        process::install("varnishd", &["varnish"])?;
+        install_varnish()?;
         let (port, rules) = (process::free_port()?, dir.join("varnish.vcl"));
         let text = format!(
             "vcl 4.1; backend o {{ .host=\"{}\"; .port=\"{}\"; .first_byte_timeout=120s; .between_bytes_timeout=120s; }}
@@ -135,9 +135,19 @@ fn log_of(dir: &Path, name: &str) -> PathBuf {
     dir.join(name).join("sent")
 }
 
+/// Installs it where it is missing.
+pub(crate) fn install_nginx() -> Result<()> {
+    process::install("nginx", &["nginx-light"])
+}
+
+/// The same.
+pub(crate) fn install_varnish() -> Result<()> {
+    process::install("varnishd", &["varnish"])
+}
+
 /// `server` and `http` are what stands in those blocks besides.
 fn start_nginx(dir: &Path, name: &str, server: &str, http: &str) -> Result<Server> {
-    process::install("nginx", &["nginx-light"])?;
+    install_nginx()?;
     let own = dir.join(name);
     let _ = fs::remove_dir_all(&own);
     fs::create_dir_all(&own)?;

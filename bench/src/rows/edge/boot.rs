@@ -24,7 +24,7 @@ use super::{
 use crate::{
     Options,
     row::{Bar, Row, median},
-    web::{SLICE, Server},
+    web::{SLICE, Server, install_nginx, install_varnish},
 };
 
 /// nginx with slices as large as our chunks.
@@ -60,6 +60,9 @@ struct Boot {
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let size = FULL_SIZE / if options.quick { 16 } else { 1 };
+    // Where they are started, no package can be fetched.
+    install_nginx()?;
+    install_varnish()?;
     let network = Network::new()?;
     let stage = Stage {
         options,

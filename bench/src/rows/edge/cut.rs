@@ -3,7 +3,7 @@
 //! the connected one shows how far two of the same lie apart on this machine.
 //!
 //! The edges have one CPU and the clients the other. A run is made of short spells, in which the sides take turns: what
-//! disturbs a shared machine lasts longer than one, and so meets all sides.
+//! disturbs a shared machine lasts longer than one, and so meets all sides. Requests leave once a millisecond, which is part of each figure.
 
 use anyhow::{Result, ensure};
 
