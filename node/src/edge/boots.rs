@@ -114,9 +114,8 @@ impl Reader {
     }
 
     async fn fetch_boot_set(self) {
-        let mut chunks = self.boot_set().await;
-        chunks.retain(|index| self.held(*index..index + 1) == 0);
-        let mut run = Run::new(self.clone(), chunks);
+        // Also what is held: it may have to be read from the disk, and verified.
+        let mut run = Run::new(self.clone(), self.boot_set().await);
         while let Ok(Some(_)) = run.next_within(Duration::ZERO).await {}
         self.edge.boots.repin();
     }
