@@ -145,7 +145,7 @@ async fn a_set_is_fetched_in_the_order_in_which_it_was_read() {
 
 #[tokio::test]
 async fn what_a_running_machine_reads_is_no_boot_and_hides_none() {
-    let centre = Centre::start().await;
+    let centre = Centre::stranger().await;
     let edge = centre
         .edge()
         .set("edge.boot_sets.window", "200ms")
