@@ -60,6 +60,7 @@ async fn edge_of(upstream: String) -> Node {
         .set("edge.nbd", vec![toml::toml! { socket = socket }])
         .set("cache.size", "256MiB")
         .set("edge.health_interval", "200ms")
+        .set("edge.health_timeout", "1m")
         .start()
         .await
 }

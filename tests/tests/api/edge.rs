@@ -21,6 +21,8 @@ fn edge_of(upstream: &str) -> Setup {
     Setup::trusted()
         .set("edge.upstream", upstream)
         .set("edge.health_interval", "50ms")
+        // A link shares its thread with the test, which may make data for seconds.
+        .set("edge.health_timeout", "1m")
         .set("edge.right_ttl", "10m")
         .set("cache.size", "128MiB")
         .set("cache.memory", "32MiB")

@@ -35,7 +35,9 @@ fn url(node: &Node) -> String {
 
 /// An edge with one NBD listener at [`socket`], which has these keys besides.
 fn edge_of(upstream: &str, keys: &[(&str, &str)]) -> Setup {
-    let setup = Setup::new().set("edge.upstream", upstream);
+    let setup = Setup::new()
+        .set("edge.upstream", upstream)
+        .set("edge.health_timeout", "1m");
     let socket = setup.folder().join("nbd");
     let keys = keys
         .iter()

@@ -221,12 +221,9 @@ async fn while_cut_off_what_is_held_is_served_and_listed_and_all_else_is_refused
         .edge()
         .set("edge.right_ttl", "1ms")
         .set("edge.health_timeout", "3s");
+    let ((id, data), (other, _)) = (centre.image(3 * MIB, 2).await, centre.image(9, 3).await);
     let edge = setup.start().await;
-    let (client, (id, data), (other, _)) = (
-        owner(&edge),
-        centre.image(3 * MIB, 2).await,
-        centre.image(9, 3).await,
-    );
+    let client = owner(&edge);
     centre
         .admin()
         .replace(&id, "name", json!("held one"))
