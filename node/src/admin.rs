@@ -154,6 +154,8 @@ impl Admin {
         let registry = self.app.registry.status();
         if let Some(cause) = registry.stopped {
             reasons.push(format!("the registry has stopped: {cause}"));
+        } else if let Some(cause) = registry.away {
+            reasons.push(cause.to_string());
         } else if registry.leader == 0 {
             let missed = self.app.cluster.as_ref().and_then(|one| one.missed());
             let missed = missed.map_or(String::new(), |cause| format!("; last, {cause}"));

@@ -5,6 +5,7 @@
 //! FORMAT        cluster id, raft id, the version of every format; written last at the first start
 //! REGISTRY      there once a registry was begun
 //! MEMBERS       there on members of a cluster: who they are
+//! DATABASE      in place of REGISTRY: the registry is in a database, of which `registry` has a mirror
 //! STORES        by store name, every directory that it has had: locations may still name them
 //! registry/     the log and the tables
 //! cache/        the pool
@@ -90,6 +91,9 @@ pub struct Founder {
 
 /// Who the members of the cluster are.
 const MEMBERS: &str = "MEMBERS";
+
+/// Says that the registry of this directory is in a database.
+const DATABASE_MARK: &str = "DATABASE";
 
 /// What is there once a registry was begun.
 const REGISTRY_PARTS: [&str; 3] = ["registry", "registry/log", "registry/tables.redb"];
@@ -294,6 +298,23 @@ impl DataDir {
         replace(&self.root, REGISTRY_MARK, text)
     }
 
+    /// Whether its registry is in a database.
+    pub fn is_of_database(&self) -> bool {
+        self.root.join(DATABASE_MARK).exists()
+    }
+
+    /// Notes that, durably. To be called before anything else is kept.
+    pub fn keep_database(&self) -> Result<(), DataDirError> {
+        if self.is_of_database() {
+            return Ok(());
+        }
+        replace(
+            &self.root,
+            DATABASE_MARK,
+            "The registry of this node is in a database.\n",
+        )
+    }
+
     /// Who the members of its cluster are; `None`: it is alone.
     pub fn members<T: DeserializeOwned>(&self) -> Result<Option<T>, DataDirError> {
         read(&self.root, MEMBERS)
@@ -366,6 +387,9 @@ fn read<T: DeserializeOwned>(root: &Path, name: &str) -> Result<Option<T>, DataD
 
 /// By the mark, or by what is written only once there is a registry.
 fn has_registry(root: &Path) -> Result<bool, DataDirError> {
+    if root.join(DATABASE_MARK).exists() {
+        return Ok(false);
+    }
     if root.join(REGISTRY_MARK).exists() || root.join("STORES").exists() {
         return Ok(true);
     }

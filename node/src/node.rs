@@ -1,5 +1,7 @@
 //! The running node: its parts are built in order, run, and are stopped in reverse.
 
+mod home;
+
 use std::{
     future::Future,
     net::SocketAddr,
@@ -9,14 +11,12 @@ use std::{
 };
 
 use glimpse_cache::Mappings;
-use glimpse_replication::{
-    Beginning, Clock as _, Peer,
-    transport::{NoPeers, Transport},
-};
+use glimpse_replication::{Clock as _, Peer};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
+use self::home::Home;
 use crate::{
     admin::Admin,
     api::{ImageApi, create_rate::CreateRate, memory::Memory},
@@ -25,7 +25,7 @@ use crate::{
     cli::surroundings,
     clock::{self, SystemClock},
     cluster::{self, Cluster, Listener, MembersError},
-    config::{Config, Live, Override, RegistryConfig},
+    config::{Config, Live, Override},
     data::{slots::Slots, staging::Staging},
     data_dir::{DataDir, DataDirError},
     key_manager::KeyManager,
@@ -63,6 +63,17 @@ pub enum StartError {
         /// Why.
         cause: glimpse_registry::OpenError,
     },
+    /// The database.
+    #[error("{url}: {cause}")]
+    Database {
+        /// Without its password.
+        url: String,
+        /// Why.
+        cause: glimpse_sql::Error,
+    },
+    /// The registry is not that of the data directory.
+    #[error("{0}")]
+    Home(String),
     /// The pool or the manifests.
     #[error("cache: {0}")]
     Cache(#[from] glimpse_cache::Error),
@@ -175,9 +186,11 @@ impl Node {
     pub async fn start(config: Config) -> Result<Self, StartError> {
         let started = Instant::now();
         let clock = SystemClock::default();
+        let home = Home::of(&config).await?;
         // The lock first: a second start is told who holds the directory, not which port is taken.
-        let founder = cluster::founder(&config.cluster, &config.node)?;
+        let founder = home.founder(&config)?;
         let data_dir = DataDir::open_as(&config.node.data_dir, clock.wall(), founder)?;
+        home.claim(&data_dir)?;
         let cluster = Cluster::open(&config, &data_dir)?.map(Arc::new);
         // Then the addresses, before a large registry is opened. Connections wait in the kernel
         // until the node serves.
@@ -221,7 +234,15 @@ impl Node {
         let others = cluster.clone();
         let (app, data_dir) = tokio::task::spawn_blocking(move || {
             let others = others.as_ref();
-            build(config, metrics, clock, certificate, &data_dir, others).map(|app| (app, data_dir))
+            build(
+                config,
+                metrics,
+                clock,
+                certificate,
+                (&home, &data_dir),
+                others,
+            )
+            .map(|app| (app, data_dir))
         })
         .await??;
         let service = Arc::new(ImageApi::new(Arc::clone(&app)));
@@ -377,8 +398,8 @@ impl Node {
         if let Err(late) = workers {
             note(&mut result, "the workers", late);
         }
-        let alone = self.app.config.cluster.listen.is_empty();
-        if alone || self.app.registry.status().leader == 0 {
+        let registry = self.app.registry.status();
+        if self.app.config.is_alone() || registry.leader == 0 || registry.away.is_some() {
             // It has no duties but its own, or nobody takes them back.
         } else if let Err(late) = tokio::time::timeout(half, workers::leave(&self.app)).await {
             tracing::debug!(%late, "the duties of this node end with their leases");
@@ -477,7 +498,7 @@ fn build(
     metrics: Arc<Metrics>,
     clock: SystemClock,
     certificate: Option<Arc<Certificate>>,
-    data_dir: &DataDir,
+    (home, data_dir): (&Home, &DataDir),
     cluster: Option<&Arc<Cluster>>,
 ) -> Result<Arc<App>, StartError> {
     let policy = Arc::new(build_policy(&config, &metrics)?);
@@ -491,16 +512,6 @@ fn build(
     })?;
     let staging = open_staging(&config, data_dir)?;
     let pool = cache_config(&config, data_dir);
-    let beginning = match (data_dir.has_registry(), cluster) {
-        (true, _) => Beginning::Over,
-        (false, Some(cluster)) => cluster.beginning(),
-        (false, None) => Beginning::Group(vec![data_dir.identity().raft_id]),
-    };
-    let registry = registry_config(&config, data_dir, beginning);
-    let transport: Box<dyn Transport> = match cluster {
-        Some(cluster) => cluster.transport(),
-        None => Box::new(NoPeers),
-    };
     // Side by side: neither needs the other, and a large pool takes as long as a large registry.
     let (cache, registry) = std::thread::scope(|scope| {
         let cache = scope.spawn(|| {
@@ -509,17 +520,12 @@ fn build(
             })
         });
         let registry = timed("the registry: tables and replay of the log", || {
-            glimpse_registry::Registry::open_among(registry, Arc::new(clock), transport)
+            home.open(&config, data_dir, cluster, clock)
         });
         (cache.join(), registry)
     });
     let cache = cache.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-    let registry = registry.map_err(|cause| StartError::Registry {
-        dir: data_dir.registry(),
-        cause,
-    })?;
-    // Before the first write is acknowledged: from now on a registry that is gone is lost.
-    data_dir.keep_registry()?;
+    let registry = registry?;
     if roots != known_roots {
         data_dir.keep_store_roots(&roots)?;
     }
@@ -602,55 +608,6 @@ pub(crate) fn cache_config(config: &Config, data_dir: &DataDir) -> glimpse_cache
         residency_interval: config.cache.residency_interval,
         unpooled_size: config.cache.unpooled_memory,
         unpooled_wait: config.cache.unpooled_wait,
-    }
-}
-
-fn registry_config(
-    config: &Config,
-    data_dir: &DataDir,
-    beginning: Beginning,
-) -> glimpse_registry::Config {
-    let RegistryConfig {
-        kind: _,
-        url: _,
-        password_file: _,
-        queue,
-        max_batch,
-        max_batch_size,
-        max_command_size,
-        timeout,
-        tick,
-        election_ticks,
-        heartbeat_ticks,
-        checkpoint_size,
-        checkpoint_interval,
-        keep_entries,
-        keep_size,
-        segment_size,
-        table_cache,
-    } = config.registry;
-    glimpse_registry::Config {
-        dir: data_dir.registry(),
-        replication: glimpse_replication::Config {
-            raft_id: data_dir.identity().raft_id,
-            beginning,
-            tick,
-            election_ticks,
-            heartbeat_ticks,
-            queue,
-            max_batch,
-            max_batch_bytes: max_batch_size,
-            max_command_bytes: max_command_size,
-            timeout,
-            checkpoint_bytes: checkpoint_size,
-            checkpoint_interval,
-            keep_entries,
-            keep_bytes: keep_size,
-            segment_bytes: segment_size,
-        },
-        upload_lease: config.limits.upload_lease,
-        table_cache_bytes: table_cache,
-        incarnation: rand::random(),
     }
 }
 

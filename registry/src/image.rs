@@ -225,7 +225,7 @@ pub struct Image {
     pub os_hash_algo: Option<String>,
     /// That hash, hex.
     pub os_hash_value: Option<String>,
-    /// Strictly grows from image to image, so it orders images as `row` does.
+    /// Grows from image to image as `row` does; but see [`crate::record::ImageRecord::out_of_order`].
     pub created_at: Timestamp,
     /// Moves on every change.
     pub updated_at: Timestamp,

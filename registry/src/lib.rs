@@ -5,6 +5,8 @@
 //! ordered, [`machine`] decides, [`store`] notes the changes over the tables, and the [`outcome::Outcome`] comes back. Reading: [`Registry::read`] gives a [`View`] that is at
 //! least as new as every write acknowledged before the call.
 //!
+//! That is one [`home::Home`]. In another one a database has the [`record`]s, and the tables are its [`mirror`].
+//!
 //! A simulation passes its own clock, log disk and transport as [`glimpse_replication::Seams`], and tables on a file of
 //! the same disk ([`store::Store::open_on`]), to [`Registry::start`]; or it drives a [`store::Store`] itself.
 
@@ -18,6 +20,7 @@ pub mod command;
 pub mod copies;
 mod encoding;
 mod expr;
+pub mod home;
 pub mod image;
 mod indexing;
 mod layers;
@@ -27,13 +30,16 @@ mod memory;
 mod mend;
 pub mod metadef;
 mod metadef_tables;
+pub mod mirror;
 pub mod outcome;
 mod plan;
 mod postings;
 pub mod query;
 mod read_cache;
+pub mod record;
 mod recount;
 mod registry;
+mod replicated;
 pub mod snapshot;
 mod state;
 pub mod status;

@@ -58,7 +58,7 @@ pub(crate) struct Newest {
 }
 
 /// What is remembered.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Memory {
     bounds: Remember,
     /// In which group a command is, if it is in any.

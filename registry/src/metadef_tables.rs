@@ -78,7 +78,10 @@ impl State {
                 self.put(NAMESPACES, &id, Some(encode(&*after)?));
             }
             MetadefChange::RemoveNamespace(namespace) => {
-                self.put(NAMES, namespace.attributes.name.as_bytes(), None);
+                // In a mirror the next owner of the name may have come first.
+                if self.namespace_named(&namespace.attributes.name)? == Some(namespace.id) {
+                    self.put(NAMES, namespace.attributes.name.as_bytes(), None);
+                }
                 self.put(NAMESPACES, &namespace.id.0.to_be_bytes(), None);
                 for kind in Kind::ALL {
                     for definition in self.definitions(namespace.id, kind)? {

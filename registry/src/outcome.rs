@@ -203,6 +203,12 @@ pub enum Rejection {
     /// The registry may hold what its program cannot read.
     #[error("the node's program is older than the cluster works with")]
     NodeTooOld,
+    /// The database cannot hold a value; in its words. Never in a log.
+    #[error("the database does not take it: {0}")]
+    Unstorable(String),
+    /// The database takes two names for one, by its collation; in its words. Never in a log.
+    #[error("the database takes two names for the same: {0}")]
+    Collides(String),
 }
 
 /// What a [`Rejection::CountQuota`] counts.

@@ -1,12 +1,14 @@
 //! From what a listing asks for to a set of rows: scope (image-api 4.3) and filters (1.11).
 
+use std::{cmp::Ordering, sync::Arc};
+
 use roaring::RoaringBitmap;
 
 use crate::{
     Result,
     encoding::fault,
     expr::Expr,
-    image::{ImageId, MemberStatus, Visibility},
+    image::{Image, ImageId, MemberStatus, Visibility},
     postings::{Kind, Posting, number_kind, seconds},
     query::{Comparison, Filter, ListQuery, MemberFilter, Scope, TimeColumn, VisibilityFilter},
     tables,
@@ -151,33 +153,53 @@ fn updated(comparison: Comparison, second: u64) -> Expr {
     }
 }
 
-/// Creation times grow with the row, so they are a range of rows.
+/// Creation times grow with the row, so they are a range of rows; but for those of another service that came late.
 fn created(view: &View, comparison: Comparison, second: u64) -> Result<Expr> {
-    let this = first_row_from(view, second)?;
-    let next = first_row_from(view, second.saturating_add(1))?;
-    Ok(match comparison {
-        Comparison::Gt => Expr::Rows(next..u64::MAX),
-        Comparison::Gte => Expr::Rows(this..u64::MAX),
-        Comparison::Lt => Expr::Rows(0..this),
-        Comparison::Lte => Expr::Rows(0..next),
-        Comparison::Eq => Expr::Rows(this..next),
-        Comparison::Neq => Expr::Rows(this..next).not(),
-    })
+    let odd = view.state().out_of_order(|_| true)?;
+    let this = first_row_from(view, second, &odd)?;
+    let next = first_row_from(view, second.saturating_add(1), &odd)?;
+    let (rows, fits): (_, fn(Ordering) -> bool) = match comparison {
+        Comparison::Gt => (Expr::Rows(next..u64::MAX), Ordering::is_gt),
+        Comparison::Gte => (Expr::Rows(this..u64::MAX), Ordering::is_ge),
+        Comparison::Lt => (Expr::Rows(0..this), Ordering::is_lt),
+        Comparison::Lte => (Expr::Rows(0..next), Ordering::is_le),
+        Comparison::Eq => (Expr::Rows(this..next), Ordering::is_eq),
+        Comparison::Neq => (Expr::Rows(this..next).not(), Ordering::is_ne),
+    };
+    if odd.is_empty() {
+        return Ok(rows);
+    }
+    let fitting = (view.state()).out_of_order(|time| fits(seconds(time).cmp(&second)))?;
+    let in_order = Expr::And(vec![rows, Expr::Set(odd).not()]);
+    Ok(Expr::Or(vec![in_order, Expr::Set(fitting)]))
 }
 
-/// A row below which all images were created before this second, and none at or above it.
-fn first_row_from(view: &View, second: u64) -> Result<u64> {
+/// A row below which all images but the `odd` ones were created before this second, and none at or above it.
+fn first_row_from(view: &View, second: u64, odd: &RoaringBitmap) -> Result<u64> {
     const WHAT: &str = "searching a time of creation";
     let mut low = 0;
     let mut high = u64::from(view.next_row());
     while low < high {
         let middle = low.midpoint(high);
         let from = u32::try_from(middle).map_err(fault(WHAT))?;
-        let found = view.images_from(from, 1)?.pop();
+        let found = first_in_order(view, from, odd)?;
         match found {
             Some(image) if seconds(image.created_at) < second => low = u64::from(image.row) + 1,
             Some(_) | None => high = middle,
         }
     }
     Ok(low)
+}
+
+/// The first image from a row on that is not `odd`.
+fn first_in_order(view: &View, mut from: u32, odd: &RoaringBitmap) -> Result<Option<Arc<Image>>> {
+    loop {
+        while odd.contains(from) {
+            from += 1;
+        }
+        match view.images_from(from, 1)?.pop() {
+            Some(image) if odd.contains(image.row) => from = image.row,
+            found => return Ok(found),
+        }
+    }
 }

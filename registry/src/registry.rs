@@ -10,7 +10,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 #[cfg(any(test, feature = "testing"))]
 use glimpse_replication::testing::Driven;
 use glimpse_replication::{
@@ -26,18 +25,17 @@ use crate::{
     Config, Error, OpenError, Result,
     cluster::{Cluster, ClusterCommand, Duty, NOTES, Node},
     command::{Bounds, Command, CommandId, Envelope, ImageData, UploadedData},
-    encoding::{encode_envelope, fault},
+    encoding::fault,
+    home::Home,
     image::{Attributes, Image, ImageId, Member, MemberStatus, Timestamp, UploadId, Version},
     metadef::{Definition, MetadefCommand, Namespace},
     outcome::{Outcome, Rejection},
+    replicated::Replicated,
     status::Status,
     store::{Reader, Remember, Store},
     task::{NewTask, Step, Task, TaskCommand, TaskId},
     view::View,
 };
-
-/// After so long a command is proposed again that was not taken.
-const SOON: Duration = Duration::from_millis(50);
 
 /// How often a long replay says how far it is.
 const SAY_EVERY: Duration = Duration::from_secs(3);
@@ -45,7 +43,9 @@ const SAY_EVERY: Duration = Duration::from_secs(3);
 /// A handle on the registry; cheap to clone.
 #[derive(Clone)]
 pub struct Registry {
-    group: Handle<Outcome>,
+    home: Arc<dyn Home>,
+    /// Where that is a group: for what only a group has.
+    group: Option<Handle<Outcome>>,
     pub(crate) reader: Reader,
     confirmed: Arc<Mutex<Option<Confirmed>>>,
     syncs: Arc<Syncs>,
@@ -53,7 +53,6 @@ pub struct Registry {
     bounds: Bounds,
     only_at: Option<(ImageId, Version)>,
     lease: Duration,
-    timeout: Duration,
     /// How long a leader may be silent.
     election: Duration,
 }
@@ -142,6 +141,24 @@ impl Registry {
     }
 
     fn on(group: Handle<Outcome>, config: &Config, clock: Arc<dyn Clock>, reader: Reader) -> Self {
+        let home = Replicated {
+            group: group.clone(),
+            timeout: config.replication.timeout,
+            election: config.replication.election(),
+        };
+        Self {
+            group: Some(group),
+            ..Self::at_home(Arc::new(home), reader, config, clock)
+        }
+    }
+
+    /// The registry that is kept in that home, which has the tables behind `reader`.
+    pub fn at_home(
+        home: Arc<dyn Home>,
+        reader: Reader,
+        config: &Config,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
         let proposer = Proposer {
             clock,
             raft_id: config.replication.raft_id,
@@ -149,7 +166,8 @@ impl Registry {
             sequence: AtomicU64::new(0),
         };
         Self {
-            group,
+            home,
+            group: None,
             reader,
             confirmed: Arc::default(),
             syncs: Arc::default(),
@@ -157,29 +175,30 @@ impl Registry {
             bounds: Bounds::default(),
             only_at: None,
             lease: config.upload_lease,
-            timeout: config.replication.timeout,
             election: config.replication.election(),
         }
     }
 
     /// Takes a message from a peer, or drops it.
     pub fn receive(&self, message: Message) {
-        self.group.receive(message);
+        if let Some(group) = &self.group {
+            group.receive(message);
+        }
     }
 
     /// Ends it in order: pending answers, checkpoint, thread.
     pub async fn stop(&self) -> Result<()> {
-        Ok(self.group.stop().await?)
+        self.home.stop().await
     }
 
     /// Resolves when the registry has stopped on a fault, with the reason.
     pub async fn faulted(&self) -> String {
-        self.group.faulted().await
+        self.home.faulted().await
     }
 
-    /// What the group says of itself.
+    /// What its home says of itself.
     pub fn status(&self) -> glimpse_replication::Status {
-        self.group.status()
+        self.home.status()
     }
 
     /// How long the disk of the log takes; nothing on a simulated one.
@@ -189,9 +208,6 @@ impl Registry {
 
     /// Proposes a command under a fresh id and waits for its outcome. A rejection is an error.
     pub async fn propose(&self, command: Command) -> Result<Outcome> {
-        if command.grows() && self.group.status().tight {
-            return Err(Unavailable::Full.into());
-        }
         let proposer = &self.proposer;
         let envelope = Envelope {
             id: CommandId {
@@ -204,51 +220,11 @@ impl Registry {
             bounds: self.bounds,
             only_at: self.only_at,
         };
-        let outcome = self.insist(encode_envelope(&envelope)?.into()).await?;
+        let outcome = self.home.apply(envelope).await?;
         if let Outcome::Rejected(rejection) = outcome {
             return Err(rejection.into());
         }
         Ok(outcome)
-    }
-
-    /// Proposes a command until it is answered. One whose answer does not come in time, or whose leader has
-    /// gone, may be applied all the same: it has its id, so it is applied once, whichever attempt is answered.
-    async fn insist(&self, command: Bytes) -> Result<Outcome, Unavailable> {
-        let leader = self.group.leader();
-        let begun = Instant::now();
-        // Whether an attempt without an answer may be applied, and whether another one is worth it.
-        let (mut open, mut again) = (false, true);
-        loop {
-            let before = *leader.borrow();
-            let answer = tokio::select! {
-                biased;
-                answer = self.group.propose(command.clone()) => answer,
-                () = self.group.another_leader(before) => {
-                    (open, again) = (true, true);
-                    continue;
-                }
-                // It may have been lost on its way. Once for each leader: it may as well take long.
-                () = tokio::time::sleep(self.election * 2), if again && before.raft_id != 0 => {
-                    (open, again) = (true, false);
-                    continue;
-                }
-            };
-            let in_time = begun.elapsed() < self.timeout;
-            match answer {
-                Err(Unavailable::Timeout) if again => (open, again) = (true, false),
-                // A leader that is handing over takes nothing, and the next one is there soon.
-                Err(Unavailable::NoLeader) if in_time => {
-                    let next = self.group.another_leader(before);
-                    let _ = tokio::time::timeout(SOON, next).await;
-                }
-                Err(Unavailable::Overloaded) if open && in_time => tokio::time::sleep(SOON).await,
-                // That holds for the last attempt only.
-                Err(Unavailable::NoLeader | Unavailable::Overloaded) if open => {
-                    return Err(Unavailable::Timeout);
-                }
-                answer => return answer,
-            }
-        }
     }
 
     /// The same registry, where what this handle does leaves no owner with more than that.
@@ -613,17 +589,23 @@ impl Registry {
 
     /// Changes who is a member of the group below. See [`Handle::change_members`].
     pub async fn change_members(&self, change: &MemberChange) -> Result<()> {
-        Ok(self.group.change_members(change).await?)
+        let group = self.group.as_ref().ok_or(Unavailable::NoLeader)?;
+        Ok(group.change_members(change).await?)
     }
 
     /// Has another node lead. See [`Handle::hand_over`].
     pub async fn hand_over(&self, to: Option<u64>, patience: Duration) -> bool {
-        self.group.hand_over(to, patience).await
+        match &self.group {
+            Some(group) => group.hand_over(to, patience).await,
+            None => false,
+        }
     }
 
     /// Tells of a node whose process has ended. See [`Handle::gone`].
     pub fn gone(&self, node: u64) {
-        self.group.gone(node);
+        if let Some(group) = &self.group {
+            group.gone(node);
+        }
     }
 
     /// How long a leader may be silent before another one is elected.
@@ -640,7 +622,7 @@ impl Registry {
     /// [`Registry::image_local`] tells of an image what every node has acknowledged before this call.
     pub async fn confirm(&self) -> Result<Confirmed> {
         let asked = Instant::now();
-        let index = self.group.read_index().await?;
+        let index = self.home.read_index().await?;
         let now = Confirmed { asked, index };
         let mut confirmed = self.confirmed.lock();
         if confirmed.is_none_or(|last| last.asked < asked) {

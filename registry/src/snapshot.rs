@@ -25,8 +25,8 @@ use crate::{
     state::State,
     store::{Remember, Store},
     tables::{
-        ALL, CLUSTER_KEY, DELETES_BY_IMAGE, Definition, META, META_KEY, Meta, PENDING_DELETES,
-        TABLE_FORMAT,
+        ALL, CLUSTER_KEY, DELETES_BY_IMAGE, Definition, MARK_KEY, META, META_KEY, Meta,
+        PENDING_DELETES, TABLE_FORMAT,
     },
     view::View,
 };
@@ -283,7 +283,7 @@ pub(crate) fn import(
     Ok(())
 }
 
-/// Has a registry forget the nodes that it was of: their ids stay taken.
+/// Has a registry forget the nodes that it was of, whose ids stay taken, and the database.
 pub(crate) fn leave_nodes(transaction: &WriteTransaction) -> Result<(), Fault> {
     let mut table = transaction
         .open_table(META.stored())
@@ -294,6 +294,7 @@ pub(crate) fn leave_nodes(transaction: &WriteTransaction) -> Result<(), Fault> {
             .map(|value| decode(IMPORT, value.value()))
             .transpose()?
     };
+    table.remove(MARK_KEY).map_err(fault(IMPORT))?;
     let mut known = known.unwrap_or_default();
     known.duties.clear();
     for node in &mut known.nodes {

@@ -96,6 +96,13 @@ impl State {
         (std::mem::replace(&mut self.base, base), frozen)
     }
 
+    /// Takes the changes of a copy; what was being written then may be written now. Gives back what is needed no more.
+    pub(crate) fn take_over(&mut self, mut copy: Self) -> Self {
+        std::mem::swap(&mut self.changes, &mut copy.changes);
+        self.meta = copy.meta;
+        copy
+    }
+
     /// Notes a change of a row; `None` removes it.
     pub(crate) fn put(&mut self, table: Definition, key: &[u8], value: Option<Vec<u8>>) {
         self.changes_mut().put(table, key, value);

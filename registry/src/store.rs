@@ -268,6 +268,12 @@ impl Store {
         Reader(Arc::clone(&self.shared))
     }
 
+    /// Takes the changes of a copy of its state. Nothing may have been applied or frozen since that was made.
+    pub(crate) fn take_over(&mut self, draft: State) {
+        let gone = self.shared.now.write().take_over(draft);
+        drop(gone);
+    }
+
     /// Leaves rows out, as many deleted images do.
     #[cfg(test)]
     pub(crate) fn skip_rows(&mut self, rows: u32) {

@@ -61,7 +61,7 @@ impl Definition {
 pub const TABLE_FORMAT: u32 = 2;
 
 /// [`FORMAT_KEY`] → [`TABLE_FORMAT`], 4 bytes; [`META_KEY`] → [`Meta`]; [`CLUSTER_KEY`] → [`Cluster`];
-/// [`note_key`] → text.
+/// [`note_key`] → text. In a mirror also [`MARK_KEY`], and [`out_of_order_key`] → the row and its time of creation.
 pub(crate) const META: Definition = Definition::new(0, "meta", "reading the state");
 /// Image id → row, 4 bytes, and its checksum.
 pub(crate) const IDS: Definition = Definition::new(1, "ids", "reading an image id");
@@ -121,6 +121,14 @@ pub(crate) const FORMAT_KEY: &[u8] = b"format";
 pub(crate) const META_KEY: &[u8] = b"state";
 /// Key of the [`Cluster`]; a node that was always alone has none.
 pub(crate) const CLUSTER_KEY: &[u8] = b"cluster";
+
+/// Key of the [`crate::mirror::Mark`].
+pub(crate) const MARK_KEY: &[u8] = b"mark";
+
+/// Key that says of a row that it is [`crate::record::ImageRecord::out_of_order`].
+pub(crate) fn out_of_order_key(row: u32) -> Vec<u8> {
+    [&b"out-of-order/"[..], &row_key(row)].concat()
+}
 
 /// Key of a worker's note.
 pub(crate) fn note_key(key: &str) -> Vec<u8> {
@@ -221,7 +229,9 @@ pub(crate) fn task_id_key(id: TaskId) -> Vec<u8> {
 /// The keys under which a task is found.
 pub(crate) fn task_keys(task: &Task) -> [Vec<u8>; 3] {
     let sequence = task.sequence.to_be_bytes();
-    let state = match task.expires_at {
+    // What another service has left open may stay so for ever, and is no work here.
+    let never = task.is_foreign().then_some(Timestamp(u64::MAX));
+    let state = match task.expires_at.or(never) {
         Some(at) => [&[TASK_EXPIRY], &at.0.to_be_bytes()[..], &sequence].concat(),
         None => [&[TASK_OPEN], &sequence[..]].concat(),
     };

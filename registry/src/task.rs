@@ -235,6 +235,21 @@ pub struct Run {
     pub failed: Vec<String>,
 }
 
+impl Run {
+    /// No node has this id.
+    const FOREIGN: u64 = u64::MAX;
+
+    /// That of a task of another service: no node can claim it.
+    pub fn foreign() -> Self {
+        Self {
+            node: Self::FOREIGN,
+            incarnation: u128::MAX,
+            lease_until: Timestamp(u64::MAX),
+            ..Self::default()
+        }
+    }
+}
+
 /// One task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
@@ -264,6 +279,16 @@ impl Task {
     /// Whether it has not ended.
     pub const fn is_open(&self) -> bool {
         matches!(self.status, TaskStatus::Pending | TaskStatus::Processing)
+    }
+
+    /// Whether another service has made it, in a database that it shares with this one.
+    pub const fn is_foreign(&self) -> bool {
+        self.run.node == Run::FOREIGN
+    }
+
+    /// Whether a node of this service has to end it.
+    pub const fn is_ours_to_do(&self) -> bool {
+        self.is_open() && !self.is_foreign()
     }
 
     /// The stores that are still to be filled, in order.

@@ -735,6 +735,7 @@ impl<M: StateMachine> Core<M> {
                 sent.filter(|sent| sent.under_way.strong_count() > 0)
                     .count()
             },
+            away: None,
             stopped: None,
         }
     }

@@ -142,6 +142,10 @@ pub enum Unavailable {
         /// The bound.
         limit: usize,
     },
+    /// What keeps the state in a group's place cannot be used now, for a reason that only operators are to see; nothing
+    /// was applied.
+    #[error("the registry is out of reach: {0}")]
+    Away(Arc<str>),
     /// The node is stopping, or stopped on a fault.
     #[error("the registry has stopped: {0}")]
     Stopped(Arc<str>),
@@ -307,6 +311,8 @@ pub struct Status {
     pub waiting: usize,
     /// Snapshots on their way to members.
     pub snapshots: usize,
+    /// Why it cannot be used now; see [`Unavailable::Away`].
+    pub away: Option<Arc<str>>,
     /// Why it has stopped, if it has.
     pub stopped: Option<String>,
 }

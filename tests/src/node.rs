@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use toml::{Table, Value};
 
 use crate::{
-    Client, Persona, Raw,
+    Client, Database, Persona, Raw,
     command::{Output, glimpse},
 };
 
@@ -33,6 +33,8 @@ pub struct Setup {
     environment: Vec<(String, String)>,
     program: Vec<String>,
     binary: Option<PathBuf>,
+    /// One that is this node's alone, and goes with it.
+    _database: Option<Database>,
 }
 
 impl Default for Setup {
@@ -74,6 +76,7 @@ impl Setup {
             environment: Vec::new(),
             program: Vec::new(),
             binary: None,
+            _database: None,
         };
         let data = path_value(&setup.dir.path().join("data"));
         setup
@@ -95,6 +98,7 @@ impl Setup {
             environment: Vec::new(),
             program: Vec::new(),
             binary: None,
+            _database: None,
         };
         let data = path_value(&setup.dir.path().join("data"));
         setup.set("node.data_dir", data)
@@ -206,6 +210,34 @@ impl Setup {
             .set("cluster.bootstrap", members)
     }
 
+    /// Keeps the registry in that database.
+    pub fn on(self, database: &Database) -> Self {
+        self.set("registry.type", database.kind())
+            .set("registry.url", database.url())
+    }
+
+    /// Where a stage says so, on a database of its own: unless the test has chosen, or it is an edge or a member of a group.
+    fn at_home_of_the_stage(self) -> Self {
+        let has = |section: &str, key: &str| {
+            self.config
+                .get(section)
+                .is_some_and(|it| it.get(key).is_some())
+        };
+        let is_chosen =
+            has("registry", "type") || has("cluster", "listen") || has("edge", "upstream");
+        let database = match std::env::var("GLIMPSE_TEST_REGISTRY").as_deref() {
+            Ok("sqlite") if !is_chosen => Database::sqlite(),
+            Ok("mysql") if !is_chosen => Database::mysql(),
+            _ => return self,
+        };
+        let database = database.migrated();
+        let setup = self.on(&database);
+        Self {
+            _database: Some(database),
+            ..setup
+        }
+    }
+
     /// Runs the node below another program (`prlimit --nofile=64`).
     pub fn below(mut self, program: &[&str]) -> Self {
         self.program = program.iter().map(|word| (*word).to_owned()).collect();
@@ -235,7 +267,7 @@ impl Setup {
         let node = Node {
             api: free_port(),
             admin: free_port(),
-            setup: self,
+            setup: self.at_home_of_the_stage(),
             process: None,
         };
         node.rewrite();

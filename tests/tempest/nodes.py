@@ -93,10 +93,22 @@ service_type = image
 """
 
 
-def configure(work, suite, binary, keystone, url, port, admin, number, internal):
+def database(home, folder, number):
+    """Its URL for that node, which on Galera has a server of its own. For the first one it is made anew."""
+    if home == "sqlite":
+        return f"sqlite:///{folder}/glance.db"
+    ports = os.environ["GLIMPSE_MYSQL_PORTS"].split()
+    port = ports[number % len(ports)]
+    if number == 0:
+        subprocess.run(["mariadb", "--no-defaults", "-uroot", "-h127.0.0.1", "-P", port, "-e",
+                        "DROP DATABASE IF EXISTS image_tempest; CREATE DATABASE image_tempest"], check=True)
+    return f"mysql://image:imagepass@127.0.0.1:{port}/image_tempest"
+
+
+def configure(work, suite, binary, keystone, url, port, admin, number, internal, home):
     """The configuration of a fresh node that clients reach at `url`; its path and the environment to start it in.
     `number`: which one it is of those that hear each other at the ports `internal`. The first makes the folder, in
-    which all have the same stores."""
+    which all have the same stores, and the database, if `home` is one."""
     folder = os.path.join(work, f"node-{suite}")
     if number == 0:
         shutil.rmtree(folder, ignore_errors=True)
@@ -122,6 +134,10 @@ def configure(work, suite, binary, keystone, url, port, admin, number, internal)
         "GLIMPSE_NODE__NAME": f"node-{number}", "GLIMPSE_CLUSTER__LISTEN": f"127.0.0.1:{internal[number]}",
         "GLIMPSE_CLUSTER__BOOTSTRAP": ",".join(members),
     }
+    if home != "replicated":
+        cluster.pop("GLIMPSE_CLUSTER__BOOTSTRAP", None)
+        cluster |= {"GLIMPSE_REGISTRY__TYPE": home, "GLIMPSE_REGISTRY__URL": database(home, folder, number)}
+        subprocess.run([binary, "registry", "migrate", "--config", config], check=True, env=os.environ | cluster)
     return config, cluster | {
         "GLIMPSE_ADMIN__LISTEN": f"127.0.0.1:{admin}",
         "GLIMPSE_NODE__DATA_DIR": os.path.join(folder, f"data-{number}"), "GLIMPSE_NODE__KEEP_FREE": "0B",

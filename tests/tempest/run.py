@@ -6,7 +6,8 @@ Run it with the Python of an environment that has tempest; PYTHON is one that ha
 Images go to the Ceph and the Swift of `tests/servers`, whose variables must be set.
 Suites: `tempest` (settings like the reference's own), `tempest-lax` (neither hashing of locations nor a
 match of formats asked for), `tempest-formats` (images of every format, and their conversion). The first two ask three
-nodes, each request the next one, and with `--alone` one as well; the last asks one.
+nodes, each request the next one, and with `--alone` one as well; the last asks one. Each has its registry in another
+home, or all in that of `--registry`; `mysql` needs the variables of `tests/servers/mariadb.sh`.
 """
 
 import argparse
@@ -187,6 +188,8 @@ SUITES = {"tempest": r"^tempest\.api\.image", "tempest-lax": r"^tempest\.api\.im
           "tempest-formats": "test_images_formats"}
 # How many nodes a suite asks.
 NODES = {"tempest": 3, "tempest-lax": 3, "tempest-formats": 1}
+# Where their registry is kept.
+HOMES = {"tempest": "replicated", "tempest-lax": "mysql", "tempest-formats": "sqlite"}
 
 
 def run(suite, count, options, work, keystone_url, web):
@@ -204,7 +207,7 @@ def run(suite, count, options, work, keystone_url, web):
         for number, port in enumerate(ports):
             admin = free_port()
             config, environment = nodes.configure(work, suite, options.node, keystone_url, image_url, port, admin,
-                                                  number, internal)
+                                                  number, internal, options.registry or HOMES[suite])
             log = os.path.join(os.path.dirname(config), f"output-{number}.log")
             started.append((config, log, f"http://127.0.0.1:{admin}/ready", {**os.environ, **environment}))
         # A node of several is ready only once there is a majority: all are started before any is waited for.
@@ -230,6 +233,7 @@ def main():
     options.add_argument("--work", required=True)
     options.add_argument("--suite", action="append", choices=list(SUITES))
     options.add_argument("--alone", action="store_true", help="also ask one node what is asked of three")
+    options.add_argument("--registry", choices=sorted(HOMES.values()))
     options.add_argument("--regex", help="of the tests to run, instead of the suite's own")
     options = options.parse_args()
     work = os.path.abspath(options.work)

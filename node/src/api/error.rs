@@ -210,6 +210,10 @@ impl From<RegistryError> for ApiError {
                 | Unavailable::Timeout
                 | Unavailable::Stopped(_),
             ) => Self::unavailable(error.to_string()),
+            RegistryError::Unavailable(Unavailable::Away(cause)) => Self {
+                cause: cause.to_string(),
+                ..Self::unavailable("The database cannot be used now; try again later")
+            },
             RegistryError::Fault(fault) => {
                 tracing::error!(error = %fault, "the registry failed");
                 Self::new(StatusCode::INTERNAL_SERVER_ERROR, "")
@@ -264,6 +268,7 @@ impl From<Rejection> for ApiError {
             | Rejection::NodeHasOtherDisk
             | Rejection::DutyHeld
             | Rejection::NodeTooOld
+            | Rejection::Collides(_)
             | Rejection::NamespaceExists
             | Rejection::DefinitionExists { .. }
             | Rejection::MemberExists => StatusCode::CONFLICT,
@@ -272,7 +277,9 @@ impl From<Rejection> for ApiError {
             | Rejection::NotShared
             | Rejection::LastLocation
             | Rejection::NamespaceProtected => StatusCode::FORBIDDEN,
-            Rejection::FormatsUnset | Rejection::StoreHolds(_) => StatusCode::BAD_REQUEST,
+            Rejection::FormatsUnset | Rejection::StoreHolds(_) | Rejection::Unstorable(_) => {
+                StatusCode::BAD_REQUEST
+            }
             Rejection::TooManyTasks => return Self::busy("tasks"),
             Rejection::StorageQuota { .. } | Rejection::CountQuota { .. } => {
                 StatusCode::PAYLOAD_TOO_LARGE

@@ -15,6 +15,7 @@ mod metadefs;
 mod output;
 mod policy;
 mod progress;
+mod registry;
 mod reload;
 mod replicate;
 pub(crate) mod status;
@@ -80,6 +81,8 @@ enum Command {
     /// Show the nodes of a cluster, and say who is to be one
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    /// Make a database ready for nodes, check it, or count its rows; no node has to run
+    Registry(registry::RegistryCommand),
     /// Set up an edge before another Image API, show how it is, and have it fetch images ahead
     #[command(subcommand)]
     Edge(edge::EdgeCommand),
@@ -173,6 +176,7 @@ pub fn run(cli: &Cli) -> ExitCode {
         Command::Status { config, output } => status::run(config.load(), output.output),
         Command::Reload { config, output } => reload::run(config.load(), output.output),
         Command::Cluster(command) => cluster::run(command),
+        Command::Registry(command) => registry::run(command),
         Command::Edge(command) => edge::run(command),
         Command::Policy(command) => policy::run(command),
         Command::Image(command) => image::run(command),

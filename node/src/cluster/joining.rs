@@ -92,6 +92,9 @@ pub(super) async fn take_in(
 /// Makes this node a member of the cluster of `through` (`name@host:port`), and its data directory. Says so.
 pub(crate) async fn join(config: &Config, through: &str, replaces: bool) -> Result<String, String> {
     let (name, address) = parse(through).ok_or("must be name@host:port of a member")?;
+    if config.registry.is_database() {
+        return Err("nodes on one database find each other there: just start it".to_owned());
+    }
     if config.cluster.listen.is_empty() {
         return Err("cluster.listen is empty: the others could not reach this node".to_owned());
     }

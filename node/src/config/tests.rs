@@ -258,14 +258,35 @@ fn values_of_a_wrong_type_are_refused_by_key() {
 
 #[test]
 fn what_is_not_built_yet_is_refused_by_name() {
-    for (text, key) in [
-        ("[registry]\ntype = \"sqlite\"", "registry.type"),
-        ("[registry]\ntype = \"mysql\"", "registry.type"),
-        ("[registry]\nurl = \"sqlite:///x\"", "registry.url"),
-        ("[cache]\nenabled = false", "cache.enabled"),
+    refused(
+        load("[cache]\nenabled = false"),
+        "cache.enabled",
+        "not built yet",
+    );
+}
+
+#[test]
+fn a_database_needs_a_url_of_its_type() {
+    let mysql = "type = \"mysql\"\nurl = \"mysql://u@h/d\"\n";
+    for (keys, key, words) in [
+        ("type = \"oracle\"", "registry.type", "no type"),
+        ("url = \"sqlite:///x\"", "registry.type", "has no url"),
+        ("type = \"sqlite\"", "registry.url", "no URL"),
+        (
+            "type = \"mysql\"\nurl = \"sqlite:///x\"",
+            "registry.url",
+            "none of mysql",
+        ),
+        (
+            &format!("{mysql}password_file = \"/none\""),
+            "registry.password_file",
+            "/none",
+        ),
+        (&format!("{mysql}page = 0"), "registry.page", "from 1"),
     ] {
-        refused(load(text), key, "not built yet");
+        refused(load(&format!("[registry]\n{keys}")), key, words);
     }
+    assert!(load(&format!("[registry]\n{mysql}")).is_ok());
 }
 
 #[test]

@@ -28,6 +28,7 @@ impl Config {
         self.check_upkeep(&mut found);
         self.check_pinned_sets(&mut found);
         self.check_unbuilt(&mut found);
+        self.check_database(&mut found);
         self.check_cluster(&mut found);
         self.check_edge(&mut found);
         self.check_stores(&mut found);
@@ -99,20 +100,6 @@ impl Config {
     }
 
     fn check_unbuilt(&self, found: &mut Vec<Problem>) {
-        if !self.registry.url.is_empty() {
-            found.push(Problem::new("registry.url", NOT_BUILT));
-        }
-        match self.registry.kind.as_str() {
-            "replicated" => {}
-            "sqlite" | "mysql" => found.push(Problem::new(
-                "registry.type",
-                format!("{:?} {NOT_BUILT}", self.registry.kind),
-            )),
-            other => found.push(Problem::new(
-                "registry.type",
-                format!("{other:?} is no type of registry: replicated"),
-            )),
-        }
         if !self.cache.enabled {
             found.push(Problem::new(
                 "cache.enabled",

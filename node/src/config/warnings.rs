@@ -9,9 +9,10 @@ use super::{
 use crate::{cluster::doubt_tls, telemetry};
 
 /// Whose events there are in the log; each stands for everything below it, too.
-const LOG_TARGETS: [&str; 7] = [
+const LOG_TARGETS: [&str; 8] = [
     "glimpse_node",
     "glimpse_registry",
+    "glimpse_sql",
     "glimpse_replication",
     "glimpse_cache",
     "glimpse_store",
@@ -114,7 +115,7 @@ impl Config {
             ),
             (
                 "registry.password_file",
-                self.registry.password_file.is_some(),
+                self.registry.password_file.is_some() && !self.registry.is_database(),
             ),
         ];
         for (key, set) in set {

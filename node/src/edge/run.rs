@@ -48,7 +48,7 @@ impl Running {
     /// Starts serving, whether the upstream is there or not. The configuration must be one without problems.
     pub(crate) async fn start(config: Config) -> Result<Self, StartError> {
         let data_dir = DataDir::open(&config.node.data_dir, SystemClock::default().wall())?;
-        if data_dir.has_registry() {
+        if data_dir.has_registry() || data_dir.is_of_database() {
             let dir = data_dir.root().display();
             return Err(StartError::Edge(format!(
                 "node.data_dir: {dir} has a registry; an edge needs a directory of its own"

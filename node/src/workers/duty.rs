@@ -17,6 +17,8 @@ pub(crate) struct Duty {
     name: String,
     /// `None`: this node is alone, and has all duties.
     lease: Option<Duration>,
+    /// It goes on at once from an earlier process of its own, as one does that is alone.
+    inherits: bool,
     until: Option<Instant>,
     /// Another one's lease as it was last seen, and since when.
     others: Option<(cluster::Duty, Instant)>,
@@ -28,6 +30,7 @@ impl Duty {
         Self {
             name: name.into(),
             lease,
+            inherits: false,
             until: None,
             others: None,
         }
@@ -35,8 +38,13 @@ impl Duty {
 
     /// The same on a node of that configuration.
     pub(crate) fn on(config: &Config, name: &str) -> Self {
-        let is_alone = config.cluster.listen.is_empty();
-        Self::new(name, (!is_alone).then_some(config.workers.duty_lease))
+        Self {
+            inherits: config.cluster.listen.is_empty(),
+            ..Self::new(
+                name,
+                (!config.is_alone()).then_some(config.workers.duty_lease),
+            )
+        }
     }
 
     /// Whether it is still this node's.
@@ -89,8 +97,9 @@ impl Duty {
                 Some(_) | None => begun,
             };
             stood_still = Some(other.lease_until);
+            let is_inherited = self.inherits && other.node == registry.node();
             self.others = Some((other, since));
-            if begun < since + lease {
+            if begun < since + lease && !is_inherited {
                 self.until = None;
                 return Ok(false);
             }

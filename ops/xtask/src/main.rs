@@ -3,6 +3,7 @@
 
 mod clients;
 mod command;
+mod database;
 mod differential;
 mod edge;
 mod lint;

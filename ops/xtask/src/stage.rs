@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::{
-    clients, differential, edge, lint, openapi, rust_tests, servers, simulation, stores, tempest,
+    clients, database, differential, edge, lint, openapi, rust_tests, servers, simulation, stores, tempest,
     upgrade, workspace::Workspace,
 };
 
@@ -178,6 +178,13 @@ const STAGES: &[Stage] = &[
         servers: true,
         minutes: 2,
         run: servers::boot,
+    },
+    Stage {
+        name: "database",
+        what: "nodes on SQLite, MariaDB and Galera, and beside the reference service on one database",
+        servers: true,
+        minutes: 6,
+        run: database::run,
     },
     // Last, since their servers stay until the end.
     Stage {

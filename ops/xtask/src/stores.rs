@@ -62,7 +62,8 @@ fn tests(workspace: &Workspace, program: &str) -> Result<Command, String> {
 
 /// What says where the servers are. The first stage that asks starts them; they stay until this program ends.
 pub(crate) fn variables(workspace: &Workspace) -> Result<Vec<(String, String)>, String> {
-    match workspace.servers.get_or_init(|| Servers::start(workspace)) {
+    let scripts = ["tests/servers/ceph.sh", "tests/servers/swift.sh"];
+    match (workspace.servers).get_or_init(|| Servers::start(workspace, &scripts, &PORTS)) {
         Ok(servers) => Ok(servers.variables.clone()),
         Err(why) => Err(why.clone()),
     }
@@ -72,18 +73,20 @@ pub(crate) fn variables(workspace: &Workspace) -> Result<Vec<(String, String)>, 
 #[derive(Default)]
 pub(crate) struct Servers {
     scripts: Vec<(&'static str, Child)>,
-    variables: Vec<(String, String)>,
+    /// What says where they are.
+    pub(crate) variables: Vec<(String, String)>,
 }
 
 impl Servers {
-    fn start(workspace: &Workspace) -> Result<Self, String> {
+    /// Those of these scripts, which get these variables.
+    pub(crate) fn start(workspace: &Workspace, scripts: &[&'static str], settings: &[(&str, &str)]) -> Result<Self, String> {
         let mut servers = Self::default();
-        for name in ["tests/servers/ceph.sh", "tests/servers/swift.sh"] {
+        for &name in scripts {
             println!("+ {name} serve");
             let script = Command::new(workspace.path(name))
                 .arg("serve")
                 .env("SERVERS_DIR", workspace.folder("servers")?)
-                .envs(PORTS)
+                .envs(settings.iter().copied())
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
                 .spawn();

@@ -4,14 +4,15 @@
 use std::process::Command;
 
 use crate::{
-    command,
+    command, database,
     stage::{Budget, Outcome},
     stores, tools,
     workspace::Workspace,
 };
 
 /// Installs Tempest and Keystone below the target directory and runs the three suites, against three nodes what does
-/// not need one; `--full`: that against one node, too.
+/// not need one; each with its registry in another home.
+/// `--full`: that against one node, too, and all in every home.
 pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
     workspace.build()?;
     let path = match tools::qemu(workspace) {
@@ -20,20 +21,30 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     };
     let tempest = tools::tempest(workspace)?;
     let keystone = tools::keystone(workspace)?;
-    let mut script = Command::new(tempest);
-    script
-        .arg(workspace.path("tests/tempest/run.py"))
-        .arg("--node")
-        .arg(workspace.binary())
-        .arg("--keystone")
-        .arg(keystone)
-        .arg("--work")
-        .arg(workspace.folder("tempest")?)
-        .envs(stores::variables(workspace)?)
-        .env("PATH", path);
+    let run = |servers: &str, options: &[&str]| {
+        let database = database::mariadb(workspace, servers)?;
+        let mut script = Command::new(&tempest);
+        script
+            .arg(workspace.path("tests/tempest/run.py"))
+            .arg("--node")
+            .arg(workspace.binary())
+            .arg("--keystone")
+            .arg(&keystone)
+            .arg("--work")
+            .arg(workspace.folder("tempest")?)
+            .args(options)
+            .envs(stores::variables(workspace)?)
+            .envs(database.variables.clone())
+            .env("PATH", &path);
+        command::run(&mut script)
+    };
     if budget == Budget::Full {
-        script.arg("--alone");
+        run("1", &["--registry", "replicated", "--alone"])?;
+        for (servers, home) in [("1", "sqlite"), ("1", "mysql"), ("3", "mysql")] {
+            run(servers, &["--registry", home])?;
+        }
+    } else {
+        run("1", &[])?;
     }
-    command::run(&mut script)?;
     Ok(Outcome::Passed)
 }

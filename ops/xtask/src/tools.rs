@@ -57,6 +57,7 @@ const REFERENCE: &[&str] = &[
     "setuptools",
     "boto3",
     "python-swiftclient",
+    "pymysql",
 ];
 
 /// What reads and what tries the description of the API.
@@ -124,6 +125,14 @@ pub(crate) fn nftables() -> Result<(), String> {
     match command::succeeds(Command::new("nft").arg("--version")) {
         true => Ok(()),
         false => apt(&["nftables"]),
+    }
+}
+
+/// SQLite's own client.
+pub(crate) fn sqlite() -> Result<(), String> {
+    match command::succeeds(Command::new("sqlite3").arg("--version")) {
+        true => Ok(()),
+        false => apt(&["sqlite3"]),
     }
 }
 

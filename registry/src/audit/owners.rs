@@ -56,7 +56,7 @@ impl Audit {
 
     pub(super) fn charge_task(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
         let task: Task = decode(tables::TASKS.reading(), value)?;
-        if task.is_open() {
+        if task.is_ours_to_do() {
             self.sum(&task.run.owner, |sums| sums.has.add_task(&task));
         }
         Ok(())

@@ -62,7 +62,9 @@ impl Audit {
             self.damaged(&subject, "it has a record and a tombstone");
         }
         let has_upload = self.state.row(tables::UPLOADS, &id.0)?.is_some();
-        if let Some(why) = impossible(&image, has_upload) {
+        // Who shares the database tells nobody of his uploads.
+        let may_be_others = image.status.transfers() && self.state.mark()?.is_some();
+        if let Some(why) = impossible(&image, has_upload).filter(|_| !may_be_others) {
             let wrong = format!("it is {} {why}", image.status.as_str());
             self.tell(&subject, wrong, MAKE_ANEW);
         }
@@ -126,6 +128,9 @@ impl Audit {
         if !mend::lacking(&self.state, tables::TASKS, key, value)?.is_empty() {
             self.lacks_entry(&subject, tables::TASKS, key)?;
         }
+        if task.is_foreign() {
+            return Ok(());
+        }
         if task.is_open()
             && let Some(row) = self.row_of(task.image)?
             && recount::record(&self.state, row)?.is_some_and(|it| lock(&it) != Some(task.id))
@@ -156,6 +161,10 @@ impl Audit {
                     self.tell(&subject, wrong, remedy);
                 }
             }
+        } else if let Some(rows) = key.strip_prefix(&*tables::note_key(crate::mirror::FLAW)) {
+            let wrong: String = decode(tables::META.reading(), value)?;
+            let remedy = by_hand("put the row right in the database");
+            self.tell(&String::from_utf8_lossy(rows), wrong, remedy);
         } else if let Some(note) = key.strip_prefix(&*tables::note_key(""))
             && let Ok(note) = str::from_utf8(note)
             && let Some(Ok(node)) = note.split_once('/').map(|(_, id)| id.parse::<u64>())

@@ -469,7 +469,7 @@ impl<V: StateView> Draft<'_, V> {
     }
 
     fn put_task(&mut self, before: Option<Task>, after: Task) -> Outcome {
-        let open = |task: &Task| u64::from(task.is_open());
+        let open = |task: &Task| u64::from(task.is_ours_to_do());
         let was = before.as_ref().map_or(0, open);
         let counters = &mut self.counters;
         counters.open_tasks = counters

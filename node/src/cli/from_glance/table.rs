@@ -199,7 +199,7 @@ const TABLE: &[Row] = &[
     row("DEFAULT", "fatal_deprecations", "false", LOG),
     row("DEFAULT", "pydev_worker_debug_*", "", Dropped("is for who works on the reference")),
     // Secrets.
-    row("DEFAULT", "metadata_encryption_key", "", Lost("URLs of locations are kept as they are")),
+    row("DEFAULT", "metadata_encryption_key", "", Lost("to share the database, put it into the file of registry.encryption_key_file")),
     row("DEFAULT", "digest_algorithm", "sha256", Dropped("is for signatures of old clients")),
     row("DEFAULT", "metadata_source_path", "/etc/glance/metadefs/", Dropped("definitions are loaded through the API")),
     // Formats.
@@ -241,7 +241,7 @@ const TABLE: &[Row] = &[
     // Pipeline.
     row("paste_deploy", "flavor", "", Joint),
     row("paste_deploy", "config_file", "", Dropped("pipelines are built in; filters of your own are not run")),
-    row("database", "connection", "", Lost("images that this database knows are not taken over")),
+    row("database", "connection", "", Lost("its images are served only once [registry] names it (ops/DATABASE.md)")),
     row("database", "*", "", DATABASE),
     // Identity.
     row("keystone_authtoken", "www_authenticate_uri", "", Key("auth.keystone.www_authenticate_uri", text)),

@@ -1,4 +1,4 @@
-//! `[registry]`: the replicated log and the tables.
+//! `[registry]`: the replicated log and the tables, or the database.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -6,19 +6,38 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::values;
 
-/// `[registry]`: the replicated log and the tables. The bounds of the group are documented in
+/// `[registry]`: the replicated log and the tables, or the database. The bounds of the group are documented in
 /// `glimpse_replication::Config`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RegistryConfig {
-    /// `replicated`; nothing else is built yet.
+    /// `replicated`, `sqlite` or `mysql`.
     #[serde(rename = "type")]
     pub kind: String,
-    /// Of an SQL registry; not built yet. May hold a password.
+    /// Of the database. May hold a password.
     pub url: values::Secret,
     /// File with the password of `url`.
     #[serde(with = "values::optional_path")]
     pub password_file: Option<PathBuf>,
+    /// Of a replica that reads ask instead; `password_file` is for it too.
+    pub read_url: values::Secret,
+    /// File with Glance's `metadata_encryption_key`.
+    #[serde(with = "values::optional_path")]
+    pub encryption_key_file: Option<PathBuf>,
+    /// Whether a node of Galera waits for what the others have committed.
+    pub causal_reads: bool,
+    /// How often a transaction is begun again.
+    pub retries: u32,
+    /// The longest pause before that.
+    #[serde(with = "values::duration")]
+    pub retry_interval: Duration,
+    /// How often a node without clients looks for changes.
+    #[serde(with = "values::duration")]
+    pub poll_interval: Duration,
+    /// Records that are read from the database at once.
+    pub page: usize,
+    /// Changes that a node may miss without having to read all anew.
+    pub history: u64,
     /// Proposals and reads that may wait.
     pub queue: usize,
     /// Commands that share one fsync at most.
@@ -64,6 +83,14 @@ impl Default for RegistryConfig {
             kind: "replicated".to_owned(),
             url: values::Secret::default(),
             password_file: None,
+            read_url: values::Secret::default(),
+            encryption_key_file: None,
+            causal_reads: true,
+            retries: 50,
+            retry_interval: Duration::from_millis(500),
+            poll_interval: Duration::from_secs(1),
+            page: 500,
+            history: 100_000,
             queue: 4096,
             max_batch: 256,
             max_batch_size: 4 << 20,

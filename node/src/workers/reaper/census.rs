@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use glimpse_registry::{Error, View, image::ImageId};
+use glimpse_registry::{Error, View, image::ImageId, status::Status};
 use glimpse_replication::planted::is_planted;
 use glimpse_store::{Attempt, Listed};
 use serde_json::{Value, json};
@@ -283,6 +283,8 @@ fn object(view: &View, roster: Option<&Roster>, store: &str, key: &str) -> Resul
             false => Object::Unrecorded,
         },
         _ if uploading()? => Object::Uploading,
+        // By another service, on the same database.
+        Some(image) if image.status == Status::Saving => Object::Uploading,
         Some(_) => Object::Leftover,
         // The queue has it.
         None if view.is_leaving(id, store)? => Object::OfData,

@@ -1,0 +1,103 @@
+//! The keys of `[registry]` that are for a database: their checks, and the settings that they come to.
+
+use std::path::PathBuf;
+
+use glimpse_sql::{Cipher, Dialect, Target};
+
+use super::{Config, Problem, RegistryConfig, values::Secret};
+
+/// `registry.page` at most: each id is a value of a statement, in SQLite two.
+const MOST_PAGE: usize = 10_000;
+
+impl RegistryConfig {
+    /// Whether the registry is kept in a database.
+    pub fn is_database(&self) -> bool {
+        self.kind != "replicated"
+    }
+
+    /// The database, if there is to be one. Reads the files of its secrets.
+    pub fn database(&self) -> Result<Option<glimpse_sql::Config>, Problem> {
+        let dialect = match self.kind.as_str() {
+            "replicated" if self.url.is_empty() && self.read_url.is_empty() => return Ok(None),
+            "replicated" => {
+                let message = "is \"replicated\", which has no url: say sqlite or mysql";
+                return Err(Problem::new("registry.type", message));
+            }
+            "sqlite" => Dialect::Sqlite,
+            "mysql" => Dialect::MySql,
+            other => {
+                let message =
+                    format!("{other:?} is no type of registry: replicated, sqlite, mysql");
+                return Err(Problem::new("registry.type", message));
+            }
+        };
+        let password = secret("registry.password_file", self.password_file.as_ref())?;
+        let target = |key, url: &Secret| {
+            let target = Target::parse(url.reveal(), password.as_deref());
+            match target.map_err(|message| Problem::new(key, message))? {
+                target if target.dialect() == dialect => Ok(target),
+                _ => Err(Problem::new(key, format!("is none of {}", self.kind))),
+            }
+        };
+        let key = "registry.encryption_key_file";
+        let cipher = secret(key, self.encryption_key_file.as_ref())?.map(|text| {
+            Cipher::new(text.as_bytes())
+                .ok_or_else(|| Problem::new(key, "must hold 16, 24 or 32 bytes"))
+        });
+        let replica =
+            (!self.read_url.is_empty()).then(|| target("registry.read_url", &self.read_url));
+        Ok(Some(glimpse_sql::Config {
+            target: target("registry.url", &self.url)?,
+            replica: replica.transpose()?,
+            cipher: cipher.transpose()?,
+            causal_reads: self.causal_reads,
+            timeout: self.timeout,
+            retries: self.retries,
+            retry_interval: self.retry_interval,
+            poll_interval: self.poll_interval,
+            page: self.page,
+            history: self.history,
+        }))
+    }
+}
+
+fn secret(key: &'static str, file: Option<&PathBuf>) -> Result<Option<String>, Problem> {
+    let read = |path: &PathBuf| match std::fs::read_to_string(path) {
+        Ok(text) => Ok(text.trim_end_matches(['\r', '\n']).to_owned()),
+        Err(cause) => Err(Problem::new(key, format!("{}: {cause}", path.display()))),
+    };
+    file.map(read).transpose()
+}
+
+impl Config {
+    /// Whether no other node can have the same registry.
+    pub fn is_alone(&self) -> bool {
+        self.cluster.listen.is_empty() && !self.registry.is_database()
+    }
+
+    pub(super) fn check_database(&self, found: &mut Vec<Problem>) {
+        let registry = &self.registry;
+        found.extend(registry.database().err());
+        let is_database = registry.is_database();
+        let checks = [
+            (
+                !(1..=MOST_PAGE).contains(&registry.page),
+                "registry.page",
+                "must be from 1 to 10000",
+            ),
+            (registry.history == 0, "registry.history", "must not be 0"),
+            (
+                registry.poll_interval.is_zero(),
+                "registry.poll_interval",
+                "must not be 0",
+            ),
+            (
+                is_database && !self.cluster.bootstrap.is_empty(),
+                "cluster.bootstrap",
+                "must be empty: nodes on one database find each other there",
+            ),
+        ];
+        let failed = checks.into_iter().filter(|(is_wrong, ..)| *is_wrong);
+        found.extend(failed.map(|(_, key, message)| Problem::new(key, message)));
+    }
+}

@@ -1,0 +1,155 @@
+//! Opens the registry where the configuration says that it is kept, and sees to it that the data directory is of that one.
+
+use std::sync::Arc;
+
+use glimpse_registry::Registry;
+use glimpse_replication::{
+    Beginning,
+    transport::{NoPeers, Transport},
+};
+
+use super::StartError;
+use crate::{
+    clock::SystemClock,
+    cluster::{self, Cluster},
+    config::{Config, RegistryConfig},
+    data_dir::{DataDir, Founder},
+};
+
+/// Where the registry is kept.
+pub(super) enum Home {
+    /// In the data directories of a group.
+    Replicated,
+    /// In the database of the cluster of that id.
+    Database(Box<glimpse_sql::Config>, String),
+}
+
+fn failed(database: &glimpse_sql::Config) -> impl FnOnce(glimpse_sql::Error) -> StartError {
+    let url = database.target.to_string();
+    move |cause| StartError::Database { url, cause }
+}
+
+impl Home {
+    /// A database is asked whether it can be used.
+    pub(super) async fn of(config: &Config) -> Result<Self, StartError> {
+        let database = config.registry.database();
+        let Some(database) = database.map_err(|it| StartError::Home(it.to_string()))? else {
+            return Ok(Self::Replicated);
+        };
+        let cluster_id = glimpse_sql::identify(&database).await;
+        let cluster_id = cluster_id.map_err(failed(&database))?;
+        Ok(Self::Database(Box::new(database), cluster_id))
+    }
+
+    /// Whom a data directory is to belong to, should it be made now.
+    pub(super) fn founder(&self, config: &Config) -> Result<Option<Founder>, StartError> {
+        Ok(match self {
+            Self::Replicated => cluster::founder(&config.cluster, &config.node)?,
+            Self::Database(_, cluster_id) => Some(Founder {
+                cluster_id: cluster_id.clone(),
+                // Below 2^53, so that it survives JSON readers that know doubles only.
+                raft_id: rand::random_range(1..1 << 53),
+            }),
+        })
+    }
+
+    /// Refuses the data directory of another registry: its images would seem gone, and its uploads nobody's.
+    pub(super) fn claim(&self, data_dir: &DataDir) -> Result<(), StartError> {
+        let other = match self {
+            Self::Replicated if data_dir.is_of_database() => "a database",
+            Self::Replicated => return Ok(()),
+            Self::Database(..) if data_dir.has_registry() => "a replicated registry",
+            Self::Database(_, id) if *id != data_dir.identity().cluster_id => "another database",
+            Self::Database(..) => return Ok(data_dir.keep_database()?),
+        };
+        Err(StartError::Home(format!(
+            "{} is the data directory of {other}: set [registry] as it was, or take a new node.data_dir",
+            data_dir.root().display()
+        )))
+    }
+
+    /// Blocks.
+    pub(super) fn open(
+        &self,
+        config: &Config,
+        data_dir: &DataDir,
+        cluster: Option<&Arc<Cluster>>,
+        clock: SystemClock,
+    ) -> Result<Registry, StartError> {
+        let beginning = match (data_dir.has_registry(), cluster) {
+            (true, _) => Beginning::Over,
+            (false, Some(cluster)) => cluster.beginning(),
+            (false, None) => Beginning::Group(vec![data_dir.identity().raft_id]),
+        };
+        let (settings, clock) = (settings(config, data_dir, beginning), Arc::new(clock));
+        if let Self::Database(database, cluster_id) = self {
+            let opened = glimpse_sql::open(database, cluster_id, &settings, clock);
+            return opened.map_err(failed(database));
+        }
+        let transport: Box<dyn Transport> = match cluster {
+            Some(cluster) => cluster.transport(),
+            None => Box::new(NoPeers),
+        };
+        let registry = Registry::open_among(settings, clock, transport);
+        let registry = registry.map_err(|cause| StartError::Registry {
+            dir: data_dir.registry(),
+            cause,
+        })?;
+        // Before the first write is acknowledged: from now on a registry that is gone is lost.
+        data_dir.keep_registry()?;
+        Ok(registry)
+    }
+}
+
+pub(super) fn settings(config: &Config, data_dir: &DataDir, beginning: Beginning) -> glimpse_registry::Config {
+    let RegistryConfig {
+        kind: _,
+        url: _,
+        password_file: _,
+        read_url: _,
+        encryption_key_file: _,
+        causal_reads: _,
+        retries: _,
+        retry_interval: _,
+        poll_interval: _,
+        page: _,
+        history: _,
+        queue,
+        max_batch,
+        max_batch_size,
+        max_command_size,
+        timeout,
+        tick,
+        election_ticks,
+        heartbeat_ticks,
+        checkpoint_size,
+        checkpoint_interval,
+        keep_entries,
+        keep_size,
+        segment_size,
+        table_cache,
+    } = config.registry;
+    glimpse_registry::Config {
+        dir: data_dir.registry(),
+        replication: glimpse_replication::Config {
+            raft_id: data_dir.identity().raft_id,
+            beginning,
+            tick,
+            election_ticks,
+            heartbeat_ticks,
+            queue,
+            max_batch,
+            max_batch_bytes: max_batch_size,
+            max_command_bytes: max_command_size,
+            timeout,
+            checkpoint_bytes: checkpoint_size,
+            checkpoint_interval,
+            keep_entries,
+            keep_bytes: keep_size,
+            segment_bytes: segment_size,
+        },
+        upload_lease: config.limits.upload_lease,
+        table_cache_bytes: table_cache,
+        incarnation: rand::random(),
+    }
+}

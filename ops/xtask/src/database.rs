@@ -1,0 +1,69 @@
+//! Stage `database`: nodes on SQLite, on a real MariaDB and on a Galera of three, and beside the reference service.
+
+use crate::{
+    command,
+    rust_tests::black_box,
+    stage::{Budget, Outcome},
+    stores::Servers,
+    tools,
+    workspace::Workspace,
+};
+
+/// Areas of the API's tests that are mostly about what the registry keeps.
+const AREAS: &[&str] = &["actions::", "create::", "delete::", "etag::", "list::", "members::", "metadefs::", "tags::", "tasks::"];
+/// Those of them for Galera, where each test's tables take long to make.
+const FEW_AREAS: &[&str] = &["etag::", "members::", "tags::"];
+
+/// Tests of the API that are about the log, the tables or the data directory of a replicated registry.
+const OF_THE_REPLICATED: &[&str] = &[];
+
+/// A MariaDB of so many servers, for as long as this lives.
+pub(crate) fn mariadb(workspace: &Workspace, servers: &str) -> Result<Servers, String> {
+    let settings = [("MARIADB_PORT", "10500"), ("MARIADB_NODES", servers)];
+    Servers::start(workspace, &["tests/servers/mariadb.sh"], &settings)
+}
+
+pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+    if !rustix::process::geteuid().is_root() {
+        let why = "its servers and its full disk need root".to_owned();
+        return Ok(Outcome::Gaps(vec![("database", why)]));
+    }
+    workspace.build()?;
+    tools::sqlite()?;
+    let reference = tools::reference(workspace)?;
+    let tests = |servers: &Servers, program: &str, threads: &str| {
+        let mut tests = black_box(workspace);
+        tests
+            .args(["--test", program, "--", "--test-threads", threads])
+            .envs(servers.variables.clone());
+        tests
+    };
+    let api = |servers: &Servers, home: &str, areas: &[&str]| {
+        let (mut api, areas) = (tests(servers, "api", "8"), budget.of((areas, &[])));
+        api.args(areas).env("GLIMPSE_TEST_REGISTRY", home);
+        api.args(OF_THE_REPLICATED.iter().flat_map(|name| ["--skip", name]));
+        command::run_tests(&mut api, budget.of((15, 600)), areas)
+    };
+    let conformance = |servers: &Servers| {
+        command::run_tests(tests(servers, "conformance", "3").arg("--ignored"), 3, &["mysql"])
+    };
+
+    let single = mariadb(workspace, "1")?;
+    conformance(&single)?;
+    let mut nodes = tests(&single, "database", "3");
+    nodes
+        .arg("--ignored")
+        .env("GLIMPSE_REFERENCE", reference)
+        .env("GLIMPSE_KILL_ROUNDS", budget.of(("8", "200")))
+        .env("GLIMPSE_BESIDE_SECONDS", budget.of(("10", "600")));
+    command::run_tests(&mut nodes, 40, &["beside", "faults", "kills", "rows"])?;
+    api(&single, "sqlite", AREAS)?;
+    api(&single, "mysql", AREAS)?;
+    drop(single);
+
+    let galera = mariadb(workspace, "3")?;
+    conformance(&galera)?;
+    command::run_tests(tests(&galera, "database", "1").args(["--ignored", "nodes::"]), 3, &[])?;
+    api(&galera, "mysql", FEW_AREAS)?;
+    Ok(Outcome::Passed)
+}

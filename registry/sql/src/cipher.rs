@@ -1,0 +1,109 @@
+//! Glance's encryption of locations (`metadata_encryption_key`, image-api 8.2): AES-CBC under a random vector, which goes
+//! first; behind the text a zero byte, then bytes that are not zero up to the end of a block. It proves nothing.
+
+use aes::{
+    Aes128, Aes192, Aes256,
+    cipher::{
+        BlockCipherDecrypt, BlockCipherEncrypt, BlockModeDecrypt as _, BlockModeEncrypt as _,
+        KeyInit, KeyIvInit as _, block_padding::NoPadding,
+    },
+};
+use base64::{Engine as _, engine::general_purpose::URL_SAFE};
+
+const BLOCK: usize = 16;
+
+/// A key.
+#[derive(Clone)]
+pub struct Cipher {
+    key: Vec<u8>,
+    encrypt: Pass,
+    decrypt: Pass,
+}
+
+/// With a key and a vector over whole blocks, in place.
+type Pass = fn(&[u8], &[u8], &mut [u8]) -> Option<()>;
+
+fn encrypt<C: BlockCipherEncrypt + KeyInit>(key: &[u8], iv: &[u8], it: &mut [u8]) -> Option<()> {
+    let (mode, length) = (cbc::Encryptor::<C>::new_from_slices(key, iv), it.len());
+    let done = mode.ok()?.encrypt_padded::<NoPadding>(it, length);
+    done.ok().map(drop)
+}
+
+fn decrypt<C: BlockCipherDecrypt + KeyInit>(key: &[u8], iv: &[u8], it: &mut [u8]) -> Option<()> {
+    let mode = cbc::Decryptor::<C>::new_from_slices(key, iv);
+    mode.ok()?.decrypt_padded::<NoPadding>(it).ok().map(drop)
+}
+
+impl Cipher {
+    /// `None` unless the key has 16, 24 or 32 bytes.
+    pub fn new(key: &[u8]) -> Option<Self> {
+        let (encrypt, decrypt): (Pass, Pass) = match key.len() {
+            16 => (encrypt::<Aes128>, decrypt::<Aes128>),
+            24 => (encrypt::<Aes192>, decrypt::<Aes192>),
+            32 => (encrypt::<Aes256>, decrypt::<Aes256>),
+            _ => return None,
+        };
+        Some(Self {
+            key: key.to_vec(),
+            encrypt,
+            decrypt,
+        })
+    }
+
+    /// Tells this key from another one, in the database of that cluster.
+    pub(crate) fn fingerprint(&self, cluster_id: &str) -> String {
+        let mut hasher = blake3::Hasher::new_derive_key("glimpse 2026-12 metadata_encryption_key");
+        let hash = hasher.update(cluster_id.as_bytes()).update(&self.key);
+        hash.finalize().to_hex().chars().take(8).collect()
+    }
+
+    pub(crate) fn seal(&self, plain: &[u8]) -> Vec<u8> {
+        let iv: [u8; BLOCK] = rand::random();
+        let mut blocks = [plain, &[0]].concat();
+        let whole = blocks.len().next_multiple_of(BLOCK);
+        blocks.resize_with(whole, || rand::random_range(1..=u8::MAX));
+        if (self.encrypt)(&self.key, &iv, &mut blocks).is_none() {
+            // Key and blocks have their lengths; and if not, nothing plain gets out.
+            blocks.clear();
+        }
+        [&iv, blocks.as_slice()].concat()
+    }
+
+    /// Under another key: `None`, or noise.
+    pub(crate) fn open(&self, sealed: &[u8]) -> Option<Vec<u8>> {
+        let (iv, blocks) = sealed.split_at_checked(BLOCK)?;
+        let mut blocks = blocks.to_vec();
+        (self.decrypt)(&self.key, iv, &mut blocks)?;
+        blocks.truncate(blocks.iter().rposition(|byte| *byte == 0)?);
+        Some(blocks)
+    }
+
+    pub(crate) fn seal_url(&self, url: &str) -> String {
+        URL_SAFE.encode(self.seal(url.as_bytes()))
+    }
+
+    pub(crate) fn open_url(&self, value: &str) -> Option<String> {
+        String::from_utf8(self.open(&URL_SAFE.decode(value).ok()?)?).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_glance_has_encrypted_is_read_under_keys_of_each_length() {
+        for (length, value) in [
+            (16, "okpBSgNM9DLAJKeCtUcCnl5ez5tM_nk1ooLnxcNZ-pg="),
+            (24, "N6-RwfV9SbfePPdafMVnyeCSLhgr8bpqAZdgdecMDSI="),
+            (32, "yoycIcLBxHRYeCuieM94zmlmc99r0HCYvL_vhA4gGFM="),
+        ] {
+            let cipher = Cipher::new("k".repeat(length).as_bytes()).unwrap();
+            assert_eq!(cipher.open_url(value).as_deref(), Some("file:///a/\u{e9}"));
+            for plain in [&[][..], &[0; 15], &[0; 16], &[7; 17]] {
+                assert_eq!(cipher.open(&cipher.seal(plain)).as_deref(), Some(plain));
+            }
+        }
+        assert!(Cipher::new(b"short").is_none());
+    }
+}

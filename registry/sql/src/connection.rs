@@ -1,0 +1,297 @@
+//! One connection, made when it is needed and dropped when it is in doubt. No statement waits for ever.
+
+use std::time::Duration;
+
+use glimpse_registry::image::Timestamp;
+use sqlx::{
+    AssertSqlSafe, ConnectOptions as _, MySqlConnection, Row as _, SqliteConnection, TypeInfo as _,
+    ValueRef as _,
+    sqlite::{SqliteConnectOptions, SqliteSynchronous},
+};
+
+use crate::{
+    Config,
+    error::{Error, Result},
+    target::{Dialect, Place, Target},
+    times,
+    value::{Cell, Row, marks},
+};
+
+/// Values of one statement at most: SQLite's bound is 32,766, that of MySQL 65,535.
+const MOST_VALUES: usize = 8192;
+/// What a statement of many rows is cut at, in bytes.
+const MOST_BYTES: usize = 1 << 20;
+/// SQLite's bound on a value.
+const SQLITE_PACKET: usize = 1_000_000_000;
+
+enum Open {
+    Sqlite(SqliteConnection),
+    MySql(MySqlConnection),
+}
+
+/// The same code for each kind of connection, which have no type in common.
+macro_rules! on {
+    ($open:expr, $it:ident => $work:expr) => {
+        match $open {
+            Open::Sqlite($it) => $work,
+            Open::MySql($it) => $work,
+        }
+    };
+}
+
+/// A statement with its values. Its text is the program's own: whatever comes from outside is a value.
+macro_rules! bound {
+    ($sql:expr, $values:expr) => {
+        ($values.iter()).fold(
+            sqlx::query(AssertSqlSafe($sql)),
+            |query, value| match value {
+                Cell::Null => query.bind(None::<i64>),
+                Cell::Int(number) => query.bind(*number),
+                Cell::Text(text) => query.bind(text.as_str()),
+                Cell::Bytes(bytes) => query.bind(bytes.as_slice()),
+            },
+        )
+    };
+}
+
+/// A way to a database.
+pub(crate) struct Connection {
+    target: Target,
+    timeout: Duration,
+    causal_reads: bool,
+    open: Option<Open>,
+    /// `max_allowed_packet`
+    packet: usize,
+}
+
+impl Connection {
+    /// Not connected yet.
+    pub(crate) fn to(target: &Target, config: &Config) -> Self {
+        Self {
+            target: target.clone(),
+            timeout: config.timeout,
+            causal_reads: config.causal_reads,
+            open: None,
+            packet: SQLITE_PACKET,
+        }
+    }
+
+    pub(crate) const fn dialect(&self) -> Dialect {
+        self.target.dialect()
+    }
+
+    /// Bytes of a statement at most.
+    pub(crate) const fn packet(&self) -> usize {
+        self.packet
+    }
+
+    /// As a column takes it.
+    pub(crate) fn time(&self, time: Timestamp) -> Cell {
+        times::text(time, self.dialect()).into()
+    }
+
+    /// What ends a query whose rows nobody else is to change. In SQLite one writer has all.
+    pub(crate) const fn for_update(&self) -> &'static str {
+        match self.dialect() {
+            Dialect::Sqlite => "",
+            Dialect::MySql => " FOR UPDATE",
+        }
+    }
+
+    /// Connects unless it is connected. Statements never do: half a transaction must not go on in another session.
+    pub(crate) async fn connect(&mut self) -> Result<()> {
+        if self.open.is_some() {
+            return Ok(());
+        }
+        let connecting = async {
+            Ok(match &self.target.0 {
+                Place::File(path) => {
+                    let options = SqliteConnectOptions::new()
+                        .filename(path)
+                        .synchronous(SqliteSynchronous::Full)
+                        .busy_timeout(self.timeout / 2);
+                    Open::Sqlite(options.disable_statement_logging().connect().await?)
+                }
+                Place::Server(options) => {
+                    let options = options.clone().disable_statement_logging();
+                    Open::MySql(options.connect().await?)
+                }
+            })
+        };
+        self.open = Some(within(self.timeout, connecting).await?);
+        let set_up = self.set_up().await;
+        set_up.inspect_err(|_| self.open = None)
+    }
+
+    async fn set_up(&mut self) -> Result<()> {
+        if self.dialect() == Dialect::Sqlite {
+            return Ok(());
+        }
+        // A node that hangs within a transaction loses its locks with its session. The triggers pass over `@glimpse`.
+        let seconds = self.timeout.as_secs().max(2);
+        let (lock, idle) = (seconds / 2, seconds * 3);
+        self.script(&format!(
+            "SET SESSION sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', autocommit = 1, @glimpse = 1, \
+             innodb_lock_wait_timeout = {lock}, lock_wait_timeout = {lock}, wait_timeout = {idle}; \
+             SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
+        ))
+        .await?;
+        let said = "SHOW VARIABLES WHERE Variable_name IN ('max_allowed_packet', 'wsrep_on')";
+        for mut row in self.query(said, &[]).await? {
+            match (row.word().as_str(), row.word().as_str()) {
+                ("max_allowed_packet", bytes) => self.packet = bytes.parse().unwrap_or(self.packet),
+                ("wsrep_on", "ON") if self.causal_reads => {
+                    self.script("SET SESSION wsrep_sync_wait = 1").await?;
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Begins a transaction that writes; each of its statements sees what is committed by then.
+    pub(crate) async fn begin(&mut self) -> Result<()> {
+        self.connect().await?;
+        self.script(match self.dialect() {
+            Dialect::Sqlite => "BEGIN IMMEDIATE",
+            Dialect::MySql => "BEGIN",
+        })
+        .await
+    }
+
+    /// Begins one that reads one moment, and keeps nobody waiting.
+    pub(crate) async fn begin_snapshot(&mut self) -> Result<()> {
+        self.connect().await?;
+        self.script(match self.dialect() {
+            Dialect::Sqlite => "BEGIN",
+            Dialect::MySql => {
+                "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; START TRANSACTION READ ONLY"
+            }
+        })
+        .await
+    }
+
+    pub(crate) async fn commit(&mut self) -> Result<()> {
+        self.script("COMMIT").await
+    }
+
+    /// Ends a transaction without its changes, one way or another.
+    pub(crate) async fn roll_back(&mut self) {
+        if self.open.is_some() && self.script("ROLLBACK").await.is_err() {
+            self.open = None;
+        }
+    }
+
+    /// Ends the session in order, so that SQLite leaves one whole file.
+    pub(crate) async fn close(&mut self) {
+        if let Some(open) = self.open.take() {
+            let closing = async { on!(open, it => sqlx::Connection::close(it).await) };
+            drop(within(self.timeout, closing).await);
+        }
+    }
+
+    /// Runs statements without values.
+    pub(crate) async fn script(&mut self, sql: &str) -> Result<()> {
+        let (timeout, open) = (self.timeout, self.ready(sql, &[])?);
+        let script = sqlx::raw_sql(AssertSqlSafe(sql));
+        let done = async { on!(open, it => script.execute(it).await.map(drop)) };
+        let done = within(timeout, done).await;
+        self.judge(done)
+    }
+
+    /// Runs a statement; how many rows it has found.
+    pub(crate) async fn execute(&mut self, sql: &str, values: &[Cell]) -> Result<u64> {
+        let (timeout, open) = (self.timeout, self.ready(sql, values)?);
+        let done =
+            async { on!(open, it => Ok(bound!(sql, values).execute(it).await?.rows_affected())) };
+        let done = within(timeout, done).await;
+        self.judge(done)
+    }
+
+    /// Runs a query. Times have to be asked for as text.
+    pub(crate) async fn query(&mut self, sql: &str, values: &[Cell]) -> Result<Vec<Row>> {
+        let (timeout, open) = (self.timeout, self.ready(sql, values)?);
+        let rows = async {
+            on!(open, it => {
+                let rows = bound!(sql, values).fetch_all(it).await?;
+                let rows = rows.iter().map(|row| {
+                    let cells = (0..row.len()).map(|column| {
+                        let value = row.try_get_raw(column)?;
+                        let kind = value.type_info();
+                        Ok(match kind.name() {
+                            _ if value.is_null() => Cell::Null,
+                            name if name.contains("INT") || name == "BOOLEAN" => {
+                                Cell::Int(row.try_get_unchecked(column)?)
+                            }
+                            _ => Cell::Bytes(row.try_get_unchecked(column)?),
+                        })
+                    });
+                    Ok(Row(cells.collect::<sqlx::Result<Vec<_>>>()?.into_iter()))
+                });
+                rows.collect()
+            })
+        };
+        let rows = within(timeout, rows).await;
+        self.judge(rows)
+    }
+
+    /// The first row of a query.
+    pub(crate) async fn row(&mut self, sql: &str, values: &[Cell]) -> Result<Option<Row>> {
+        Ok(self.query(sql, values).await?.into_iter().next())
+    }
+
+    /// Runs `<head> VALUES (...), (...) <tail>` in as few statements as the server takes.
+    pub(crate) async fn insert(
+        &mut self,
+        head: &str,
+        rows: impl IntoIterator<Item = Vec<Cell>>,
+        tail: &str,
+    ) -> Result<()> {
+        let size = |row: &[Cell]| row.iter().map(Cell::size).sum::<usize>();
+        let most = MOST_BYTES.min(self.packet / 4);
+        let mut rows = rows.into_iter().peekable();
+        while let Some(mut values) = rows.next() {
+            let (width, mut bytes) = (values.len(), size(&values));
+            while values.len() < MOST_VALUES
+                && let Some(row) = rows.next_if(|row| bytes + size(row) <= most)
+            {
+                bytes += size(&row);
+                values.extend(row);
+            }
+            let tuples = vec![format!("({})", marks(width)); values.len() / width].join(", ");
+            (self.execute(&format!("{head} VALUES {tuples} {tail}"), &values)).await?;
+        }
+        Ok(())
+    }
+
+    /// A server answers a statement that is too large by hanging up.
+    fn ready(&mut self, sql: &str, values: &[Cell]) -> Result<&mut Open> {
+        let (size, most) = (values.iter().map(Cell::size).sum::<usize>(), self.packet);
+        if size.max(sql.len()) >= most {
+            let cause = format!("{size} bytes, and max_allowed_packet is {most}");
+            return Err(Error::Unstorable(cause));
+        }
+        let lost = || Error::Lost("the connection has ended".to_owned());
+        self.open.as_mut().ok_or_else(lost)
+    }
+
+    /// After a failover the same address leads to another server, which only a new connection reaches.
+    fn judge<T>(&mut self, result: Result<T>) -> Result<T> {
+        if matches!(result, Err(Error::Lost(_) | Error::ReadOnly(_))) {
+            self.hang_up();
+        }
+        result
+    }
+
+    /// The next use connects anew.
+    pub(crate) fn hang_up(&mut self) {
+        self.open = None;
+    }
+}
+
+async fn within<T>(timeout: Duration, work: impl Future<Output = sqlx::Result<T>>) -> Result<T> {
+    match tokio::time::timeout(timeout, work).await {
+        Ok(done) => Ok(done?),
+        Err(_) => Err(Error::Lost(format!("nothing came within {timeout:?}"))),
+    }
+}

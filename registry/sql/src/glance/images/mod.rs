@@ -1,0 +1,181 @@
+//! The rows of an image: `images`, and its properties, tags, members and locations.
+
+mod record;
+mod store;
+
+use std::collections::BTreeMap;
+
+use glimpse_registry::{
+    copies::is_internal,
+    image::{Location, Timestamp},
+    record::Record,
+};
+
+pub(super) use self::{record::record, store::Writer};
+use super::{Changed, among};
+use crate::{cipher::Cipher, connection::Connection, error::Result, value::Row};
+
+/// The property that is the lock of an import (image-api 3.2).
+const LOCK: &str = "os_glance_import_task";
+/// Those that tell its progress.
+const IMPORTING: &str = "os_glance_importing_to_stores";
+const FAILED: &str = "os_glance_failed_import";
+
+const PROPERTIES: &str = "image_properties";
+const TAGS: &str = "image_tags";
+const MEMBERS: &str = "image_members";
+const LOCATIONS: &str = "image_locations";
+
+/// A row of `images`, and all rows that refer to it, deleted ones too, by their ids.
+#[derive(Debug, Default)]
+pub(super) struct Rows {
+    /// As it is spelled.
+    id: String,
+    status: String,
+    deleted: bool,
+    created_at: Option<Timestamp>,
+    updated_at: Option<Timestamp>,
+    deleted_at: Option<Timestamp>,
+    name: Option<String>,
+    visibility: String,
+    protected: bool,
+    os_hidden: bool,
+    owner: Option<String>,
+    disk_format: Option<String>,
+    container_format: Option<String>,
+    min_disk: Option<i64>,
+    min_ram: Option<i64>,
+    size: Option<i64>,
+    virtual_size: Option<i64>,
+    checksum: Option<String>,
+    os_hash_algo: Option<String>,
+    os_hash_value: Option<String>,
+    properties: Vec<Child>,
+    tags: Vec<Child>,
+    members: Vec<Child>,
+    locations: Vec<Child>,
+}
+
+/// A row that refers to an image.
+#[derive(Debug)]
+struct Child {
+    id: i64,
+    deleted: bool,
+    created_at: Option<Timestamp>,
+    updated_at: Option<Timestamp>,
+    deleted_at: Option<Timestamp>,
+    /// Of a property; the tag; the member; the URL, decrypted.
+    name: String,
+    /// Of a property; a location's `meta_data`.
+    value: Option<String>,
+    /// Of a member or a location.
+    status: String,
+}
+
+const TIMES: &str =
+    "deleted, CAST(created_at AS CHAR), CAST(updated_at AS CHAR), CAST(deleted_at AS CHAR)";
+
+/// By their ids in lower case. The row of an image is locked first: Glance changes it in every transaction that changes
+/// more than one of its tables, so none of those is seen in half.
+pub(super) async fn load(
+    db: &mut Connection,
+    cipher: Option<&Cipher>,
+    ids: &[String],
+    lock: &str,
+) -> Result<BTreeMap<String, Rows>> {
+    let mut all = BTreeMap::new();
+    if ids.is_empty() {
+        return Ok(all);
+    }
+    let (list, values) = among(db, ids);
+    let sql = format!(
+        "SELECT id, status, {TIMES}, name, visibility, protected, os_hidden, owner, disk_format, container_format, \
+         min_disk, min_ram, size, virtual_size, checksum, os_hash_algo, os_hash_value FROM images WHERE id {list}{lock}"
+    );
+    for rows in db.query(&sql, &values).await?.into_iter().map(image) {
+        all.insert(rows.id.to_ascii_lowercase(), rows);
+    }
+    type Place = fn(&mut Rows) -> &mut Vec<Child>;
+    let children: [(&str, &str, Place); 4] = [
+        (PROPERTIES, "name, value", |it| &mut it.properties),
+        (TAGS, "value", |it| &mut it.tags),
+        (MEMBERS, "`member`, NULL, status", |it| &mut it.members),
+        (LOCATIONS, "value, meta_data, status", |it| {
+            &mut it.locations
+        }),
+    ];
+    for (table, columns, place) in children {
+        let sql =
+            format!("SELECT image_id, id, {TIMES}, {columns} FROM {table} WHERE image_id {list}");
+        for mut row in db.query(&sql, &values).await? {
+            if let Some(rows) = all.get_mut(&row.word().to_ascii_lowercase()) {
+                place(rows).push(child(row));
+            }
+        }
+        // Not by the server, which might walk the whole table for it.
+        (all.values_mut()).for_each(|rows| place(rows).sort_by_key(|child| child.id));
+    }
+    for location in all.values_mut().flat_map(|rows| &mut rows.locations) {
+        let url = cipher.and_then(|cipher| cipher.open_url(&location.name));
+        location.name = url.unwrap_or_else(|| location.name.clone());
+    }
+    Ok(all)
+}
+
+fn image(mut row: Row) -> Rows {
+    Rows {
+        id: row.word(),
+        status: row.word(),
+        deleted: row.flag(),
+        created_at: row.time(),
+        updated_at: row.time(),
+        deleted_at: row.time(),
+        name: row.text(),
+        visibility: row.word(),
+        protected: row.flag(),
+        os_hidden: row.flag(),
+        owner: row.text(),
+        disk_format: row.text(),
+        container_format: row.text(),
+        min_disk: row.int(),
+        min_ram: row.int(),
+        size: row.int(),
+        virtual_size: row.int(),
+        checksum: row.text(),
+        os_hash_algo: row.text(),
+        os_hash_value: row.text(),
+        ..Rows::default()
+    }
+}
+
+fn child(mut row: Row) -> Child {
+    Child {
+        id: row.number(),
+        deleted: row.flag(),
+        created_at: row.time(),
+        updated_at: row.time(),
+        deleted_at: row.time(),
+        name: row.word(),
+        value: row.text(),
+        status: row.word(),
+    }
+}
+
+/// Whether more has changed than the upload, of which Glance knows nothing.
+pub(super) fn concerns_rows(change: &Changed) -> bool {
+    let [before, after] = [&change.before, &change.after].map(|record| {
+        let record = record.as_ref().and_then(Record::image);
+        record.map(|it| (&it.image, &it.members, it.deleted_at))
+    });
+    before != after
+}
+
+/// What `meta_data` says of a location: not what only nodes are to know, which Glance would show to its clients.
+fn shown_metadata(location: &Location) -> BTreeMap<String, String> {
+    let mut shown = location.metadata.clone();
+    shown.retain(|key, _| !is_internal(key));
+    if !location.store.is_empty() {
+        shown.insert("store".to_owned(), location.store.clone());
+    }
+    shown
+}

@@ -1,0 +1,272 @@
+//! The record that the rows of an image come to.
+
+use std::collections::BTreeMap;
+
+use glimpse_registry::{
+    copies::is_internal,
+    image::{Attributes, Image, ImageId, Location, Member, MemberStatus, Timestamp, Visibility},
+    record::ImageRecord,
+    status::Status,
+    task::{Import, Progress},
+};
+use serde_json::Value;
+
+use super::{Child, FAILED, IMPORTING, LOCATIONS, LOCK, MEMBERS, PROPERTIES, Rows, shown_metadata};
+use crate::{
+    glance::{Flaws, object},
+    times::refined,
+};
+
+/// Characters of a name, and bytes of a value, that MySQL's columns take. SQLite takes more.
+const NAME: usize = 255;
+const VALUE: usize = 65_535;
+
+/// `before`: what was known of that id; `rows`: none, if it was purged.
+pub(in crate::glance) fn record(
+    rows: Option<&Rows>,
+    before: Option<&ImageRecord>,
+    flaws: &mut Flaws,
+) -> ImageRecord {
+    // It is ours to clear up, whatever became of its image.
+    let upload = before.and_then(|before| before.upload.clone());
+    let mut record = ImageRecord {
+        upload,
+        ..ImageRecord::default()
+    };
+    let Some((rows, Ok(id))) = rows.map(|rows| (rows, rows.id.parse())) else {
+        return record;
+    };
+    let known = before.and_then(|before| before.image.as_ref());
+    let status = Status::parse(&rows.status);
+    let is_pending = status == Some(Status::PendingDelete);
+    if !is_pending && (rows.deleted || status == Some(Status::Deleted)) {
+        let stored = rows.deleted_at.or(rows.updated_at).unwrap_or_default();
+        record.deleted_at = before.and_then(|it| it.deleted_at).or(Some(stored));
+        return record;
+    }
+    if let Some(before) = before.filter(|_| is_pending && known.is_some_and(Image::is_deleted)) {
+        return before.clone();
+    }
+    let status = status.unwrap_or_else(|| {
+        let said = &rows.status;
+        flaws.push(format!(
+            "its status {said:?} is unknown, so it is served as killed"
+        ));
+        Status::Killed
+    });
+    let members = before.map_or(&[][..], |before| &before.members);
+    ImageRecord {
+        deleted_at: None,
+        upload: record.upload.filter(|_| status.has_upload()),
+        members: members_of(id, rows, members, flaws),
+        out_of_order: before.is_some_and(|before| before.out_of_order),
+        image: Some(image(id, status, rows, known, flaws)),
+    }
+}
+
+impl Rows {
+    /// Those of some rows that are the image's. With one whose delete is delayed they were marked as deleted.
+    fn living<'r>(&self, children: &'r [Child]) -> impl Iterator<Item = &'r Child> {
+        let since = self.deleted_at.filter(|_| self.deleted);
+        let went_with_it = move |child: &Child| since.is_some() && child.deleted_at >= since;
+        children
+            .iter()
+            .filter(move |it| !it.deleted || went_with_it(it))
+    }
+}
+
+fn image(
+    id: ImageId,
+    status: Status,
+    rows: &Rows,
+    known: Option<&Image>,
+    flaws: &mut Flaws,
+) -> Image {
+    let created_at = rows.created_at.unwrap_or_else(|| {
+        flaws.push("its created_at is no time".to_owned());
+        Timestamp::default()
+    });
+    let mut attributes = attributes(rows, flaws);
+    let mut image = Image {
+        id,
+        row: known.map_or(0, |known| known.row),
+        version: known.map_or(0, |known| known.version),
+        status,
+        import: import(&mut attributes.properties, status, known),
+        attributes,
+        size: number("size", rows.size, flaws),
+        virtual_size: number("virtual_size", rows.virtual_size, flaws),
+        checksum: rows.checksum.clone(),
+        os_hash_algo: rows.os_hash_algo.clone(),
+        os_hash_value: rows.os_hash_value.clone(),
+        created_at: refined(created_at, known.map(|known| known.created_at)),
+        updated_at: refined(
+            rows.updated_at.unwrap_or(created_at),
+            known.map(|known| known.updated_at),
+        ),
+        locations: locations(rows, known, flaws),
+        manifest: None,
+        upload: None,
+    };
+    let is_same_data = |known: &&Image| {
+        let hashes = |it: &Image| (it.size, it.checksum.clone(), it.os_hash_value.clone());
+        let has_data = status == known.status || !image.locations.is_empty();
+        has_data && hashes(known) == hashes(&image)
+    };
+    image.manifest = known.filter(is_same_data).and_then(|known| known.manifest);
+    image
+}
+
+fn number<T: TryFrom<i64>>(column: &str, value: Option<i64>, flaws: &mut Flaws) -> Option<T> {
+    let (value, number) = (value?, T::try_from(value?).ok());
+    flaws.extend(number.is_none().then(|| format!("its {column} is {value}")));
+    number
+}
+
+fn attributes(rows: &Rows, flaws: &mut Flaws) -> Attributes {
+    let is_long = |name: &str| name.chars().count() > NAME;
+    if rows.name.as_deref().is_some_and(is_long) {
+        flaws.push(format!("its name has more than {NAME} characters"));
+    }
+    let mut properties = BTreeMap::new();
+    for row in rows.living(&rows.properties) {
+        if is_long(&row.name) || row.value.as_ref().is_some_and(|it| it.len() > VALUE) {
+            flaws.push(format!(
+                "{PROPERTIES}, id {}, is longer than MySQL takes",
+                row.id
+            ));
+        }
+        properties.insert(row.name.clone(), row.value.clone());
+    }
+    Attributes {
+        name: rows.name.clone(),
+        visibility: Visibility::parse(&rows.visibility).unwrap_or_else(|| {
+            let said = &rows.visibility;
+            flaws.push(format!(
+                "its visibility {said:?} is unknown, so it is private"
+            ));
+            Visibility::Private
+        }),
+        protected: rows.protected,
+        os_hidden: rows.os_hidden,
+        owner: rows.owner.clone(),
+        disk_format: rows.disk_format.clone(),
+        container_format: rows.container_format.clone(),
+        min_disk: number("min_disk", rows.min_disk, flaws).unwrap_or(0),
+        min_ram: number("min_ram", rows.min_ram, flaws).unwrap_or(0),
+        tags: rows.living(&rows.tags).map(|it| it.name.clone()).collect(),
+        properties,
+    }
+}
+
+/// Takes lock and progress of an import out of the properties.
+fn import(
+    properties: &mut BTreeMap<String, Option<String>>,
+    status: Status,
+    known: Option<&Image>,
+) -> Option<Box<Import>> {
+    let task = properties
+        .get(LOCK)
+        .and_then(|id| id.as_ref()?.parse().ok());
+    if task.is_some() {
+        properties.remove(LOCK);
+    }
+    let [importing, failed] = [IMPORTING, FAILED].map(|name| {
+        let stores = properties.remove(name)?.unwrap_or_default();
+        let stores = stores.split(',').filter(|store| !store.is_empty());
+        Some(stores.map(str::to_owned).collect::<Vec<_>>())
+    });
+    let progress = (importing.is_some() || failed.is_some()).then(|| Progress {
+        importing: importing.unwrap_or_default(),
+        failed: failed.unwrap_or_default(),
+    });
+    let before = known.and_then(|known| known.import.as_deref());
+    // What only nodes know holds until somebody else moves the image.
+    let own = before.filter(|_| known.is_some_and(|known| known.status == status));
+    let import = Import {
+        task,
+        progress,
+        ..own.cloned().unwrap_or_default()
+    };
+    (before.is_some() || import != Import::default()).then(|| Box::new(import))
+}
+
+fn members_of(id: ImageId, rows: &Rows, known: &[Member], flaws: &mut Flaws) -> Vec<Member> {
+    let mut members = BTreeMap::new();
+    for row in rows.living(&rows.members) {
+        let known = known.iter().find(|known| known.member_id == row.name);
+        let created_at = row.created_at.unwrap_or_default();
+        let updated_at = row.updated_at.unwrap_or(created_at);
+        let member = Member {
+            image_id: id,
+            member_id: row.name.clone(),
+            status: MemberStatus::parse(&row.status).unwrap_or_else(|| {
+                let (id, said) = (row.id, &row.status);
+                flaws.push(format!(
+                    "{MEMBERS}, id {id}, has the unknown status {said:?}"
+                ));
+                MemberStatus::Pending
+            }),
+            created_at: refined(created_at, known.map(|known| known.created_at)),
+            updated_at: refined(updated_at, known.map(|known| known.updated_at)),
+        };
+        members.entry(&row.name).or_insert(member);
+    }
+    members.into_values().collect()
+}
+
+/// Not the placeholders of an import (image-api 3.3), which have other statuses.
+fn locations(rows: &Rows, known: Option<&Image>, flaws: &mut Flaws) -> Vec<Location> {
+    let is_kept = |row: &&Child| match row.status.as_str() {
+        "active" => !row.deleted,
+        status => rows.deleted && status == "pending_delete",
+    };
+    let mut known: Vec<&Location> = known.iter().flat_map(|it| &it.locations).collect();
+    let location = |row: &Child| {
+        let id = row.id;
+        if !row.name.contains("://") {
+            flaws.push(format!(
+                "{LOCATIONS}, id {id}, is no URL: is it encrypted under another key?"
+            ));
+        }
+        let mut metadata = row.metadata().unwrap_or_else(|| {
+            flaws.push(format!(
+                "{LOCATIONS}, id {id}, has meta_data that is no JSON object"
+            ));
+            BTreeMap::new()
+        });
+        if let Some(place) = known.iter().position(|known| known.url == row.name) {
+            let known = known.remove(place);
+            if shown_metadata(known) == metadata {
+                return known.clone();
+            }
+            let own = known.metadata.clone().into_iter();
+            metadata.extend(own.filter(|(key, _)| is_internal(key)));
+        }
+        Location {
+            url: row.name.clone(),
+            // One of a Glance with a single store gets its store when it is read.
+            store: metadata.get("store").cloned().unwrap_or_default(),
+            metadata,
+        }
+    };
+    rows.locations
+        .iter()
+        .filter(is_kept)
+        .map(location)
+        .collect()
+}
+
+impl Child {
+    /// Of a location; `None`: it is broken. Clients of Glance can set any key, so those of nodes are not believed.
+    pub(super) fn metadata(&self) -> Option<BTreeMap<String, String>> {
+        let members = object(self.value.as_deref().unwrap_or("null"))?.into_iter();
+        let text = |value: Value| {
+            value
+                .as_str()
+                .map_or_else(|| value.to_string(), str::to_owned)
+        };
+        let shown = members.filter(|(key, _)| !is_internal(key));
+        Some(shown.map(|(key, value)| (key, text(value))).collect())
+    }
+}

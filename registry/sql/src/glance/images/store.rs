@@ -1,0 +1,438 @@
+//! Changes the rows of an image as Glance would (image-api 9, "Sharing rules").
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use glimpse_registry::{
+    image::{Image, ImageId, Location, Member, Timestamp},
+    record::ImageRecord,
+    status::Status,
+};
+
+use super::{
+    Child, FAILED, IMPORTING, LOCATIONS, LOCK, MEMBERS, PROPERTIES, Rows, TAGS, shown_metadata,
+};
+use crate::{
+    cipher::Cipher,
+    connection::Connection,
+    error::{Error, Result},
+    glance::ascii,
+    value::{Cell, cells},
+};
+
+/// Writes the images of one transaction. New rows are collected, so that a batch takes one statement for each table.
+pub(in crate::glance) struct Writer<'c> {
+    now: Cell,
+    cipher: Option<&'c Cipher>,
+    /// Of `images`, then of the tables of [`NEW`].
+    new: [Vec<Vec<Cell>>; 5],
+}
+
+const COLUMNS: [&str; 15] = [
+    "status",
+    "name",
+    "visibility",
+    "protected",
+    "os_hidden",
+    "owner",
+    "disk_format",
+    "container_format",
+    "min_disk",
+    "min_ram",
+    "size",
+    "virtual_size",
+    "checksum",
+    "os_hash_algo",
+    "os_hash_value",
+];
+
+/// The values of [`COLUMNS`].
+fn values(image: &Image) -> Vec<Cell> {
+    let it = &image.attributes;
+    cells![
+        image.status.as_str(),
+        it.name.clone(),
+        it.visibility.as_str(),
+        it.protected,
+        it.os_hidden,
+        it.owner.clone(),
+        it.disk_format.clone(),
+        it.container_format.clone(),
+        it.min_disk,
+        it.min_ram,
+        image.size,
+        image.virtual_size,
+        image.checksum.clone(),
+        image.os_hash_algo.clone(),
+        image.os_hash_value.clone(),
+    ]
+}
+
+/// Tables, and the columns of a new row behind `image_id, deleted, created_at, updated_at`.
+const NEW: [(&str, &str); 4] = [
+    (PROPERTIES, "name, value"),
+    (TAGS, "value"),
+    (MEMBERS, "`member`, status, can_share"),
+    (LOCATIONS, "value, meta_data, status"),
+];
+
+/// What makes a deleted row one again.
+const REVIVED: &str = "deleted = 0, deleted_at = NULL, updated_at = ?";
+
+/// Its properties, with those that tell of an import.
+fn properties(image: &Image) -> BTreeMap<&str, Option<String>> {
+    let own = image.attributes.properties.iter();
+    let mut all: BTreeMap<_, _> = own.map(|(name, it)| (name.as_str(), it.clone())).collect();
+    if let Some(import) = &image.import {
+        all.extend(import.task.map(|task| (LOCK, Some(task.to_string()))));
+        if let Some(progress) = &import.progress {
+            all.insert(IMPORTING, Some(progress.importing.join(",")));
+            all.insert(FAILED, Some(progress.failed.join(",")));
+        }
+    }
+    all
+}
+
+impl<'c> Writer<'c> {
+    pub(in crate::glance) fn new(now: Cell, cipher: Option<&'c Cipher>) -> Self {
+        Self {
+            now,
+            cipher,
+            new: Default::default(),
+        }
+    }
+
+    /// Makes `rows`, which come to `before`, those of `after`.
+    pub(in crate::glance) async fn store(
+        &mut self,
+        db: &mut Connection,
+        id: ImageId,
+        rows: Option<&Rows>,
+        before: Option<&ImageRecord>,
+        after: Option<&ImageRecord>,
+    ) -> Result<()> {
+        let fresh = Rows {
+            id: id.to_string(),
+            ..Rows::default()
+        };
+        let (is_new, rows) = (rows.is_none(), rows.unwrap_or(&fresh));
+        let Some((after, image)) = after.and_then(|it| Some((it, it.image.as_ref()?))) else {
+            return match after.and_then(|after| after.deleted_at) {
+                Some(at) if is_new => bury(db, &rows.id, at).await,
+                Some(at) => self.delete(db, rows, Status::Deleted, at).await,
+                None => purge(db, &rows.id).await,
+            };
+        };
+        let known = before.and_then(|before| before.image.as_ref());
+        if image.is_deleted() && known.is_some_and(Image::is_deleted) {
+            return Ok(());
+        }
+        self.image(db, rows, known.filter(|_| !is_new), image)
+            .await?;
+        // Of one that comes back, all rows are marked as deleted.
+        let living = known.filter(|known| !known.is_deleted());
+        let members = before.filter(|_| living.is_some()).map(|it| &*it.members);
+        self.properties(db, rows, living, image).await?;
+        self.tags(db, rows, living, image).await?;
+        (self.members(db, rows, members.unwrap_or_default(), &after.members)).await?;
+        if living.is_none_or(|living| living.locations != image.locations) {
+            self.locations(db, rows, &image.locations).await?;
+        }
+        if image.is_deleted() {
+            self.flush(db).await?;
+            (self.delete(db, rows, Status::PendingDelete, image.updated_at)).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the rows that are new.
+    pub(in crate::glance) async fn flush(&mut self, db: &mut Connection) -> Result<()> {
+        let [images, children @ ..] = std::mem::take(&mut self.new);
+        let columns = COLUMNS.join(", ");
+        let head = format!("INSERT INTO images (id, deleted, created_at, updated_at, {columns})");
+        db.insert(&head, images, "").await?;
+        for ((table, columns), rows) in NEW.into_iter().zip(children) {
+            let head = format!(
+                "INSERT INTO {table} (image_id, deleted, created_at, updated_at, {columns})"
+            );
+            db.insert(&head, rows, "").await?;
+        }
+        Ok(())
+    }
+
+    /// Notes a new row of a table, with its times of creation and change.
+    fn add(&mut self, table: &str, rows: &Rows, times: [Cell; 2], values: Vec<Cell>) {
+        let place = NEW.iter().position(|(name, _)| *name == table);
+        let row = [cells![rows.id.as_str(), false], times.into(), values].concat();
+        if let Some(new) = self.new.get_mut(place.map_or(0, |place| place + 1)) {
+            new.push(row);
+        }
+    }
+
+    fn just_now(&self) -> [Cell; 2] {
+        [self.now.clone(), self.now.clone()]
+    }
+
+    async fn image(
+        &mut self,
+        db: &mut Connection,
+        rows: &Rows,
+        before: Option<&Image>,
+        after: &Image,
+    ) -> Result<()> {
+        let updated_at = db.time(after.updated_at);
+        let Some(before) = before else {
+            let times = [db.time(after.created_at), updated_at];
+            self.add("images", rows, times, values(after));
+            return Ok(());
+        };
+        if before == after {
+            return Ok(());
+        }
+        let (mut set, mut bound) = (REVIVED.to_owned(), vec![updated_at]);
+        let pairs = values(before).into_iter().zip(values(after));
+        for (column, (old, new)) in COLUMNS.iter().zip(pairs) {
+            if old != new {
+                set += &format!(", {column} = ?");
+                bound.push(new);
+            }
+        }
+        bound.extend(cells![rows.id.as_str(), rows.status.as_str(), rows.deleted]);
+        let sql = format!("UPDATE images SET {set} WHERE id = ? AND status = ? AND deleted = ?");
+        match db.execute(&sql, &bound).await? {
+            0 => Err(Error::Conflict(format!("image {} has changed", rows.id))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Marks rows as deleted.
+    async fn strike<'r>(
+        &self,
+        db: &mut Connection,
+        table: &str,
+        children: impl Iterator<Item = &'r Child>,
+    ) -> Result<()> {
+        let status = if table == LOCATIONS {
+            ", status = 'deleted'"
+        } else {
+            ""
+        };
+        let sql = format!(
+            "UPDATE {table} SET deleted = 1, updated_at = ?, deleted_at = ?{status} WHERE id = ?"
+        );
+        for child in children {
+            let values = [&self.just_now()[..], &[child.id.into()]].concat();
+            db.execute(&sql, &values).await?;
+        }
+        Ok(())
+    }
+
+    /// An image has one row of a name for ever, but for the lock.
+    async fn properties(
+        &mut self,
+        db: &mut Connection,
+        rows: &Rows,
+        before: Option<&Image>,
+        after: &Image,
+    ) -> Result<()> {
+        let (before, after) = (
+            before.map(properties).unwrap_or_default(),
+            properties(after),
+        );
+        let is_gone = |name: &str| before.contains_key(name) && !after.contains_key(name);
+        let gone = rows.properties.iter().filter(|row| is_gone(&row.name));
+        let (lock, gone): (Vec<&Child>, Vec<_>) = gone.partition(|row| row.name == LOCK);
+        for row in lock {
+            (db.execute("DELETE FROM image_properties WHERE id = ?", &cells![row.id])).await?;
+        }
+        let has_deleted = !gone.is_empty() || rows.properties.iter().any(|row| row.deleted);
+        self.strike(db, PROPERTIES, gone.into_iter()).await?;
+        for (name, value) in after
+            .iter()
+            .filter(|(name, it)| before.get(*name) != Some(it))
+        {
+            let (now, value) = (self.now.clone(), Cell::from(value.clone()));
+            let set = format!("UPDATE {PROPERTIES} SET {REVIVED}, name = ?, value = ? WHERE");
+            let found = match rows.properties.iter().find(|row| row.name == *name) {
+                Some(row) => {
+                    let values = cells![now, *name, value.clone(), row.id];
+                    db.execute(&format!("{set} id = ?"), &values).await?
+                }
+                // One that is the same by the collation of the server.
+                None if has_deleted => {
+                    let values = cells![now, *name, value.clone(), rows.id.as_str(), *name];
+                    let sql = format!("{set} image_id = ? AND name = ? AND deleted = 1");
+                    db.execute(&sql, &values).await?
+                }
+                None => 0,
+            };
+            if found == 0 {
+                self.add(PROPERTIES, rows, self.just_now(), cells![*name, value]);
+            }
+        }
+        Ok(())
+    }
+
+    /// A tag that comes back gets a new row.
+    async fn tags(
+        &mut self,
+        db: &mut Connection,
+        rows: &Rows,
+        before: Option<&Image>,
+        after: &Image,
+    ) -> Result<()> {
+        let (none, after) = (BTreeSet::new(), &after.attributes.tags);
+        let before = before.map_or(&none, |before| &before.attributes.tags);
+        let living = || rows.tags.iter().filter(|row| !row.deleted);
+        let gone = living().filter(|row| before.contains(&row.name) && !after.contains(&row.name));
+        self.strike(db, TAGS, gone).await?;
+        for tag in after.difference(before) {
+            if living().all(|row| row.name != *tag) {
+                self.add(TAGS, rows, self.just_now(), cells![tag.as_str()]);
+            }
+        }
+        Ok(())
+    }
+
+    /// A member that comes back gets its row back.
+    async fn members(
+        &mut self,
+        db: &mut Connection,
+        rows: &Rows,
+        before: &[Member],
+        after: &[Member],
+    ) -> Result<()> {
+        let stays = |row: &Child| after.iter().any(|member| member.member_id == row.name);
+        let gone = rows
+            .members
+            .iter()
+            .filter(|row| !row.deleted && !stays(row));
+        self.strike(db, MEMBERS, gone).await?;
+        for member in after.iter().filter(|member| !before.contains(member)) {
+            let (name, status) = (member.member_id.as_str(), member.status.as_str());
+            let [created_at, updated_at] =
+                [member.created_at, member.updated_at].map(|it| db.time(it));
+            let own = rows.members.iter().filter(|row| row.name == name);
+            match own.min_by_key(|row| row.deleted) {
+                Some(row) => {
+                    let sql = format!(
+                        "UPDATE {MEMBERS} SET {REVIVED}, created_at = ?, status = ? WHERE id = ?"
+                    );
+                    (db.execute(&sql, &cells![updated_at, created_at, status, row.id])).await?;
+                }
+                None => {
+                    // MySQL would take two that differ in case alone, and then refuse to delete their image: both get one
+                    // `deleted_at`, which is part of the key.
+                    let is_twin = |it: &&Member| {
+                        it.member_id != name
+                            && it
+                                .member_id
+                                .trim_end()
+                                .eq_ignore_ascii_case(name.trim_end())
+                    };
+                    if let Some(twin) = after
+                        .iter()
+                        .find(is_twin)
+                        .filter(|_| db.dialect() == crate::Dialect::MySql)
+                    {
+                        return Err(Error::Duplicate(format!(
+                            "members {name:?} and {:?}",
+                            twin.member_id
+                        )));
+                    }
+                    self.add(
+                        MEMBERS,
+                        rows,
+                        [created_at, updated_at],
+                        cells![name, status, false],
+                    );
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Their order is that of their ids, so from the first one that is out of its place all get new rows.
+    async fn locations(
+        &mut self,
+        db: &mut Connection,
+        rows: &Rows,
+        after: &[Location],
+    ) -> Result<()> {
+        let is_its = |row: &&Child| match rows.deleted {
+            true => row.status == "pending_delete",
+            false => row.status == "active" && !row.deleted,
+        };
+        let (mut left, mut gone) = (rows.locations.iter().filter(is_its), Vec::new());
+        for location in after {
+            let metadata = shown_metadata(location);
+            let json = ascii(&serde_json::json!(metadata).to_string());
+            let found = left.find(|row| {
+                gone.extend((row.name != location.url).then_some(*row));
+                row.name == location.url
+            });
+            let Some(row) = found else {
+                let url = self.cipher.map(|cipher| cipher.seal_url(&location.url));
+                let values = cells![url.unwrap_or_else(|| location.url.clone()), json, "active"];
+                self.add(LOCATIONS, rows, self.just_now(), values);
+                continue;
+            };
+            // What is the same is not written anew: values that are no text would become it.
+            let json = (row.metadata().unwrap_or_default() != metadata).then_some(json);
+            if json.is_some() || row.deleted {
+                let sql = format!(
+                    "UPDATE {LOCATIONS} SET {REVIVED}, status = 'active', meta_data = COALESCE(?, meta_data) WHERE id = ?"
+                );
+                db.execute(&sql, &cells![self.now.clone(), json, row.id])
+                    .await?;
+            }
+        }
+        self.strike(db, LOCATIONS, gone.into_iter().chain(left))
+            .await
+    }
+
+    /// Marks an image and all that is its as deleted.
+    async fn delete(
+        &self,
+        db: &mut Connection,
+        rows: &Rows,
+        status: Status,
+        at: Timestamp,
+    ) -> Result<()> {
+        const SET: &str = "deleted = 1, updated_at = ?, deleted_at = ?";
+        let (times, id) = (vec![db.time(at); 2], cells![rows.id.as_str()]);
+        let with_status = [&times[..], &cells![status.as_str()], &id].concat();
+        let image = format!("UPDATE images SET {SET}, status = ? WHERE id = ?");
+        db.execute(&image, &with_status).await?;
+        let locations = format!(
+            "UPDATE {LOCATIONS} SET {SET}, status = ? WHERE image_id = ? AND (deleted = 0 OR status = 'pending_delete')"
+        );
+        db.execute(&locations, &with_status).await?;
+        let values = [times, id].concat();
+        for table in [PROPERTIES, TAGS, MEMBERS] {
+            let sql = format!("UPDATE {table} SET {SET} WHERE image_id = ? AND deleted = 0");
+            db.execute(&sql, &values).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Keeps the id of an image taken that came and went within one transaction.
+async fn bury(db: &mut Connection, id: &str, at: Timestamp) -> Result<()> {
+    let sql = "INSERT INTO images (id, created_at, updated_at, deleted_at, status, deleted, min_disk, min_ram) \
+               VALUES (?, ?, ?, ?, 'deleted', 1, 0, 0)";
+    let values = [cells![id], vec![db.time(at); 3]].concat();
+    db.execute(sql, &values).await.map(drop)
+}
+
+/// As `glance-manage db purge` and `purge_images_table`.
+async fn purge(db: &mut Connection, id: &str) -> Result<()> {
+    for (table, _) in NEW {
+        (db.execute(
+            &format!("DELETE FROM {table} WHERE image_id = ?"),
+            &cells![id],
+        ))
+        .await?;
+    }
+    let sql = "DELETE FROM images WHERE id = ?";
+    db.execute(sql, &cells![id]).await.map(drop)
+}

@@ -1,0 +1,379 @@
+//! The rows of metadata definitions. They are few and change seldom, so all are read whenever one is touched, and
+//! namespaces are known by their names.
+
+use std::collections::BTreeMap;
+
+use glimpse_registry::{
+    image::Timestamp,
+    metadef::{Definition, Kind, Namespace, NamespaceAttributes, NamespaceId, ResourceType},
+    mirror::Draft,
+    record::{Key, Record},
+};
+use serde_json::{Map, Value};
+
+use super::{Flaws, ascii, object};
+use crate::{
+    connection::Connection,
+    error::{Error, Result},
+    times::refined,
+    value::{Cell, Row, cells},
+};
+
+const TIMES: &str = "CAST(d.created_at AS CHAR), CAST(d.updated_at AS CHAR)";
+
+/// The table of a kind, and its columns that hold a body.
+const fn table(kind: Kind) -> (&'static str, &'static [&'static str]) {
+    match kind {
+        Kind::ResourceType => (
+            "metadef_namespace_resource_types",
+            &["prefix", "properties_target"],
+        ),
+        Kind::Property => ("metadef_properties", &["json_schema"]),
+        Kind::Object => (
+            "metadef_objects",
+            &["description", "required", "json_schema"],
+        ),
+        Kind::Tag => ("metadef_tags", &[]),
+    }
+}
+
+/// The values of those columns.
+fn columns(kind: Kind, body: &str) -> Vec<Option<String>> {
+    let body = object(body).unwrap_or_default();
+    let text = |name: &str| body.get(name).and_then(Value::as_str).map(str::to_owned);
+    let json = |value: Value| Some(ascii(&value.to_string()));
+    match kind {
+        Kind::ResourceType => vec![text("prefix"), text("properties_target")],
+        Kind::Property => vec![json(Value::Object(body))],
+        Kind::Object => {
+            let required = body.get("required").and_then(Value::as_array);
+            let required: Vec<_> = required
+                .into_iter()
+                .flatten()
+                .filter_map(Value::as_str)
+                .collect();
+            let required = Some(required.join(",")).filter(|names| !names.is_empty());
+            let properties = body.get("properties").cloned();
+            vec![
+                text("description"),
+                required,
+                json(properties.unwrap_or(Map::new().into())),
+            ]
+        }
+        Kind::Tag => Vec::new(),
+    }
+}
+
+/// The body that they come to; `None`: its JSON is broken.
+fn body(kind: Kind, columns: &[Option<String>]) -> Option<String> {
+    let mut body = Map::new();
+    for (name, value) in table(kind).1.iter().zip(columns) {
+        let Some(value) = value else { continue };
+        let (name, value) = match (kind, *name) {
+            (Kind::Property, _) => return Some(Value::Object(object(value)?).to_string()),
+            (_, "json_schema") => ("properties", Value::Object(object(value)?)),
+            (_, "required") if value.is_empty() => continue,
+            (_, "required") => ("required", value.split(',').collect()),
+            (_, name) => (name, value.as_str().into()),
+        };
+        body.insert(name.to_owned(), value);
+    }
+    Some(Value::Object(body).to_string())
+}
+
+/// All of them, as records that know no past.
+#[derive(Default)]
+pub(super) struct Rows {
+    types: Vec<ResourceType>,
+    /// By the ids of their rows.
+    namespaces: BTreeMap<i64, (Namespace, Vec<(Kind, Definition)>)>,
+    flaws: Flaws,
+}
+
+fn times(row: &mut Row) -> (Timestamp, Timestamp) {
+    let created_at = row.time().unwrap_or_default();
+    (created_at, row.time().unwrap_or(created_at))
+}
+
+pub(super) async fn load(db: &mut Connection, lock: &str) -> Result<Rows> {
+    let mut rows = Rows::default();
+    let sql = format!(
+        "SELECT id, {TIMES}, namespace, display_name, description, visibility, protected, owner FROM metadef_namespaces d{lock}"
+    );
+    for mut row in db.query(&sql, &[]).await? {
+        let (id, (created_at, updated_at)) = (row.number(), times(&mut row));
+        let namespace = Namespace {
+            id: NamespaceId(rand::random()),
+            version: 0,
+            attributes: NamespaceAttributes {
+                name: row.word(),
+                display_name: row.text(),
+                description: row.text(),
+                public: row.word() == "public",
+                protected: row.flag(),
+                owner: row.text(),
+            },
+            created_at,
+            updated_at,
+            definitions: 0,
+            bytes: 0,
+        };
+        rows.namespaces.insert(id, (namespace, Vec::new()));
+    }
+    let sql = format!("SELECT {TIMES}, name FROM metadef_resource_types d");
+    for mut row in db.query(&sql, &[]).await? {
+        let (created_at, updated_at) = times(&mut row);
+        rows.types.push(ResourceType {
+            name: row.word(),
+            created_at,
+            updated_at,
+        });
+    }
+    for kind in Kind::ALL {
+        load_definitions(db, kind, &mut rows).await?;
+    }
+    Ok(rows)
+}
+
+async fn load_definitions(db: &mut Connection, kind: Kind, rows: &mut Rows) -> Result<()> {
+    let (table, names) = table(kind);
+    let join = match kind == Kind::ResourceType {
+        true => " JOIN metadef_resource_types t ON t.id = resource_type_id",
+        false => "",
+    };
+    let wanted = [&["namespace_id", "id", TIMES, "name"], names]
+        .concat()
+        .join(", ");
+    for mut row in db
+        .query(&format!("SELECT {wanted} FROM {table} d{join}"), &[])
+        .await?
+    {
+        let (of, position): (i64, u32) = (row.number(), row.number());
+        let ((created_at, updated_at), name) = (times(&mut row), row.word());
+        let values: Vec<_> = names.iter().map(|_| row.text()).collect();
+        let body = body(kind, &values).unwrap_or_else(|| {
+            (rows.flaws).push(format!(
+                "{table}, id {position}, has a json_schema that is no JSON object"
+            ));
+            "{}".to_owned()
+        });
+        let definition = Definition {
+            name,
+            body,
+            version: 0,
+            position,
+            created_at,
+            updated_at,
+        };
+        if let Some((_, definitions)) = rows.namespaces.get_mut(&of) {
+            definitions.push((kind, definition));
+        }
+    }
+    Ok(())
+}
+
+/// What all records of metadata definitions are to be; those that go come first.
+pub(super) fn records(
+    rows: &Rows,
+    draft: &Draft,
+    flaws: &mut Flaws,
+) -> Result<Vec<(Key, Option<Record>)>> {
+    flaws.extend(rows.flaws.iter().cloned());
+    let (view, mut records) = (draft.view(), Vec::new());
+    let (namespaces, types) = (view.namespaces()?, view.resource_types()?);
+    let stays = |name: &str| {
+        rows.namespaces
+            .values()
+            .any(|(it, _)| it.attributes.name == name)
+    };
+    for gone in namespaces.iter().filter(|it| !stays(&it.attributes.name)) {
+        records.push((Key::Namespace(gone.id), None));
+    }
+    for gone in types
+        .iter()
+        .filter(|it| rows.types.iter().all(|row| row.name != it.name))
+    {
+        records.push((Key::ResourceType(gone.name.clone()), None));
+    }
+    for row in &rows.types {
+        let known = types.iter().find(|known| known.name == row.name);
+        let record = ResourceType {
+            name: row.name.clone(),
+            created_at: refined(row.created_at, known.map(|it| it.created_at)),
+            updated_at: refined(row.updated_at, known.map(|it| it.updated_at)),
+        };
+        records.push((
+            Key::ResourceType(row.name.clone()),
+            Some(Record::ResourceType(record)),
+        ));
+    }
+    for (row, definitions) in rows.namespaces.values() {
+        let known = view.namespace(&row.attributes.name)?;
+        let key = Key::Namespace(known.map_or(row.id, |known| known.id));
+        let known = draft.record(&key)?;
+        let record = namespace(
+            row.clone(),
+            definitions.clone(),
+            known.as_ref().and_then(Record::namespace),
+        );
+        records.push((key, Some(record)));
+    }
+    Ok(records)
+}
+
+/// That of rows, with what is known beyond them.
+fn namespace(
+    mut it: Namespace,
+    mut definitions: Vec<(Kind, Definition)>,
+    known: Option<(&Namespace, &[(Kind, Definition)])>,
+) -> Record {
+    if let Some((known, _)) = known {
+        (it.id, it.version) = (known.id, known.version);
+        it.created_at = refined(it.created_at, Some(known.created_at));
+        it.updated_at = refined(it.updated_at, Some(known.updated_at));
+        // The column cannot be null.
+        if known.attributes.owner.is_none() {
+            it.attributes.owner.take_if(|owner| owner.is_empty());
+        }
+    }
+    let before = known.iter().flat_map(|(_, definitions)| *definitions);
+    let before: BTreeMap<_, _> = before
+        .map(|(kind, it)| ((*kind, it.name.as_str()), it))
+        .collect();
+    for (kind, row) in &mut definitions {
+        if let Some(known) = before.get(&(*kind, row.name.as_str())) {
+            (row.version, row.position) = (known.version, known.position);
+            row.created_at = refined(row.created_at, Some(known.created_at));
+            row.updated_at = refined(row.updated_at, Some(known.updated_at));
+            if columns(*kind, &row.body) == columns(*kind, &known.body) {
+                row.body.clone_from(&known.body);
+            }
+        }
+        it.definitions += 1;
+        it.bytes += (row.name.len() + row.body.len()) as u64;
+    }
+    definitions.sort_by(|a, b| (a.0, &a.1.name).cmp(&(b.0, &b.1.name)));
+    Record::Namespace(Box::new(it), definitions)
+}
+
+/// Makes the rows of one record those of another. Rows of these tables are deleted for good.
+pub(super) async fn store(
+    db: &mut Connection,
+    before: Option<&Record>,
+    after: Option<&Record>,
+) -> Result<()> {
+    if let (None, Some(Record::ResourceType(it))) = (before, after) {
+        let head = "INSERT INTO metadef_resource_types (name, protected, created_at, updated_at)";
+        let row = cells![
+            &*it.name,
+            false,
+            db.time(it.created_at),
+            db.time(it.updated_at)
+        ];
+        return db.insert(head, [row], "").await;
+    }
+    let [before, after] = [before, after].map(|record| record.and_then(Record::namespace));
+    if let Some((namespace, _)) = after {
+        store_namespace(db, before.map(|(known, _)| known), namespace).await?;
+    }
+    let Some((namespace, _)) = after.or(before) else {
+        return Ok(());
+    };
+    let sql = "SELECT id FROM metadef_namespaces WHERE namespace = ?";
+    let row = db.row(sql, &cells![&*namespace.attributes.name]).await?;
+    let id: i64 = row
+        .ok_or_else(|| Error::Conflict("a namespace has gone".to_owned()))?
+        .number();
+    let [old, new] = [before, after].map(|it| it.map_or(&[][..], |(_, definitions)| definitions));
+    store_definitions(db, id, old, new).await?;
+    if after.is_none() {
+        for (table, _) in Kind::ALL.map(table) {
+            (db.execute(
+                &format!("DELETE FROM {table} WHERE namespace_id = ?"),
+                &cells![id],
+            ))
+            .await?;
+        }
+        (db.execute("DELETE FROM metadef_namespaces WHERE id = ?", &cells![id])).await?;
+    }
+    Ok(())
+}
+
+async fn store_namespace(
+    db: &mut Connection,
+    before: Option<&Namespace>,
+    after: &Namespace,
+) -> Result<()> {
+    let it = &after.attributes;
+    let mut values = cells![
+        &*it.name,
+        it.display_name.clone(),
+        it.description.clone(),
+        it.visibility(),
+        it.protected,
+        it.owner.clone().unwrap_or_default(),
+        db.time(after.updated_at),
+    ];
+    let Some(before) = before else {
+        values.push(db.time(after.created_at));
+        let head = "INSERT INTO metadef_namespaces \
+                    (namespace, display_name, description, visibility, protected, owner, updated_at, created_at)";
+        return db.insert(head, [values], "").await;
+    };
+    values.push(before.attributes.name.as_str().into());
+    let sql = "UPDATE metadef_namespaces SET namespace = ?, display_name = ?, description = ?, visibility = ?, protected = ?, \
+               owner = ?, updated_at = ? WHERE namespace = ?";
+    db.execute(sql, &values).await.map(drop)
+}
+
+async fn store_definitions(
+    db: &mut Connection,
+    namespace: i64,
+    before: &[(Kind, Definition)],
+    after: &[(Kind, Definition)],
+) -> Result<()> {
+    // The column that tells a row from the others of its namespace, and its value by a name.
+    let naming = |kind| match kind == Kind::ResourceType {
+        true => (
+            "resource_type_id",
+            "(SELECT id FROM metadef_resource_types WHERE name = ?)",
+        ),
+        false => ("name", "?"),
+    };
+    let has = |all: &[(Kind, Definition)], (kind, it): &(Kind, Definition)| {
+        all.iter()
+            .any(|one| one.0 == *kind && one.1.name == it.name)
+    };
+    for (kind, gone) in before.iter().filter(|one| !has(after, one)) {
+        let ((table, _), (column, name)) = (table(*kind), naming(*kind));
+        let sql = format!("DELETE FROM {table} WHERE namespace_id = ? AND {column} = {name}");
+        db.execute(&sql, &cells![namespace, &*gone.name]).await?;
+    }
+    let mut changed: Vec<_> = after.iter().filter(|one| !before.contains(one)).collect();
+    changed.sort_by_key(|(_, it)| (it.created_at, it.position));
+    for one @ (kind, it) in changed {
+        let ((table, names), (column, name)) = (table(*kind), naming(*kind));
+        let names = [names, &["created_at", "updated_at"]].concat();
+        let mut values: Vec<Cell> = columns(*kind, &it.body)
+            .into_iter()
+            .map(Cell::from)
+            .collect();
+        values.extend(cells![
+            db.time(it.created_at),
+            db.time(it.updated_at),
+            namespace,
+            &*it.name
+        ]);
+        let sql = if has(before, one) {
+            let set = names.join(" = ?, ");
+            format!("UPDATE {table} SET {set} = ? WHERE namespace_id = ? AND {column} = {name}")
+        } else {
+            let (marks, names) = (crate::value::marks(names.len() + 1), names.join(", "));
+            format!(
+                "INSERT INTO {table} ({names}, namespace_id, {column}) VALUES ({marks}, {name})"
+            )
+        };
+        db.execute(&sql, &values).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,306 @@
+//! Glance's tables: their rows as records, and changes of records as changes of rows (image-api 9).
+//!
+//! Each kind has `load`, which locks what it reads; a pure `record`, which makes a record of the rows and of what was known
+//! before, and gives the same again if nobody else has changed them; and `store`, which writes only what differs. So a row
+//! that breaks the rules is served as well as it can be, and stays as it is.
+
+mod images;
+mod metadefs;
+mod tasks;
+
+use std::collections::BTreeMap;
+
+use glimpse_registry::{
+    image::Timestamp,
+    mirror::{Draft, FLAW},
+    record::{Key, Record},
+};
+use serde_json::Value;
+
+use crate::{
+    cipher::Cipher,
+    connection::Connection,
+    error::{Error, Result},
+    ledger::Touch,
+    schema,
+    target::Dialect,
+    value::{Cell, marks},
+};
+
+/// What is wrong with the rows of one record, each by its table and id.
+type Flaws = Vec<String>;
+
+/// So many of them are kept.
+const MOST_FLAWS: usize = 8;
+
+/// What rows are to be looked at.
+#[derive(Default)]
+pub(crate) struct Subjects {
+    /// Ids as they are spelled, in the order in which new ones get their rows.
+    images: Vec<String>,
+    tasks: Vec<String>,
+    metadefs: bool,
+}
+
+impl Subjects {
+    /// Those that were touched.
+    pub(crate) fn of_inbox<'t>(touches: impl IntoIterator<Item = &'t Touch>) -> Self {
+        let mut subjects = Self::default();
+        for Touch { kind, subject, .. } in touches {
+            match kind.as_str() {
+                schema::IMAGE => once(&mut subjects.images, subject.clone()),
+                schema::TASK => once(&mut subjects.tasks, subject.clone()),
+                _ => subjects.metadefs = true,
+            }
+        }
+        subjects
+    }
+
+    /// Those that changes have to be compared with. New records have no rows, unless somebody was quicker, which the
+    /// database tells; only who is `thorough` looks.
+    pub(crate) fn of_changes(changes: &[Changed], thorough: bool) -> Self {
+        let mut subjects = Self::default();
+        for change in changes {
+            let is_known = thorough || change.before.is_some();
+            match &change.key {
+                Key::Image(id) if is_known && images::concerns_rows(change) => {
+                    subjects.images.push(id.to_string());
+                }
+                Key::Task(id) if is_known => subjects.tasks.push(id.to_string()),
+                Key::Namespace(_) | Key::ResourceType(_) => subjects.metadefs = true,
+                Key::Image(_) | Key::Task(_) | Key::Delete(_) | Key::Cluster | Key::Note(_) => {}
+            }
+        }
+        subjects
+    }
+}
+
+fn once(all: &mut Vec<String>, one: String) {
+    if !all.contains(&one) {
+        all.push(one);
+    }
+}
+
+/// A record that commands have changed.
+pub(crate) struct Changed {
+    pub(crate) key: Key,
+    pub(crate) before: Option<Record>,
+    pub(crate) after: Option<Record>,
+}
+
+/// The rows of some subjects.
+pub(crate) struct Loaded {
+    subjects: Subjects,
+    /// By their ids in lower case.
+    images: BTreeMap<String, images::Rows>,
+    tasks: BTreeMap<String, tasks::Row>,
+    metadefs: Option<metadefs::Rows>,
+    /// Bytes of a record at most.
+    room: usize,
+}
+
+impl Loaded {
+    /// Reads them. `locked`: until the end of the transaction; else that has to be a snapshot.
+    pub(crate) async fn load(
+        db: &mut Connection,
+        cipher: Option<&Cipher>,
+        subjects: Subjects,
+        locked: bool,
+    ) -> Result<Self> {
+        let lock = if locked { db.for_update() } else { "" };
+        Ok(Self {
+            images: images::load(db, cipher, &subjects.images, lock).await?,
+            tasks: tasks::load(db, &subjects.tasks, lock).await?,
+            metadefs: match subjects.metadefs {
+                true => Some(metadefs::load(db, lock).await?),
+                false => None,
+            },
+            subjects,
+            room: db.packet() / 2,
+        })
+    }
+
+    /// Makes the records of a draft what the rows say, and notes what is wrong with those. Gives the keys of what has changed.
+    pub(crate) fn adopt(&self, draft: &mut Draft, now: Timestamp) -> Result<Vec<Key>> {
+        let mut adopter = Adopter {
+            draft,
+            now,
+            room: self.room,
+            changed: Vec::new(),
+        };
+        for id in &self.subjects.images {
+            let rows = self.images.get(&id.to_ascii_lowercase());
+            let key = id.parse().ok().map(Key::Image);
+            adopter.one(("images", id), key, rows.is_some(), |before, flaws| {
+                let before = before.and_then(Record::image);
+                images::record(rows, before, flaws).into_record()
+            })?;
+        }
+        for id in &self.subjects.tasks {
+            let row = self.tasks.get(&id.to_ascii_lowercase());
+            let key = id.parse().ok().map(Key::Task);
+            adopter.one(("tasks", id), key, row.is_some(), |before, flaws| {
+                let task = tasks::record(row?, before.and_then(Record::task), flaws);
+                task.map(Box::new).map(Record::Task)
+            })?;
+        }
+        if let Some(rows) = &self.metadefs {
+            let mut flaws = Flaws::new();
+            for (key, record) in metadefs::records(rows, adopter.draft, &mut flaws)? {
+                adopter.take(key, record, &mut flaws)?;
+            }
+            adopter.note("the metadef tables".to_owned(), flaws)?;
+        }
+        Ok(adopter.changed)
+    }
+
+    /// Writes changes of records that are as these rows say.
+    pub(crate) async fn store(
+        &self,
+        db: &mut Connection,
+        cipher: Option<&Cipher>,
+        changes: &[Changed],
+        now: Timestamp,
+    ) -> Result<()> {
+        let mut writer = images::Writer::new(db.time(now), cipher);
+        for change in changes {
+            let stored = self.store_one(db, &mut writer, change, now).await;
+            stored.map_err(|error| error.about(&change.key))?;
+        }
+        let flushed = writer.flush(db).await;
+        flushed.map_err(|error| match changes.first() {
+            Some(first) => error.about(&first.key),
+            None => error,
+        })
+    }
+
+    async fn store_one(
+        &self,
+        db: &mut Connection,
+        writer: &mut images::Writer<'_>,
+        change: &Changed,
+        now: Timestamp,
+    ) -> Result<()> {
+        let (before, after) = (change.before.as_ref(), change.after.as_ref());
+        if let Some(size) = after.map(size).filter(|size| *size > self.room) {
+            let cause = format!("{size} bytes are more than half of max_allowed_packet");
+            return Err(Error::Unstorable(cause));
+        }
+        match &change.key {
+            Key::Image(id) if images::concerns_rows(change) => {
+                let rows = self.images.get(&id.to_string());
+                let [before, after] = [before, after].map(|it| it.and_then(Record::image));
+                writer.store(db, *id, rows, before, after).await
+            }
+            Key::Task(id) => {
+                let row = self.tasks.get(&id.to_string());
+                tasks::store(db, row, after.and_then(Record::task), now).await
+            }
+            Key::Namespace(_) | Key::ResourceType(_) => metadefs::store(db, before, after).await,
+            Key::Image(_) | Key::Delete(_) | Key::Cluster | Key::Note(_) => Ok(()),
+        }
+    }
+}
+
+fn size(record: &Record) -> usize {
+    record.encode().map_or(0, |bytes| bytes.len())
+}
+
+struct Adopter<'d> {
+    draft: &'d mut Draft,
+    now: Timestamp,
+    room: usize,
+    changed: Vec<Key>,
+}
+
+impl Adopter<'_> {
+    /// The record of a row by its table and id; without a `key` that id is none.
+    fn one(
+        &mut self,
+        (table, id): (&str, &str),
+        key: Option<Key>,
+        is_there: bool,
+        record: impl FnOnce(Option<&Record>, &mut Flaws) -> Option<Record>,
+    ) -> Result<()> {
+        let mut flaws = Flaws::new();
+        match key {
+            Some(key) => {
+                let record = record(self.draft.record(&key)?.as_ref(), &mut flaws);
+                self.take(key, record, &mut flaws)?;
+            }
+            None if is_there => flaws.push("its id is no UUID, so it is not served".to_owned()),
+            None => {}
+        }
+        self.note(format!("{table}, id {:?}", id.to_ascii_lowercase()), flaws)
+    }
+
+    fn take(&mut self, key: Key, mut record: Option<Record>, flaws: &mut Flaws) -> Result<()> {
+        if let Some(large) = record.as_mut().filter(|it| size(it) > self.room) {
+            flaws.push(format!(
+                "{key} is larger than half of max_allowed_packet, and is served without its properties, tags or definitions"
+            ));
+            if let Record::Namespace(_, definitions) = large {
+                definitions.clear();
+            } else if let Record::Image(whole) = large
+                && let Some(image) = &mut whole.image
+            {
+                image.attributes.properties.clear();
+                image.attributes.tags.clear();
+            }
+        }
+        if self.draft.adopt(&key, record, self.now)? {
+            self.changed.push(key);
+        }
+        Ok(())
+    }
+
+    fn note(&mut self, subject: String, mut flaws: Flaws) -> Result<()> {
+        flaws.truncate(MOST_FLAWS);
+        let (key, wrong) = (Key::Note(format!("{FLAW}{subject}")), flaws.join("; "));
+        let note = (!flaws.is_empty()).then(|| Record::Note(wrong.clone()));
+        if self.draft.adopt(&key, note, self.now)? {
+            if !flaws.is_empty() {
+                tracing::warn!(
+                    row = subject,
+                    wrong,
+                    "a row of the database breaks the rules"
+                );
+            }
+            self.changed.push(key);
+        }
+        Ok(())
+    }
+}
+
+/// `IN (?, ...)` and its values, for ids in any of their usual spellings. MySQL does not tell those apart.
+pub(crate) fn among(db: &Connection, ids: &[String]) -> (String, Vec<Cell>) {
+    let mut all = ids.to_vec();
+    if db.dialect() == Dialect::Sqlite {
+        all.extend(ids.iter().map(|id| id.to_ascii_uppercase()));
+    }
+    let list = format!("IN ({})", marks(all.len()));
+    (list, all.into_iter().map(Cell::from).collect())
+}
+
+/// JSON as Python writes it, in ASCII: columns of three bytes take all of it.
+fn ascii(json: &str) -> String {
+    let mut text = String::with_capacity(json.len());
+    for character in json.chars() {
+        match character.is_ascii() {
+            true => text.push(character),
+            false => {
+                for unit in character.encode_utf16(&mut [0; 2]) {
+                    text += &format!("\\u{unit:04x}");
+                }
+            }
+        }
+    }
+    text
+}
+
+/// The members of a JSON object; `None`: the text is none.
+fn object(text: &str) -> Option<serde_json::Map<String, Value>> {
+    serde_json::from_str::<Option<_>>(text)
+        .ok()
+        .map(Option::unwrap_or_default)
+}

@@ -1,0 +1,201 @@
+//! The rows of a task: `tasks` and `task_info`. Each service shows the other's tasks, and runs only its own.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use glimpse_registry::{
+    image::{ImageId, Timestamp},
+    task::{NewTask, Plan, Run, Source, Task, TaskKind, TaskStatus},
+};
+
+use super::{Flaws, among, ascii, object};
+use crate::{connection::Connection, error::Result, times::refined, value::cells};
+
+/// How long one of Glance's is kept that has ended and does not say: its default `task_time_to_live`.
+const KEEP: Duration = Duration::from_secs(48 * 3600);
+/// Characters of a message that fit into its column, whichever they are.
+const MESSAGE: usize = 20_000;
+
+pub(super) struct Row {
+    id: String,
+    kind: String,
+    status: String,
+    owner: String,
+    deleted: bool,
+    created_at: Option<Timestamp>,
+    updated_at: Option<Timestamp>,
+    expires_at: Option<Timestamp>,
+    image_id: Option<String>,
+    request_id: Option<String>,
+    user_id: Option<String>,
+    input: Option<String>,
+    result: Option<String>,
+    message: String,
+}
+
+/// By their ids in lower case.
+pub(super) async fn load(
+    db: &mut Connection,
+    ids: &[String],
+    lock: &str,
+) -> Result<BTreeMap<String, Row>> {
+    if ids.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    let (list, values) = among(db, ids);
+    let sql = format!(
+        "SELECT id, type, status, owner, deleted, CAST(created_at AS CHAR), CAST(updated_at AS CHAR), CAST(expires_at AS CHAR), \
+         image_id, request_id, user_id, input, result, message FROM tasks LEFT JOIN task_info ON task_id = id WHERE id {list}{lock}"
+    );
+    let rows = db
+        .query(&sql, &values)
+        .await?
+        .into_iter()
+        .map(|mut row| Row {
+            id: row.word(),
+            kind: row.word(),
+            status: row.word(),
+            owner: row.word(),
+            deleted: row.flag(),
+            created_at: row.time(),
+            updated_at: row.time(),
+            expires_at: row.time(),
+            image_id: row.text(),
+            request_id: row.text(),
+            user_id: row.text(),
+            input: row.text(),
+            result: row.text(),
+            message: row.word(),
+        });
+    Ok(rows.map(|row| (row.id.to_ascii_lowercase(), row)).collect())
+}
+
+/// `None`: it is deleted.
+pub(super) fn record(row: &Row, known: Option<&Task>, flaws: &mut Flaws) -> Option<Task> {
+    if row.deleted {
+        return None;
+    }
+    let status = TaskStatus::parse(&row.status).unwrap_or_else(|| {
+        let said = &row.status;
+        flaws.push(format!("its status {said:?} is unknown, so it has failed"));
+        TaskStatus::Failure
+    });
+    let has_ended = matches!(status, TaskStatus::Success | TaskStatus::Failure);
+    let ours = known.filter(|known| !known.is_foreign());
+    // All that Glance does to one of ours is to end it, when it takes its lock.
+    if let Some(ours) = ours.filter(|ours| !(ours.is_open() && has_ended)) {
+        return Some(ours.clone());
+    }
+    let created_at = row.created_at.unwrap_or_default();
+    let updated_at = row.updated_at.unwrap_or(created_at);
+    let expires_at = row.expires_at.unwrap_or(updated_at.plus(KEEP));
+    Some(Task {
+        id: row.id.parse().ok()?,
+        sequence: known.map_or(0, |known| known.sequence),
+        image: image(row).unwrap_or(ImageId([0; 16])),
+        made: ours.map_or_else(|| made(row, flaws), |ours| ours.made.clone()),
+        status,
+        message: row.message.clone(),
+        created_at: refined(created_at, known.map(|known| known.created_at)),
+        updated_at: refined(updated_at, known.map(|known| known.updated_at)),
+        expires_at: has_ended.then(|| refined(expires_at, known.and_then(|it| it.expires_at))),
+        run: known.map_or_else(Run::foreign, |known| known.run.clone()),
+    })
+}
+
+/// Old ones name it only in their result.
+fn image(row: &Row) -> Option<ImageId> {
+    let in_result = || {
+        Some(
+            object(row.result.as_ref()?)?
+                .get("image_id")?
+                .as_str()?
+                .to_owned(),
+        )
+    };
+    row.image_id.clone().or_else(in_result)?.parse().ok()
+}
+
+fn made(row: &Row, flaws: &mut Flaws) -> NewTask {
+    let kinds = [
+        TaskKind::ApiImageImport,
+        TaskKind::Import,
+        TaskKind::LocationImport,
+    ];
+    let kind = kinds.into_iter().find(|kind| kind.as_str() == row.kind);
+    flaws.extend(
+        kind.is_none()
+            .then(|| format!("its type {:?} is unknown", row.kind)),
+    );
+    NewTask {
+        kind: kind.unwrap_or(TaskKind::Import),
+        owner: Some(row.owner.clone()).filter(|owner| !owner.is_empty()),
+        user: row.user_id.clone(),
+        request: row.request_id.clone(),
+        input: row.input.clone().unwrap_or_default(),
+        // Nobody here carries it out.
+        plan: Plan {
+            source: Source::Staged,
+            stores: Vec::new(),
+            must_succeed: false,
+            inject: false,
+            keep: Timestamp(0).plus(KEEP).0,
+        },
+    }
+}
+
+pub(super) async fn store(
+    db: &mut Connection,
+    row: Option<&Row>,
+    after: Option<&Task>,
+    now: Timestamp,
+) -> Result<()> {
+    let Some(task) = after else {
+        if let Some(row) = row {
+            let sql = "UPDATE tasks SET deleted = 1, deleted_at = ?, updated_at = ? WHERE id = ?";
+            let values = cells![db.time(now), db.time(now), row.id.as_str()];
+            db.execute(sql, &values).await?;
+        }
+        return Ok(());
+    };
+    let id = row.map_or_else(|| task.id.to_string(), |row| row.id.clone());
+    let (status, updated_at) = (task.status.as_str(), db.time(task.updated_at));
+    let state = cells![
+        status,
+        updated_at,
+        task.expires_at.map(|at| db.time(at)),
+        &*id
+    ];
+    // It may quote anybody.
+    let narrow = |it: char| {
+        if it.len_utf8() > 3 {
+            char::REPLACEMENT_CHARACTER
+        } else {
+            it
+        }
+    };
+    let message: String = task.message.chars().take(MESSAGE).map(narrow).collect();
+    let result = (task.status == TaskStatus::Success && !task.is_foreign())
+        .then(|| format!("{{\"image_id\": \"{}\"}}", task.image));
+    let info = cells![message, result, id];
+    if row.is_some() {
+        let sql = "UPDATE tasks SET status = ?, updated_at = ?, expires_at = ? WHERE id = ?";
+        db.execute(sql, &state).await?;
+        let sql =
+            "UPDATE task_info SET message = ?, result = COALESCE(?, result) WHERE task_id = ?";
+        return db.execute(sql, &info).await.map(drop);
+    }
+    let made = &task.made;
+    let rest = cells![
+        made.kind.as_str(),
+        made.owner.clone().unwrap_or_default(),
+        db.time(task.created_at),
+        false,
+        task.image.to_string(),
+        made.request.clone(),
+        made.user.clone(),
+    ];
+    let head = "INSERT INTO tasks (status, updated_at, expires_at, id, type, owner, created_at, deleted, image_id, request_id, user_id)";
+    db.insert(head, [[state, rest].concat()], "").await?;
+    let head = "INSERT INTO task_info (message, result, task_id, input)";
+    (db.insert(head, [[info, cells![ascii(&made.input)]].concat()], "")).await
+}

@@ -1,0 +1,315 @@
+//! The [`Home`]: a thread with two connections, and the queues that lead to it.
+
+use std::{
+    fs,
+    panic::{AssertUnwindSafe, catch_unwind},
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use async_trait::async_trait;
+use glimpse_registry::{
+    Registry, command::Envelope, encode_command, mirror::Mirror, outcome::Outcome, store::Reader,
+};
+use glimpse_replication::{Clock, Fault, LogIndex, Peer, Status, Unavailable};
+use parking_lot::Mutex;
+use tokio::{
+    sync::{
+        mpsc::{self, error::TrySendError},
+        oneshot, watch,
+    },
+    time::Instant,
+};
+
+use crate::{
+    Config,
+    connection::Connection,
+    error::{Error, Result},
+    reads::{self, Read},
+    session::Session,
+    writes::{self, Errand, Write, insist},
+};
+
+/// The file of the mirror, in the directory of the registry.
+pub const MIRROR: &str = "mirror.redb";
+
+/// What the thread and its callers have in common.
+pub(crate) struct Shared {
+    pub(crate) limits: glimpse_replication::Config,
+    pub(crate) errands: mpsc::Sender<Errand>,
+    reads: mpsc::Sender<Read>,
+    /// Why the database could not be read last.
+    away: Mutex<Option<Arc<str>>>,
+    /// What went wrong last, so that it is said once.
+    said: Mutex<String>,
+    durable: AtomicU64,
+    ended: watch::Sender<Option<Result<(), Fault>>>,
+}
+
+impl Shared {
+    /// Notes how the database has answered. A fault: the node cannot go on.
+    pub(crate) fn judge<T>(&self, result: Result<T>) -> Result<Result<T>, Fault> {
+        let error = match &result {
+            Ok(_) => {
+                self.note_well();
+                self.said.lock().clear();
+                return Ok(result);
+            }
+            Err(Error::Fault(fault)) => return Err(fault.clone()),
+            Err(error @ Error::Forgotten) => return Err(fault("following the database", error)),
+            Err(error) if error.is_of_values() => return Ok(result),
+            Err(error) => error,
+        };
+        let cause = error.to_string();
+        // Where only writes fail the node is ready: it serves the rest.
+        if !matches!(
+            error,
+            Error::ReadOnly(_) | Error::Full(_) | Error::Conflict(_)
+        ) {
+            *self.away.lock() = Some(cause.as_str().into());
+        }
+        if std::mem::replace(&mut *self.said.lock(), cause.clone()) != cause {
+            tracing::error!(cause, "the database cannot be used now");
+        }
+        Ok(result)
+    }
+
+    pub(crate) fn note_well(&self) {
+        if self.away.lock().take().is_some() {
+            self.said.lock().clear();
+            tracing::info!("the database answers again");
+        }
+    }
+
+    pub(crate) fn note_durable(&self, version: u64) {
+        self.durable.store(version, Ordering::Relaxed);
+    }
+}
+
+fn fault(what: &'static str, cause: impl ToString) -> Fault {
+    let cause = cause.to_string();
+    Fault { what, cause }
+}
+
+/// Opens the registry in the database of that cluster ([`crate::identify`]), and brings its mirror up to date. Blocks, for
+/// as long as that takes.
+pub fn open(
+    config: &Config,
+    cluster_id: &str,
+    registry: &glimpse_registry::Config,
+    clock: Arc<dyn Clock>,
+) -> Result<Registry> {
+    let limits = registry.replication.clone();
+    let (errands, mut errands_out) = mpsc::channel(limits.queue);
+    let (reads, mut reads_out) = mpsc::channel(limits.queue);
+    let shared = Arc::new(Shared {
+        limits,
+        errands,
+        reads,
+        away: Mutex::default(),
+        said: Mutex::default(),
+        durable: AtomicU64::default(),
+        ended: watch::Sender::new(None),
+    });
+    let (opened, is_open) = std::sync::mpsc::channel();
+    let (theirs, settings) = (Arc::clone(&shared), registry.clone());
+    let (config, cluster_id, own_clock) =
+        (config.clone(), cluster_id.to_owned(), Arc::clone(&clock));
+    let work = async move |shared: &Shared| {
+        let mut session = match begin(config.clone(), cluster_id, &settings, own_clock).await {
+            Ok(session) => session,
+            Err(error) => return opened.send(Err(error)).or(Ok(())),
+        };
+        drop(opened.send(Ok(session.mirror.reader())));
+        let mark = Arc::clone(&session.mark);
+        tokio::select! {
+            ended = writes::run(&mut session, &mut errands_out, shared) => ended?,
+            () = reads::run(config, mark, &mut reads_out, shared) => {}
+        }
+        session.db.close().await;
+        session.mirror.checkpoint()
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let runtime = runtime.map_err(|cause| fault("starting a thread", cause))?;
+    let thread = std::thread::Builder::new()
+        .name("database".to_owned())
+        .spawn(move || {
+            let ended = catch_unwind(AssertUnwindSafe(|| runtime.block_on(work(&theirs))));
+            let ended = ended
+                .unwrap_or_else(|_| Err(fault("using the database", "its thread has panicked")));
+            theirs.ended.send_replace(Some(ended));
+        });
+    thread.map_err(|cause| fault("starting a thread", cause))?;
+    let reader = is_open
+        .recv()
+        .map_err(|cause| fault("opening the database", cause))??;
+    let home = Home {
+        shared,
+        reader: reader.clone(),
+        run: clock.wall().as_micros().try_into().unwrap_or(u64::MAX),
+    };
+    Ok(Registry::at_home(Arc::new(home), reader, registry, clock))
+}
+
+/// A session whose mirror is up to date. One that cannot be brought there is made anew.
+async fn begin(
+    config: Config,
+    cluster_id: String,
+    registry: &glimpse_registry::Config,
+    clock: Arc<dyn Clock>,
+) -> Result<Session> {
+    let (path, memory) = (registry.dir.join(MIRROR), registry.table_cache_bytes);
+    let start = async |mirror: Mirror| {
+        let mut session = Session {
+            db: Connection::to(&config.target, &config),
+            mark: Arc::new(Mutex::new(mirror.mark()?)),
+            config: config.clone(),
+            mirror,
+            clock: Arc::clone(&clock),
+            cluster_id: cluster_id.clone(),
+        };
+        insist(&mut session, None, async |it| it.refresh().await).await?;
+        Ok(session)
+    };
+    let cause = match Mirror::open(&path, memory) {
+        Ok(mirror) => match start(mirror).await {
+            Err(Error::Forgotten) => "it is too far behind".to_owned(),
+            Err(Error::Fault(fault)) => fault.to_string(),
+            started => return started,
+        },
+        Err(error) => error.to_string(),
+    };
+    tracing::warn!(cause, "the mirror of the database is made anew");
+    start(anew(&path, memory)?).await
+}
+
+fn anew(path: &Path, memory: usize) -> Result<Mirror, Fault> {
+    const WHAT: &str = "making the mirror anew";
+    fs::remove_file(path).map_err(|cause| fault(WHAT, format!("{}: {cause}", path.display())))?;
+    Mirror::open(path, memory).map_err(|cause| fault(WHAT, cause))
+}
+
+struct Home {
+    shared: Arc<Shared>,
+    reader: Reader,
+    /// See [`Status::run`].
+    run: u64,
+}
+
+impl Home {
+    /// Queues something, which is given until when it may be tried, and waits for its answer.
+    async fn ask<Q, A>(
+        &self,
+        queue: &mpsc::Sender<Q>,
+        question: impl FnOnce(Instant, oneshot::Sender<A>) -> Q,
+    ) -> Result<A, Unavailable> {
+        let (timeout, (answer, answered)) = (self.shared.limits.timeout, oneshot::channel());
+        let stopped = || Unavailable::Stopped("the database is closed".into());
+        // Sooner than the caller gives up, so that he is told why.
+        match queue.try_send(question(Instant::now() + timeout * 3 / 4, answer)) {
+            Ok(()) => {}
+            Err(TrySendError::Full(_)) => return Err(Unavailable::Overloaded),
+            Err(TrySendError::Closed(_)) => return Err(stopped()),
+        }
+        let answered = tokio::time::timeout(timeout, answered).await;
+        answered
+            .map_err(|_| Unavailable::Timeout)?
+            .map_err(|_| stopped())
+    }
+
+    async fn ended(&self) -> Result<(), Fault> {
+        let mut ended = self.shared.ended.subscribe();
+        let ended = ended.wait_for(Option::is_some).await;
+        ended.ok().and_then(|ended| ended.clone()).unwrap_or(Ok(()))
+    }
+}
+
+impl Drop for Home {
+    fn drop(&mut self) {
+        drop(self.shared.errands.try_send(Errand::Stop));
+    }
+}
+
+#[async_trait]
+impl glimpse_registry::home::Home for Home {
+    async fn apply(&self, envelope: Envelope) -> glimpse_registry::Result<Outcome> {
+        let (size, limit) = (
+            encode_command(&envelope)?.len(),
+            self.shared.limits.max_command_bytes,
+        );
+        if size > limit {
+            return Err(Unavailable::TooLarge { size, limit }.into());
+        }
+        let write = |until, answer| {
+            Errand::Write(Box::new(Write {
+                envelope,
+                size,
+                until,
+                answer,
+            }))
+        };
+        self.ask(&self.shared.errands, write).await?
+    }
+
+    async fn read_index(&self) -> Result<LogIndex, Unavailable> {
+        let read = |until, answer| Read {
+            until,
+            waiting: Some(answer),
+        };
+        self.ask(&self.shared.reads, read).await?
+    }
+
+    /// As that of a group in which each node leads.
+    fn status(&self) -> Status {
+        let (shared, view) = (&self.shared, self.reader.view());
+        let (own, known) = (shared.limits.raft_id, view.cluster().unwrap_or_default());
+        let mut members: Vec<u64> = known.live().map(|node| node.raft_id).collect();
+        members.extend(
+            known
+                .nodes
+                .iter()
+                .all(|node| node.raft_id != own)
+                .then_some(own),
+        );
+        let peer = |raft_id| Peer {
+            raft_id,
+            votes: true,
+            matched: 0,
+            silent: None,
+        };
+        let waiting = |free| shared.limits.queue - free;
+        let ended = shared.ended.borrow().clone();
+        Status {
+            leader: own,
+            leads: true,
+            members: members.into_iter().map(peer).collect(),
+            run: self.run,
+            committed: view.applied_index(),
+            applied: view.applied_index(),
+            durable: shared.durable.load(Ordering::Relaxed),
+            waiting: waiting(shared.errands.capacity()) + waiting(shared.reads.capacity()),
+            away: shared.away.lock().clone(),
+            stopped: ended.map(|it| {
+                it.map_or_else(|fault| fault.to_string(), |()| "it was told to".to_owned())
+            }),
+            ..Status::default()
+        }
+    }
+
+    async fn stop(&self) -> glimpse_registry::Result<()> {
+        drop(self.shared.errands.send(Errand::Stop).await);
+        Ok(self.ended().await?)
+    }
+
+    async fn faulted(&self) -> String {
+        match self.ended().await {
+            Err(fault) => fault.to_string(),
+            Ok(()) => std::future::pending().await,
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! Our tables.
+//!
+//! | table | |
+//! | --- | --- |
+//! | `glimpse_head` | one row: the last commit. Who has its lock is the only node that writes |
+//! | `glimpse_history` | version and stamp of the commits since `forgotten`: whether a database has a commit |
+//! | `glimpse_records` | each record at the commit that changed it last; null: it was removed |
+//! | `glimpse_inbox` | what others have touched and no node has looked at. Its ids say nothing of the order of commits |
+
+use glimpse_registry::{
+    image::Timestamp,
+    mirror::Mark,
+    record::{Key, Record},
+};
+
+use crate::{
+    cipher::Cipher,
+    connection::Connection,
+    error::{Error, Result},
+    target::Dialect,
+    value::{Cell, Row, cells, marks},
+};
+
+/// The row of `glimpse_head`.
+#[derive(Debug, Clone)]
+pub(crate) struct Head {
+    /// Of our tables.
+    pub(crate) revision: u32,
+    pub(crate) cluster_id: String,
+    /// See [`Cipher::fingerprint`]; empty without a key.
+    pub(crate) key_print: String,
+    /// Commits before this version are not in the history, and what they removed is not told any more.
+    pub(crate) forgotten: u64,
+    pub(crate) mark: Mark,
+}
+
+/// A row of `glimpse_inbox`.
+pub(crate) struct Touch {
+    pub(crate) id: i64,
+    pub(crate) kind: String,
+    pub(crate) subject: String,
+}
+
+/// A row of `glimpse_records`.
+pub(crate) struct Entry {
+    pub(crate) key: Key,
+    pub(crate) version: u64,
+    pub(crate) record: Option<Record>,
+}
+
+fn headless() -> Error {
+    Error::Schema("glimpse_head is empty: run `glimpse registry migrate`".to_owned())
+}
+
+/// The head; locked until the end of the transaction on wish.
+pub(crate) async fn head(db: &mut Connection, locked: bool) -> Result<Head> {
+    let sql = format!(
+        "SELECT revision, cluster_id, key_print, forgotten, version, stamp, clock, newest, next_row, last_sequence \
+         FROM glimpse_head WHERE id = 1{}",
+        if locked { db.for_update() } else { "" }
+    );
+    let mut row = db.row(&sql, &[]).await?.ok_or_else(headless)?;
+    Ok(Head {
+        revision: row.number(),
+        cluster_id: row.word(),
+        key_print: row.word(),
+        forgotten: row.number(),
+        mark: Mark {
+            version: row.number(),
+            stamp: row.number(),
+            time: Timestamp(row.number()),
+            newest: Timestamp(row.number()),
+            next_row: row.number(),
+            last_sequence: row.number(),
+        },
+    })
+}
+
+/// Version and stamp of the head; `None`: the inbox has something. Of one moment.
+pub(crate) async fn glance_at(db: &mut Connection) -> Result<Option<(u64, i64)>> {
+    let sql = "SELECT version, stamp, EXISTS (SELECT 1 FROM glimpse_inbox) FROM glimpse_head WHERE id = 1";
+    let mut row = db.row(sql, &[]).await?.ok_or_else(headless)?;
+    let at = (row.number(), row.number());
+    Ok((!row.flag()).then_some(at))
+}
+
+/// Whether that commit is in the history.
+pub(crate) async fn has(db: &mut Connection, mark: Mark) -> Result<bool> {
+    let sql = "SELECT 1 FROM glimpse_history WHERE version = ? AND stamp = ?";
+    let found = db.row(sql, &cells![mark.version, mark.stamp]).await?;
+    Ok(found.is_some())
+}
+
+/// The oldest rows of the inbox.
+pub(crate) async fn inbox(db: &mut Connection, most: usize) -> Result<Vec<Touch>> {
+    let sql = "SELECT id, kind, subject FROM glimpse_inbox ORDER BY id LIMIT ?";
+    let rows = db.query(sql, &cells![most as u64]).await?;
+    let touch = |mut row: Row| Touch {
+        id: row.number(),
+        kind: row.word(),
+        subject: row.word(),
+    };
+    Ok(rows.into_iter().map(touch).collect())
+}
+
+/// Takes rows out of the inbox, by their ids: one below the last may have been committed since.
+pub(crate) async fn strike(db: &mut Connection, touches: &[Touch]) -> Result<()> {
+    if !touches.is_empty() {
+        let ids: Vec<Cell> = touches.iter().map(|touch| touch.id.into()).collect();
+        let sql = format!(
+            "DELETE FROM glimpse_inbox WHERE id IN ({})",
+            marks(ids.len())
+        );
+        db.execute(&sql, &ids).await?;
+    }
+    Ok(())
+}
+
+/// Empties the inbox of what this transaction has touched itself. Only SQLite's triggers cannot tell, and there nobody
+/// else writes meanwhile.
+pub(crate) async fn strike_own(db: &mut Connection) -> Result<()> {
+    if db.dialect() == Dialect::Sqlite {
+        db.execute("DELETE FROM glimpse_inbox", &[]).await?;
+    }
+    Ok(())
+}
+
+/// Records in the order of their versions and names, those behind `after`.
+pub(crate) async fn records_after(
+    db: &mut Connection,
+    cipher: Option<&Cipher>,
+    (version, name): (u64, &str),
+    most: usize,
+) -> Result<Vec<Entry>> {
+    let sql = "SELECT name, version, record FROM glimpse_records WHERE version >= ? AND (version > ? OR name > ?) \
+               ORDER BY version, name LIMIT ?";
+    let values = cells![version, version, name, most as u64];
+    let rows = db.query(sql, &values).await?;
+    rows.into_iter().map(|row| entry(row, cipher)).collect()
+}
+
+fn entry(mut row: Row, cipher: Option<&Cipher>) -> Result<Entry> {
+    let (name, version) = (row.word(), row.number());
+    let damaged = |cause| Error::Schema(format!("glimpse_records, name {name:?}: {cause}"));
+    let record = row.bytes().map(|bytes| match cipher {
+        Some(cipher) => Record::decode(&cipher.open(&bytes).unwrap_or_default()),
+        None => Record::decode(&bytes),
+    });
+    Ok(Entry {
+        key: name.parse().map_err(damaged)?,
+        version,
+        record: record.transpose().map_err(damaged)?,
+    })
+}
+
+/// Makes records and head those of a commit. With a key records are encrypted: they hold locations.
+pub(crate) async fn advance(
+    db: &mut Connection,
+    cipher: Option<&Cipher>,
+    records: impl IntoIterator<Item = (&Key, Option<Record>)>,
+    mark: Mark,
+) -> Result<()> {
+    let mut rows = Vec::new();
+    for (key, record) in records {
+        let bytes = record.as_ref().map(Record::encode).transpose()?;
+        let bytes = bytes.map(|it| cipher.map(|cipher| cipher.seal(&it)).unwrap_or(it));
+        rows.push(cells![
+            key.to_string(),
+            mark.version,
+            bytes.map(Cell::Bytes)
+        ]);
+    }
+    let or_replace = match db.dialect() {
+        Dialect::Sqlite => {
+            "ON CONFLICT (name) DO UPDATE SET version = excluded.version, record = excluded.record"
+        }
+        Dialect::MySql => {
+            "ON DUPLICATE KEY UPDATE version = VALUES(version), record = VALUES(record)"
+        }
+    };
+    let records = "INSERT INTO glimpse_records (name, version, record)";
+    db.insert(records, rows, or_replace).await?;
+    let head = "UPDATE glimpse_head SET version = ?, stamp = ?, clock = ?, newest = ?, next_row = ?, last_sequence = ? \
+                WHERE id = 1";
+    let Mark { version, stamp, .. } = mark;
+    let (clock, newest) = (mark.time.0, mark.newest.0);
+    let values = cells![
+        version,
+        stamp,
+        clock,
+        newest,
+        mark.next_row,
+        mark.last_sequence
+    ];
+    db.execute(head, &values).await?;
+    let history = "INSERT INTO glimpse_history (version, stamp) VALUES (?, ?)";
+    db.execute(history, &cells![version, stamp]).await.map(drop)
+}
+
+/// Forgets what lies more than `keep` changes back, once that is worth a statement.
+pub(crate) async fn forget(db: &mut Connection, head: &Head, keep: u64) -> Result<()> {
+    let (from, step) = (head.forgotten, keep.div_ceil(64));
+    if head.mark.version.saturating_sub(keep) < from + step {
+        return Ok(());
+    }
+    // Bounded, also where `keep` was larger before.
+    let to = (head.mark.version - keep).min(from + step * 4);
+    let removed =
+        "DELETE FROM glimpse_records WHERE version > ? AND version <= ? AND record IS NULL";
+    db.execute(removed, &cells![from, to]).await?;
+    (db.execute("DELETE FROM glimpse_history WHERE version < ?", &cells![to])).await?;
+    let head = "UPDATE glimpse_head SET forgotten = ? WHERE id = 1";
+    db.execute(head, &cells![to]).await.map(drop)
+}

@@ -1,0 +1,320 @@
+//! The tables, Glance's (image-api 9) and ours, and the triggers between them.
+
+use crate::target::Dialect;
+
+/// The one revision of Glance's schema that is known here.
+pub(crate) const GLANCE_REVISION: &str = "2024_1_contract01";
+/// That of our tables. 0 stands in their head while they are being made.
+pub(crate) const REVISION: u32 = 1;
+
+/// A table.
+pub(crate) struct Table {
+    pub(crate) name: &'static str,
+    /// Each with its type. In capitals and braces what the dialects say differently.
+    columns: &'static [&'static str],
+    constraints: &'static [&'static str],
+    /// Name and columns.
+    indexes: &'static [(&'static str, &'static str)],
+    /// What a change of a row is noted as in the inbox: a kind, and the column that says which.
+    pub(crate) touches: Option<(&'static str, Option<&'static str>)>,
+}
+
+/// Kinds of what is in the inbox.
+pub(crate) const IMAGE: &str = "image";
+pub(crate) const TASK: &str = "task";
+pub(crate) const METADEFS: &str = "metadefs";
+
+const ID: &str = "id {SERIAL}";
+const IMAGE_ID: &str = "image_id VARCHAR(36) NOT NULL";
+const NAMESPACE_ID: &str = "namespace_id INTEGER NOT NULL";
+const NAME: &str = "name VARCHAR(80) NOT NULL";
+const CREATED: &str = "created_at DATETIME NOT NULL";
+const UPDATED: &str = "updated_at DATETIME";
+const DELETED_AT: &str = "deleted_at DATETIME";
+const DELETED: &str = "deleted BOOLEAN NOT NULL";
+const KEY: &str = "PRIMARY KEY (id)";
+const OF_IMAGE: &str = "FOREIGN KEY (image_id) REFERENCES images (id)";
+const OF_NAMESPACE: &str = "FOREIGN KEY (namespace_id) REFERENCES metadef_namespaces (id)";
+
+/// Glance's; each after those that it refers to.
+#[rustfmt::skip]
+pub(crate) const GLANCE: &[Table] = &[
+    Table {
+        name: "images",
+        columns: &[
+            "id VARCHAR(36) NOT NULL", "name VARCHAR(255)", "size BIGINT", "status VARCHAR(30) NOT NULL",
+            CREATED, UPDATED, DELETED_AT, DELETED, "disk_format VARCHAR(20)", "container_format VARCHAR(20)",
+            "checksum VARCHAR(32)", "owner VARCHAR(255)", "min_disk INTEGER NOT NULL", "min_ram INTEGER NOT NULL",
+            "protected BOOLEAN NOT NULL DEFAULT 0", "virtual_size BIGINT", "visibility {VISIBILITY} NOT NULL DEFAULT 'shared'",
+            "os_hidden BOOLEAN NOT NULL DEFAULT 0", "os_hash_algo VARCHAR(64)", "os_hash_value VARCHAR(128)",
+        ],
+        constraints: &[KEY],
+        indexes: &[
+            ("checksum_image_idx", "checksum"), ("ix_images_deleted", "deleted"), ("owner_image_idx", "owner"),
+            ("created_at_image_idx", "created_at"), ("updated_at_image_idx", "updated_at"),
+            ("visibility_image_idx", "visibility"), ("os_hidden_image_idx", "os_hidden"),
+            ("os_hash_value_image_idx", "os_hash_value"),
+        ],
+        touches: Some((IMAGE, Some("id"))),
+    },
+    Table {
+        name: "image_properties",
+        columns: &[ID, IMAGE_ID, "name VARCHAR(255) NOT NULL", "value TEXT", CREATED, UPDATED, DELETED_AT, DELETED],
+        constraints: &[KEY, OF_IMAGE, "CONSTRAINT ix_image_properties_image_id_name UNIQUE (image_id, name)"],
+        indexes: &[("ix_image_properties_deleted", "deleted"), ("ix_image_properties_image_id", "image_id")],
+        touches: Some((IMAGE, Some("image_id"))),
+    },
+    Table {
+        name: "image_locations",
+        columns: &[
+            ID, IMAGE_ID, "value TEXT NOT NULL", CREATED, UPDATED, DELETED_AT, DELETED, "meta_data TEXT",
+            "status VARCHAR(30) NOT NULL DEFAULT 'active'",
+        ],
+        constraints: &[KEY, OF_IMAGE],
+        indexes: &[("ix_image_locations_deleted", "deleted"), ("ix_image_locations_image_id", "image_id")],
+        touches: Some((IMAGE, Some("image_id"))),
+    },
+    Table {
+        name: "image_members",
+        columns: &[
+            ID, IMAGE_ID, "`member` VARCHAR(255) NOT NULL", "can_share BOOLEAN NOT NULL", CREATED, UPDATED, DELETED_AT, DELETED,
+            "status VARCHAR(20) NOT NULL DEFAULT 'pending'",
+        ],
+        constraints: &[
+            KEY, OF_IMAGE, "CONSTRAINT image_members_image_id_member_deleted_at_key UNIQUE (image_id, `member`, deleted_at)",
+        ],
+        indexes: &[
+            ("ix_image_members_deleted", "deleted"), ("ix_image_members_image_id", "image_id"),
+            ("ix_image_members_image_id_member", "image_id, `member`"),
+        ],
+        touches: Some((IMAGE, Some("image_id"))),
+    },
+    Table {
+        name: "image_tags",
+        columns: &[ID, IMAGE_ID, "value VARCHAR(255) NOT NULL", CREATED, UPDATED, DELETED_AT, DELETED],
+        constraints: &[KEY, OF_IMAGE],
+        indexes: &[("ix_image_tags_image_id", "image_id"), ("ix_image_tags_image_id_tag_value", "image_id, value")],
+        touches: Some((IMAGE, Some("image_id"))),
+    },
+    Table {
+        name: "tasks",
+        columns: &[
+            "id VARCHAR(36) NOT NULL", "type VARCHAR(30) NOT NULL", "status VARCHAR(30) NOT NULL", "owner VARCHAR(255) NOT NULL",
+            "expires_at DATETIME", CREATED, UPDATED, DELETED_AT, DELETED, "image_id VARCHAR(36)", "request_id VARCHAR(64)",
+            "user_id VARCHAR(64)",
+        ],
+        constraints: &[KEY],
+        indexes: &[
+            ("ix_tasks_deleted", "deleted"), ("ix_tasks_owner", "owner"), ("ix_tasks_status", "status"), ("ix_tasks_type", "type"),
+            ("ix_tasks_updated_at", "updated_at"), ("ix_tasks_image_id", "image_id"),
+        ],
+        touches: Some((TASK, Some("id"))),
+    },
+    Table {
+        name: "task_info",
+        columns: &["task_id VARCHAR(36) NOT NULL", "input TEXT", "result TEXT", "message TEXT"],
+        constraints: &["PRIMARY KEY (task_id)", "FOREIGN KEY (task_id) REFERENCES tasks (id)"],
+        indexes: &[],
+        touches: Some((TASK, Some("task_id"))),
+    },
+    Table {
+        name: "metadef_namespaces",
+        columns: &[
+            ID, "namespace VARCHAR(80) NOT NULL", "display_name VARCHAR(80)", "description TEXT", "visibility VARCHAR(32)",
+            "protected BOOLEAN", "owner VARCHAR(255) NOT NULL", CREATED, UPDATED,
+        ],
+        constraints: &[KEY, "CONSTRAINT uq_metadef_namespaces_namespace UNIQUE (namespace)"],
+        indexes: &[("ix_metadef_namespaces_owner", "owner")],
+        touches: Some((METADEFS, None)),
+    },
+    Table {
+        name: "metadef_resource_types",
+        columns: &[ID, NAME, "protected BOOLEAN NOT NULL", CREATED, UPDATED],
+        constraints: &[KEY, "CONSTRAINT uq_metadef_resource_types_name UNIQUE (name)"],
+        indexes: &[],
+        touches: Some((METADEFS, None)),
+    },
+    Table {
+        name: "metadef_namespace_resource_types",
+        columns: &[
+            "resource_type_id INTEGER NOT NULL", NAMESPACE_ID, "properties_target VARCHAR(80)", "prefix VARCHAR(80)", CREATED, UPDATED,
+        ],
+        constraints: &[
+            "PRIMARY KEY (resource_type_id, namespace_id)", OF_NAMESPACE,
+            "FOREIGN KEY (resource_type_id) REFERENCES metadef_resource_types (id)",
+        ],
+        indexes: &[("ix_metadef_ns_res_types_namespace_id", "namespace_id")],
+        touches: Some((METADEFS, None)),
+    },
+    Table {
+        name: "metadef_objects",
+        columns: &[ID, NAMESPACE_ID, NAME, "description TEXT", "required TEXT", "json_schema TEXT NOT NULL", CREATED, UPDATED],
+        constraints: &[KEY, OF_NAMESPACE, "CONSTRAINT uq_metadef_objects_namespace_id_name UNIQUE (namespace_id, name)"],
+        indexes: &[("ix_metadef_objects_name", "name")],
+        touches: Some((METADEFS, None)),
+    },
+    Table {
+        name: "metadef_properties",
+        columns: &[ID, NAMESPACE_ID, NAME, "json_schema TEXT NOT NULL", CREATED, UPDATED],
+        constraints: &[KEY, OF_NAMESPACE, "CONSTRAINT uq_metadef_properties_namespace_id_name UNIQUE (namespace_id, name)"],
+        indexes: &[("ix_metadef_properties_name", "name")],
+        touches: Some((METADEFS, None)),
+    },
+    Table {
+        name: "metadef_tags",
+        columns: &[ID, NAMESPACE_ID, NAME, CREATED, UPDATED],
+        constraints: &[KEY, OF_NAMESPACE, "CONSTRAINT uq_metadef_tags_namespace_id_name UNIQUE (namespace_id, name)"],
+        indexes: &[("ix_metadef_tags_name", "name")],
+        touches: Some((METADEFS, None)),
+    },
+    Table {
+        name: "node_reference",
+        columns: &["node_reference_id {BIGSERIAL}", "node_reference_url VARCHAR(255) NOT NULL"],
+        constraints: &[
+            "PRIMARY KEY (node_reference_id)", "CONSTRAINT uq_node_reference_node_reference_url UNIQUE (node_reference_url)",
+        ],
+        indexes: &[],
+        touches: None,
+    },
+    Table {
+        name: "cached_images",
+        columns: &[
+            "id {BIGSERIAL}", IMAGE_ID, "last_accessed DATETIME NOT NULL", "last_modified DATETIME NOT NULL", "size BIGINT NOT NULL",
+            "hits INTEGER NOT NULL", "checksum VARCHAR(32)", "node_reference_id BIGINT NOT NULL",
+        ],
+        constraints: &[
+            KEY, "FOREIGN KEY (node_reference_id) REFERENCES node_reference (node_reference_id)",
+            "CONSTRAINT ix_cached_images_image_id_node_reference_id UNIQUE (image_id, node_reference_id)",
+        ],
+        indexes: &[],
+        touches: None,
+    },
+    Table {
+        name: "alembic_version",
+        columns: &["version_num VARCHAR(32) NOT NULL"],
+        constraints: &["PRIMARY KEY (version_num)"],
+        indexes: &[],
+        touches: None,
+    },
+];
+
+/// Ours, which `ledger` explains. None refers to one of Glance's, whose purge would be refused then.
+#[rustfmt::skip]
+pub(crate) const OURS: &[Table] = &[
+    Table {
+        name: "glimpse_head",
+        columns: &[
+            "id INTEGER NOT NULL", "revision INTEGER NOT NULL", "cluster_id VARCHAR(36) NOT NULL", "key_print VARCHAR(8) NOT NULL",
+            "forgotten BIGINT NOT NULL DEFAULT 0", "version BIGINT NOT NULL DEFAULT 0", "stamp BIGINT NOT NULL DEFAULT 0",
+            "clock BIGINT NOT NULL DEFAULT 0", "newest BIGINT NOT NULL DEFAULT 0", "next_row BIGINT NOT NULL DEFAULT 0",
+            "last_sequence BIGINT NOT NULL DEFAULT 0",
+        ],
+        constraints: &[KEY],
+        indexes: &[],
+        touches: None,
+    },
+    Table {
+        name: "glimpse_history",
+        columns: &["version {NUMBER} NOT NULL", "stamp BIGINT NOT NULL"],
+        constraints: &["PRIMARY KEY (version)"],
+        indexes: &[],
+        touches: None,
+    },
+    Table {
+        name: "glimpse_records",
+        columns: &["name {NAME} NOT NULL", "version BIGINT NOT NULL", "record LONGBLOB"],
+        constraints: &["PRIMARY KEY (name)"],
+        indexes: &[("glimpse_records_version", "version, name")],
+        touches: None,
+    },
+    Table {
+        name: "glimpse_inbox",
+        columns: &["id {BIGSERIAL}", "kind VARCHAR(8) NOT NULL", "subject VARCHAR(36) NOT NULL"],
+        constraints: &[KEY],
+        indexes: &[],
+        touches: None,
+    },
+];
+
+/// A word, and what SQLite and MySQL say for it.
+#[rustfmt::skip]
+const WORDS: [(&str, &str, &str); 5] = [
+    ("{SERIAL}", "INTEGER NOT NULL", "INTEGER NOT NULL AUTO_INCREMENT"),
+    ("{BIGSERIAL}", "INTEGER NOT NULL", "BIGINT NOT NULL AUTO_INCREMENT"),
+    ("{NUMBER}", "INTEGER", "BIGINT"),
+    ("{NAME}", "TEXT", "VARBINARY(700)"),
+    ("{VISIBILITY}", "VARCHAR(9)", "ENUM('private', 'public', 'shared', 'community')"),
+];
+
+impl Table {
+    /// What makes it, unless it is there.
+    pub(crate) fn create(&self, dialect: Dialect) -> String {
+        let name = self.name;
+        let mut body = [self.columns, self.constraints].concat().join(", ");
+        for (word, sqlite, mysql) in WORDS {
+            body = body.replace(
+                word,
+                if dialect == Dialect::Sqlite {
+                    sqlite
+                } else {
+                    mysql
+                },
+            );
+        }
+        let mut after = String::new();
+        for (index, columns) in self.indexes {
+            match dialect {
+                Dialect::Sqlite => {
+                    after += &format!("; CREATE INDEX IF NOT EXISTS {index} ON {name} ({columns})");
+                }
+                Dialect::MySql => body += &format!(", KEY {index} ({columns})"),
+            }
+        }
+        if dialect == Dialect::MySql {
+            after += " ENGINE=InnoDB DEFAULT CHARSET=utf8";
+        }
+        format!("CREATE TABLE IF NOT EXISTS {name} ({body}){after}")
+    }
+
+    /// A query that fails if it lacks a column.
+    pub(crate) fn probe(&self) -> String {
+        let columns = self.columns.iter().filter_map(|it| it.split(' ').next());
+        let columns: Vec<&str> = columns.collect();
+        format!("SELECT {} FROM {} LIMIT 0", columns.join(", "), self.name)
+    }
+
+    /// Its triggers: their names, and what makes them.
+    pub(crate) fn triggers(&self, dialect: Dialect) -> Vec<(String, String)> {
+        let Some((kind, column)) = self.touches else {
+            return Vec::new();
+        };
+        let note = |row: &str| {
+            let subject = column.map_or("''".to_owned(), |column| format!("{row}.{column}"));
+            format!("INSERT INTO glimpse_inbox (kind, subject) VALUES ('{kind}', {subject});")
+        };
+        let trigger = |(event, mut body): (&str, String)| {
+            let (table, lower) = (self.name, event.to_lowercase());
+            // A row that an operator gives to another image changes both.
+            if let ("UPDATE", Some(column)) = (event, column) {
+                let (moved, old) = (format!("OLD.{column} <> NEW.{column}"), note("OLD"));
+                body += &match dialect {
+                    Dialect::Sqlite => format!(
+                        " INSERT INTO glimpse_inbox (kind, subject) SELECT '{kind}', OLD.{column} WHERE {moved};"
+                    ),
+                    Dialect::MySql => format!(" IF {moved} THEN {old} END IF;"),
+                };
+            }
+            let body = match dialect {
+                Dialect::Sqlite => format!("BEGIN {body} END"),
+                Dialect::MySql => format!("IF @glimpse IS NULL THEN {body} END IF"),
+            };
+            let name = format!("glimpse_{table}_{lower}");
+            let made =
+                format!("CREATE TRIGGER {name} AFTER {event} ON {table} FOR EACH ROW {body}");
+            (name, made)
+        };
+        let events = [("INSERT", "NEW"), ("UPDATE", "NEW"), ("DELETE", "OLD")];
+        let events = events.map(|(event, row)| (event, note(row)));
+        events.map(trigger).into()
+    }
+}

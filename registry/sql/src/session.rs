@@ -1,0 +1,230 @@
+//! The transactions of a node: one that catches up, and one that writes.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use glimpse_registry::{
+    command::Envelope,
+    image::Timestamp,
+    mirror::{Draft, Mark, Mirror},
+    outcome::Outcome,
+    record::Key,
+};
+use glimpse_replication::Clock;
+use parking_lot::Mutex;
+
+use crate::{
+    Config,
+    connection::Connection,
+    error::{Error, Result},
+    glance::{Changed, Loaded, Subjects},
+    ledger::{self, Head},
+};
+
+/// How often commands are decided anew because rows were not as the mirror had them. Each time more of those are locked.
+const MOST_DECISIONS: usize = 8;
+
+/// A mirror, and the connection that keeps it up to date.
+pub(crate) struct Session {
+    pub(crate) config: Config,
+    pub(crate) db: Connection,
+    pub(crate) mirror: Mirror,
+    pub(crate) clock: Arc<dyn Clock>,
+    /// Whose database it has to be.
+    pub(crate) cluster_id: String,
+    /// That of the mirror, for those who read.
+    pub(crate) mark: Arc<Mutex<Mark>>,
+}
+
+/// Commands on their way, over all tries.
+pub(crate) struct Batch<'e> {
+    commands: &'e [Envelope],
+    /// See [`Subjects::of_changes`].
+    thorough: bool,
+    /// Commits that were asked for and not answered. One at most has happened.
+    doubts: Vec<(Mark, Vec<Outcome>)>,
+}
+
+impl<'e> Batch<'e> {
+    pub(crate) const fn new(commands: &'e [Envelope], thorough: bool) -> Self {
+        Self {
+            commands,
+            thorough,
+            doubts: Vec::new(),
+        }
+    }
+
+    /// Whether it may have been committed.
+    pub(crate) const fn is_in_doubt(&self) -> bool {
+        !self.doubts.is_empty()
+    }
+}
+
+impl Session {
+    /// Brings the mirror to what was committed before this call, by anybody. Takes no lock unless others have written.
+    pub(crate) async fn refresh(&mut self) -> Result<()> {
+        self.db.begin_snapshot().await?;
+        let head = ledger::head(&mut self.db, false).await?;
+        let is_touched = !ledger::inbox(&mut self.db, 1).await?.is_empty();
+        self.follow(&head).await?;
+        self.db.commit().await?;
+        if is_touched {
+            self.write(&mut Batch::new(&[], false)).await?;
+        }
+        Ok(())
+    }
+
+    /// Applies commands behind all that was committed before this call, and gives their outcomes.
+    pub(crate) async fn write(&mut self, batch: &mut Batch<'_>) -> Result<Vec<Outcome>> {
+        for turn in 1_u64.. {
+            if let Some(outcomes) = self.turn(batch).await? {
+                return Ok(outcomes);
+            }
+            if turn % 100 == 0 {
+                let images = self.mirror.reader().view().image_count();
+                tracing::info!(
+                    images,
+                    "taking over what others have written to the database"
+                );
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// One transaction. `None`: the inbox took all of it, and has more.
+    async fn turn(&mut self, batch: &mut Batch<'_>) -> Result<Option<Vec<Outcome>>> {
+        self.db.begin().await?;
+        let head = ledger::head(&mut self.db, true).await?;
+        self.follow(&head).await?;
+        for (mark, outcomes) in &mut batch.doubts {
+            if ledger::has(&mut self.db, *mark).await? {
+                self.db.roll_back().await;
+                return Ok(Some(std::mem::take(outcomes)));
+            }
+        }
+        let (mut draft, mut changed) = (self.mirror.draft()?, BTreeSet::new());
+        let touches = ledger::inbox(&mut self.db, self.config.page).await?;
+        let rows = self.load(Subjects::of_inbox(&touches)).await?;
+        changed.extend(rows.adopt(&mut draft, self.now())?);
+        ledger::strike(&mut self.db, &touches).await?;
+        let outcomes = match touches.len() < self.config.page {
+            true => Some(self.decide(batch, &mut draft, &mut changed).await?),
+            false => None,
+        };
+        let mut mark = head.mark;
+        if !changed.is_empty() {
+            mark = draft.mark(rand::random());
+            let records = changed.iter().map(|key| Ok((key, draft.record(key)?)));
+            let records = records.collect::<Result<Vec<_>>>()?;
+            ledger::advance(&mut self.db, self.config.cipher.as_ref(), records, mark).await?;
+            ledger::forget(&mut self.db, &head, self.config.history).await?;
+        }
+        if let Err(error) = self.db.commit().await {
+            let is_open = matches!(error, Error::Lost(_) | Error::Refused(_)) && mark != head.mark;
+            (batch.doubts).extend(outcomes.filter(|_| is_open).map(|it| (mark, it)));
+            return Err(error);
+        }
+        self.publish(draft, mark)?;
+        Ok(outcomes)
+    }
+
+    /// Has the machine decide on rows that are locked, and stores what it has changed in Glance's tables.
+    async fn decide(
+        &mut self,
+        batch: &Batch<'_>,
+        draft: &mut Draft,
+        changed: &mut BTreeSet<Key>,
+    ) -> Result<Vec<Outcome>> {
+        for _ in 0..MOST_DECISIONS {
+            let (mut tried, mut outcomes, mut keys) = (draft.clone(), Vec::new(), BTreeSet::new());
+            for command in batch.commands {
+                let (outcome, touched) = tried.decide(command)?;
+                outcomes.push(outcome);
+                keys.extend(touched);
+            }
+            let change = |key: &Key| {
+                Ok(Changed {
+                    key: key.clone(),
+                    before: draft.record(key)?,
+                    after: tried.record(key)?,
+                })
+            };
+            let changes = keys.iter().map(change).collect::<Result<Vec<_>>>()?;
+            let rows = self
+                .load(Subjects::of_changes(&changes, batch.thorough))
+                .await?;
+            // Somebody may have committed since the inbox was read.
+            let newer = rows.adopt(draft, self.now())?;
+            if !newer.is_empty() {
+                changed.extend(newer);
+                continue;
+            }
+            if !changes.is_empty() {
+                let (cipher, now) = (self.config.cipher.as_ref(), tried.view().time());
+                rows.store(&mut self.db, cipher, &changes, now).await?;
+                ledger::strike_own(&mut self.db).await?;
+            }
+            *draft = tried;
+            changed.extend(keys);
+            return Ok(outcomes);
+        }
+        Err(Error::Conflict("the rows keep changing".to_owned()))
+    }
+
+    async fn load(&mut self, subjects: Subjects) -> Result<Loaded> {
+        Loaded::load(&mut self.db, self.config.cipher.as_ref(), subjects, true).await
+    }
+
+    /// Brings the mirror to a head that stays as it is, by its lock or in a snapshot. Readers see that at once where it is
+    /// one page; else page by page, and no record older than before.
+    pub(crate) async fn follow(&mut self, head: &Head) -> Result<()> {
+        if head.cluster_id != self.cluster_id {
+            let cause = "this is another database than the node began with";
+            return Err(Error::Schema(cause.to_owned()));
+        }
+        crate::migrate::check_head(head, &self.config)?;
+        let (own, applied) = (*self.mark.lock(), self.mirror.applied());
+        if (own.version, own.stamp) == (head.mark.version, head.mark.stamp) {
+            return Ok(());
+        }
+        if applied > 0 && own.version < head.forgotten {
+            return Err(Error::Forgotten);
+        }
+        if head.mark.version < applied || own.version > 0 && !ledger::has(&mut self.db, own).await?
+        {
+            // The address may lead to the right server again.
+            self.db.hang_up();
+            let (has, seen) = (head.mark.version, applied);
+            return Err(Error::WentBack { has, seen });
+        }
+        let (mut version, mut name) = (own.version + 1, String::new());
+        for page in 1_u64.. {
+            let (cipher, most) = (self.config.cipher.as_ref(), self.config.page);
+            let entries =
+                ledger::records_after(&mut self.db, cipher, (version, &name), most).await?;
+            let (mut draft, is_last) = (self.mirror.draft()?, entries.len() < most);
+            for entry in entries {
+                (version, name) = (entry.version, entry.key.to_string());
+                draft.put(&entry.key, entry.record, version)?;
+            }
+            if is_last {
+                return self.publish(draft, head.mark);
+            }
+            self.mirror.publish(draft)?;
+            if page % 100 == 0 {
+                tracing::info!(at = version, of = head.mark.version, "reading the database");
+            }
+        }
+        Ok(())
+    }
+
+    fn publish(&mut self, mut draft: Draft, mark: Mark) -> Result<()> {
+        draft.reach(mark)?;
+        self.mirror.publish(draft)?;
+        *self.mark.lock() = mark;
+        Ok(())
+    }
+
+    pub(crate) fn now(&self) -> Timestamp {
+        Timestamp(0).plus(self.clock.wall())
+    }
+}

@@ -1,0 +1,148 @@
+//! Where a database is, from a URL as Glance's `[database] connection` has it.
+
+use std::{fmt, path::PathBuf};
+
+use percent_encoding::percent_decode_str;
+use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
+use url::Url;
+
+/// Whose SQL it speaks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Dialect {
+    /// SQLite.
+    Sqlite,
+    /// MySQL and MariaDB, with Galera too.
+    MySql,
+}
+
+/// A database, and how to log in to it. Shown without its password.
+#[derive(Clone)]
+pub struct Target(pub(crate) Place);
+
+#[derive(Clone)]
+pub(crate) enum Place {
+    File(PathBuf),
+    Server(Box<MySqlConnectOptions>),
+}
+
+impl Target {
+    /// Reads `sqlite:///relative`, `sqlite:////absolute` or `mysql[+driver]://user[:password]@host[:port]/name[?...]`.
+    /// `password` takes the place of one in the URL.
+    ///
+    /// # Errors
+    /// For people, without anything secret. A parameter that is not known is one: it may ask for TLS.
+    pub fn parse(url: &str, password: Option<&str>) -> Result<Self, String> {
+        if let Some(rest) = url.strip_prefix("sqlite:///") {
+            let path = rest.split('?').next().unwrap_or_default();
+            return match path {
+                "" | ":memory:" => Err("names no file".to_owned()),
+                path => Ok(Self(Place::File(path.into()))),
+            };
+        }
+        let url = Url::parse(url).map_err(|cause| format!("is no URL: {cause}"))?;
+        if !matches!(url.scheme().split('+').next(), Some("mysql" | "mariadb")) {
+            return Err("must begin with sqlite:/// or mysql://".to_owned());
+        }
+        let text = |part: &str| percent_decode_str(part).decode_utf8_lossy().into_owned();
+        let name = text(url.path().trim_start_matches('/'));
+        if name.is_empty() {
+            return Err("names no database".to_owned());
+        }
+        let host = url.host_str().unwrap_or("localhost");
+        let mut options = MySqlConnectOptions::new()
+            .host(host.trim_matches(['[', ']']))
+            .port(url.port().unwrap_or(3306))
+            .username(&text(url.username()))
+            .database(&name);
+        if let Some(password) = password.map(str::to_owned).or(url.password().map(text)) {
+            options = options.password(&password);
+        }
+        Ok(Self(Place::Server(Box::new(parameters(options, &url)?))))
+    }
+
+    /// Whose SQL it speaks.
+    pub const fn dialect(&self) -> Dialect {
+        match self.0 {
+            Place::File(_) => Dialect::Sqlite,
+            Place::Server(_) => Dialect::MySql,
+        }
+    }
+}
+
+fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnectOptions, String> {
+    let (mut mode, mut names_tls) = (None, false);
+    for (key, value) in url.query_pairs() {
+        names_tls |= key.starts_with("ssl");
+        options = match &*key.replace('-', "_") {
+            "ssl_ca" => options.ssl_ca(&*value),
+            "ssl_cert" => options.ssl_client_cert(&*value),
+            "ssl_key" => options.ssl_client_key(&*value),
+            "ssl_mode" => {
+                let known = "disabled, preferred, required, verify_ca or verify_identity";
+                let said = value.parse();
+                mode = Some(said.map_err(|_| format!("has an ssl_mode that is not {known}"))?);
+                options
+            }
+            "unix_socket" => options.socket(&*value),
+            // Python's own business.
+            "charset" | "plugin" => options,
+            _ => {
+                let known = "ssl_ca, ssl_cert, ssl_key, ssl_mode, unix_socket";
+                return Err(format!("has the parameter {key:?}; known are {known}"));
+            }
+        };
+    }
+    Ok(options.ssl_mode(mode.unwrap_or(match names_tls {
+        true => MySqlSslMode::VerifyIdentity,
+        false => MySqlSslMode::Preferred,
+    })))
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.0 {
+            Place::File(path) => write!(f, "sqlite:///{}", path.display()),
+            Place::Server(it) => {
+                let (user, host, port) = (it.get_username(), it.get_host(), it.get_port());
+                let name = it.get_database().unwrap_or_default();
+                write!(f, "mysql://{user}@{host}:{port}/{name}")
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_of_glance_are_read_and_shown_without_their_passwords() {
+        for (url, shown) in [
+            ("sqlite:////var/g.db?timeout=30", "sqlite:////var/g.db"),
+            ("sqlite:///g.db", "sqlite:///g.db"),
+            (
+                "mysql+pymysql://glance:s%40cret@db/glance?charset=utf8&plugin=dbcounter",
+                "mysql://glance@db:3306/glance",
+            ),
+        ] {
+            assert_eq!(Target::parse(url, None).unwrap().to_string(), shown);
+        }
+    }
+
+    #[test]
+    fn what_could_be_a_wish_for_tls_is_followed_or_refused() {
+        let mode = |query: &str| {
+            let target = Target::parse(&format!("mysql://u:secret@db/g?{query}"), None)?;
+            let Place::Server(options) = target.0 else {
+                panic!("no server")
+            };
+            Ok::<_, String>(format!("{:?}", options.get_ssl_mode()))
+        };
+        assert_eq!(mode("").unwrap(), "Preferred");
+        assert_eq!(mode("ssl_ca=/ca.pem").unwrap(), "VerifyIdentity");
+        assert_eq!(mode("ssl-mode=required&ssl-ca=c").unwrap(), "Required");
+        for query in ["ssl=true", "ssl_mode=yes", "read_default_file=/etc/my.cnf"] {
+            assert!(!mode(query).unwrap_err().contains("secret"));
+        }
+    }
+}

@@ -1,0 +1,386 @@
+//! What every [`Home`](glimpse_registry::home::Home) has to do, through the registry that is kept in it. The measure is the
+//! machine by itself, on tables of its own.
+//!
+//! Those on MySQL need `GLIMPSE_MYSQL_PORTS` and the client `mariadb`, which stage `database` sees to.
+
+#![allow(
+    clippy::unwrap_used,
+    reason = "what tests call has to panic as they do"
+)]
+
+use std::{
+    process::Command as Program,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use glimpse_registry::{
+    Error, Registry, View,
+    command::{Bounds, Command, CommandId, Envelope},
+    image::Timestamp,
+    metadef::{Kind, MetadefCommand},
+    mirror::Mirror,
+    outcome::{Outcome, Rejection},
+    testing::{PROJECTS, SECOND, attributes, image_id, random_command, random_query},
+};
+use glimpse_replication::{Beginning, Clock, Unavailable};
+use glimpse_sql::{Cipher, Target};
+use rand::{SeedableRng as _, rngs::StdRng};
+use tempfile::TempDir;
+
+macro_rules! in_every_home {
+    ($($name:ident),* $(,)?) => {$(
+        mod $name {
+            use super::Place;
+
+            #[tokio::test]
+            async fn replicated() {
+                super::$name(Place::new(None).await).await;
+            }
+
+            #[tokio::test]
+            async fn sqlite() {
+                super::$name(Place::sqlite().await).await;
+            }
+
+            #[tokio::test]
+            #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+            async fn mysql() {
+                super::$name(Place::mysql().await).await;
+            }
+        }
+    )*};
+}
+
+in_every_home!(
+    it_answers_and_keeps_what_the_machine_decides_over_restarts,
+    of_commands_at_once_each_is_applied_once_and_one_wins_a_version,
+    it_refuses_a_command_that_is_too_large_and_all_after_its_stop,
+);
+
+/// A time of day that is set.
+#[derive(Default)]
+struct SetClock(AtomicU64);
+
+impl Clock for SetClock {
+    fn wall(&self) -> Duration {
+        Duration::from_micros(self.0.load(Ordering::Relaxed))
+    }
+
+    fn monotonic(&self) -> Duration {
+        self.wall()
+    }
+}
+
+/// Where a registry is kept.
+struct Place {
+    folder: TempDir,
+    database: Option<glimpse_sql::Config>,
+    clock: Arc<SetClock>,
+}
+
+impl Place {
+    async fn sqlite() -> Self {
+        Self::new(Some(&|folder| format!("sqlite:///{folder}/glance.db"))).await
+    }
+
+    async fn mysql() -> Self {
+        let ports = std::env::var("GLIMPSE_MYSQL_PORTS").unwrap();
+        let (port, name) = (
+            ports.split(' ').next().unwrap(),
+            format!("image_{:x}", rand::random::<u64>()),
+        );
+        let mut make = Program::new("mariadb");
+        make.args(["--no-defaults", "-uroot", "-h127.0.0.1", "-P", port, "-e"]);
+        assert!(
+            make.arg(format!("CREATE DATABASE {name}"))
+                .status()
+                .unwrap()
+                .success()
+        );
+        Self::new(Some(&|_| {
+            format!("mysql://image:imagepass@127.0.0.1:{port}/{name}")
+        }))
+        .await
+    }
+
+    async fn new(url: Option<&dyn Fn(&str) -> String>) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let database = url.map(|url| glimpse_sql::Config {
+            target: Target::parse(&url(folder.path().to_str().unwrap()), None).unwrap(),
+            replica: None,
+            cipher: Cipher::new(&[7; 16]),
+            causal_reads: true,
+            timeout: Duration::from_secs(60),
+            retries: 50,
+            retry_interval: Duration::from_millis(500),
+            poll_interval: Duration::from_secs(1),
+            page: 5,
+            history: 1 << 20,
+        });
+        if let Some(database) = &database {
+            glimpse_sql::migrate(database, false, drop).await.unwrap();
+        }
+        Self {
+            folder,
+            database,
+            clock: Arc::new(SetClock(AtomicU64::new(1_700_000_000 * SECOND))),
+        }
+    }
+
+    /// As the node of that name has it.
+    async fn open(&self, node: &str) -> Registry {
+        let config = glimpse_registry::Config {
+            dir: self.folder.path().join(node),
+            replication: glimpse_replication::Config {
+                raft_id: 1,
+                beginning: Beginning::Group(vec![1]),
+                tick: Duration::from_millis(100),
+                election_ticks: 10,
+                heartbeat_ticks: 2,
+                queue: 1024,
+                max_batch: 64,
+                max_batch_bytes: 1 << 20,
+                max_command_bytes: 1 << 16,
+                timeout: Duration::from_secs(60),
+                checkpoint_bytes: 1 << 20,
+                checkpoint_interval: Duration::from_millis(50),
+                keep_entries: 0,
+                keep_bytes: 0,
+                segment_bytes: 1 << 20,
+            },
+            upload_lease: Duration::from_secs(60),
+            table_cache_bytes: 1 << 20,
+            incarnation: rand::random(),
+        };
+        std::fs::create_dir_all(&config.dir).unwrap();
+        let Some(database) = &self.database else {
+            return Registry::open(config, self.clock.clone()).unwrap();
+        };
+        let cluster_id = glimpse_sql::identify(database).await.unwrap();
+        glimpse_sql::open(database, &cluster_id, &config, self.clock.clone()).unwrap()
+    }
+}
+
+const IDS: u128 = 40;
+/// Stands for the version that an image has, which is each home's own.
+const CURRENT: u64 = u64::MAX - 1;
+
+/// The command for a registry that is as that view.
+fn fitted(mut command: Command, view: &View) -> Command {
+    if let Command::UpdateImage { id, expected, .. }
+    | Command::SetData { id, expected, .. }
+    | Command::DeleteImage {
+        id,
+        expected: Some(expected),
+    } = &mut command
+    {
+        let current = view.image(*id).unwrap().filter(|_| *expected == CURRENT);
+        *expected = current.map_or(u64::MAX, |image| image.version);
+    }
+    if let Command::Metadef(
+        MetadefCommand::UpdateNamespace { expected, .. }
+        | MetadefCommand::DeleteNamespace { expected, .. }
+        | MetadefCommand::UpdateDefinition { expected, .. }
+        | MetadefCommand::RemoveDefinition { expected, .. },
+    ) = &mut command
+    {
+        *expected = expected.map(|_| u64::MAX);
+    }
+    command
+}
+
+fn without_versions(thing: impl std::fmt::Debug) -> String {
+    let text = format!("{thing:?}").replace("current: ", "version: ");
+    let parts = text.split("version: ");
+    parts
+        .map(|part| part.trim_start_matches(|it: char| it.is_ascii_digit()))
+        .collect()
+}
+
+/// All that a view tells, a line for each thing.
+fn everything(view: &View) -> Vec<String> {
+    let mut all = vec![format!(
+        "{:?} {}",
+        view.pending_deletes(0, 1000),
+        view.image_count()
+    )];
+    all.push(format!(
+        "{:?} {:?}",
+        view.uploads(None, 1000),
+        view.resource_types()
+    ));
+    all.extend(PROJECTS.map(|project| format!("{:?}", view.owned(project))));
+    for id in (0..IDS).map(image_id) {
+        all.push(format!(
+            "{:?} {:?} {:?}",
+            view.image(id),
+            view.members(id),
+            view.deleted_at(id)
+        ));
+    }
+    for namespace in view.namespaces().unwrap() {
+        let definitions = Kind::ALL.map(|kind| view.definitions(namespace.id, kind));
+        all.push(format!(
+            "{:?} {definitions:?}",
+            view.namespace(&namespace.attributes.name)
+        ));
+    }
+    let mut random = StdRng::seed_from_u64(0);
+    for _ in 0..30 {
+        let page = view.list(&random_query(
+            &mut random,
+            IDS,
+            view.time().0 / 1000 / SECOND * 1000 * SECOND,
+        ));
+        all.push(format!(
+            "{:?}",
+            page.map(|page| Vec::from_iter(page.iter().map(|it| it.id)))
+        ));
+    }
+    all
+}
+
+async fn it_answers_and_keeps_what_the_machine_decides_over_restarts(place: Place) {
+    let seed = std::env::var("GLIMPSE_MODEL_SEED")
+        .map_or_else(|_| rand::random(), |it| it.parse().unwrap());
+    println!("GLIMPSE_MODEL_SEED={seed}");
+    let machine = Mirror::open(&place.folder.path().join("machine"), 1 << 20).unwrap();
+    let (mut random, mut machine) = (StdRng::seed_from_u64(seed), machine.draft().unwrap());
+    let mut follower = None;
+    if place.database.is_some() {
+        follower = Some(place.open("follower").await);
+    }
+    for _ in 0..4 {
+        let registry = place.open("first").await;
+        for sequence in 0..250 {
+            let now = place.clock.0.fetch_add(400_000, Ordering::Relaxed) + 400_000;
+            let view = machine.view();
+            let known = |id| {
+                Some((
+                    CURRENT,
+                    view.image(id).unwrap()?.upload.as_ref().map(|it| it.id),
+                ))
+            };
+            let pending = Vec::from_iter(
+                view.pending_deletes(0, 9)
+                    .unwrap()
+                    .iter()
+                    .map(|it| it.sequence),
+            );
+            let command = random_command(&mut random, IDS, now, known, &pending);
+            let envelope = Envelope {
+                id: CommandId {
+                    client: 0,
+                    sequence,
+                },
+                proposer: 1,
+                time: Timestamp(now),
+                command: fitted(command.clone(), &view),
+                bounds: Bounds::default(),
+                only_at: None,
+            };
+            let outcome = match registry
+                .propose(fitted(command, &registry.read_local()))
+                .await
+            {
+                Err(Error::Rejected(rejection)) => Outcome::Rejected(rejection),
+                outcome => outcome.unwrap(),
+            };
+            let wanted = machine.decide(&envelope).unwrap().0;
+            assert_eq!(
+                without_versions(outcome),
+                without_versions(wanted),
+                "{envelope:?}"
+            );
+        }
+        let kept = everything(&registry.read().await.unwrap());
+        for (kept, wanted) in kept.iter().zip(everything(&machine.view())) {
+            assert_eq!(without_versions(kept), without_versions(wanted));
+        }
+        if let (Some(follower), Some(database)) = (&follower, &place.database) {
+            assert_eq!(everything(&follower.read().await.unwrap()), kept);
+            let scratch = tempfile::tempdir().unwrap();
+            let scratch = scratch.path().join("mirror");
+            let findings = glimpse_sql::check(database, &scratch, place.clock.clone(), drop);
+            assert_eq!(findings.await.unwrap(), []);
+        }
+        registry.stop().await.unwrap();
+    }
+}
+
+async fn of_commands_at_once_each_is_applied_once_and_one_wins_a_version(place: Place) {
+    let (registry, id) = (place.open("first").await, image_id(1));
+    let version = registry
+        .create_image(id, attributes())
+        .await
+        .unwrap()
+        .version;
+    let mut calls = tokio::task::JoinSet::new();
+    for number in 0..64 {
+        let (registry, own) = (registry.clone(), image_id(100 + number));
+        calls.spawn(async move {
+            let won = registry.update_image(id, version, attributes()).await;
+            let (made, deleted) = tokio::join!(
+                registry.create_image(own, attributes()),
+                registry.delete_image(own, None)
+            );
+            made.unwrap();
+            assert!(registry.read().await.unwrap().id_taken(own).unwrap());
+            registry
+                .add_member(id, number.to_string(), None)
+                .await
+                .unwrap();
+            assert!(matches!(
+                won,
+                Ok(_) | Err(Error::Rejected(Rejection::VersionConflict { .. }))
+            ));
+            (u64::from(won.is_ok()), u64::from(deleted.is_err()))
+        });
+    }
+    let (wins, left): (Vec<_>, Vec<_>) = calls.join_all().await.into_iter().unzip();
+
+    let view = registry.read().await.unwrap();
+    assert_eq!(wins.iter().sum::<u64>(), 1);
+    assert_eq!(view.image_count(), 1 + left.iter().sum::<u64>());
+    assert_eq!(view.members(id).unwrap().len(), 64);
+    if let Some(database) = &place.database {
+        let scratch = place.folder.path().join("check");
+        assert_eq!(
+            glimpse_sql::check(database, &scratch, place.clock.clone(), drop)
+                .await
+                .unwrap(),
+            []
+        );
+    }
+}
+
+async fn it_refuses_a_command_that_is_too_large_and_all_after_its_stop(place: Place) {
+    let registry = place.open("first").await;
+    let refused = registry.put_note("large", Some("n".repeat(1 << 16))).await;
+    assert!(matches!(
+        refused,
+        Err(Error::Unavailable(Unavailable::TooLarge { .. }))
+    ));
+    registry
+        .put_note("small", Some("n".to_owned()))
+        .await
+        .unwrap();
+
+    registry.stop().await.unwrap();
+    assert!(registry.status().stopped.is_some());
+    let refused = registry.create_image(image_id(1), attributes()).await;
+    assert!(matches!(
+        refused,
+        Err(Error::Unavailable(Unavailable::Stopped(_)))
+    ));
+    drop(registry);
+    let view = place.open("first").await.read().await.unwrap();
+    assert_eq!(
+        (view.note("small").unwrap().as_deref(), view.image_count()),
+        (Some("n"), 0)
+    );
+}

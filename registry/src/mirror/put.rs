@@ -1,0 +1,168 @@
+//! A whole record takes the place of another one, and what follows from records follows.
+
+use std::sync::Arc;
+
+use glimpse_replication::{Fault, LogIndex};
+
+use super::Draft;
+use crate::{
+    encoding::encode,
+    image::{ImageId, Timestamp},
+    machine::{Change, MetadefChange},
+    metadef_tables::RESOURCE_TYPES,
+    record::{ImageRecord, Key, Record},
+    tables::{self, META, TOMBSTONES, Usage},
+};
+
+impl Draft {
+    /// Makes a record what it was at a version; `None`: there was none. Records may come in any order.
+    pub fn put(
+        &mut self,
+        key: &Key,
+        record: Option<Record>,
+        version: LogIndex,
+    ) -> Result<(), Fault> {
+        let applied = &mut self.state.meta_mut().applied;
+        *applied = version.max(*applied);
+        if let Some(before) = self.record(key)? {
+            self.count(&before, u64::saturating_sub)?;
+            self.remove(key, before)?;
+        }
+        if let Some(after) = record {
+            self.count(&after, u64::saturating_add)?;
+            self.insert(key, after)?;
+        }
+        Ok(())
+    }
+
+    fn remove(&mut self, key: &Key, record: Record) -> Result<(), Fault> {
+        match (key, record) {
+            (Key::Image(id), Record::Image(record)) => {
+                if let Some(image) = record.image {
+                    (self.state).put(META, &tables::out_of_order_key(image.row), None);
+                    self.carry_out(Change::RemoveImage {
+                        image: Arc::new(image),
+                        members: record.members,
+                        at: Timestamp::default(),
+                    })?;
+                }
+                self.carry_out(Change::RemoveTombstone(*id))?;
+                self.carry_out(Change::RemoveUpload(*id))
+            }
+            (_, Record::Task(task)) => self.carry_out(Change::RemoveTask(task)),
+            (_, Record::Delete(it)) => self.carry_out(Change::RemovePendingDelete(it.sequence)),
+            (_, Record::Namespace(namespace, _)) => {
+                self.carry_out(Change::Metadef(MetadefChange::RemoveNamespace(namespace)))
+            }
+            (_, Record::ResourceType(it)) => {
+                self.state.put(RESOURCE_TYPES, it.name.as_bytes(), None);
+                Ok(())
+            }
+            (Key::Note(key), _) => self.carry_out(Change::PutNote(key.clone(), None)),
+            // The cluster is only ever replaced.
+            _ => Ok(()),
+        }
+    }
+
+    fn insert(&mut self, key: &Key, record: Record) -> Result<(), Fault> {
+        match (key, record) {
+            (Key::Image(id), Record::Image(record)) => self.insert_image(*id, *record),
+            (Key::Task(_), Record::Task(after)) => self.carry_out(Change::PutTask {
+                before: None,
+                after,
+            }),
+            (Key::Delete(_), Record::Delete(it)) => self.carry_out(Change::PutPendingDelete(it)),
+            (Key::ResourceType(_), Record::ResourceType(it)) => {
+                self.carry_out(Change::Metadef(MetadefChange::PutResourceType(it)))
+            }
+            (Key::Namespace(id), Record::Namespace(after, definitions)) => {
+                for (kind, one) in definitions {
+                    self.carry_out(Change::Metadef(MetadefChange::PutDefinition(
+                        *id, kind, one,
+                    )))?;
+                }
+                self.carry_out(Change::Metadef(MetadefChange::PutNamespace {
+                    renamed: None,
+                    after,
+                }))
+            }
+            (Key::Cluster, Record::Cluster(it)) => self.carry_out(Change::PutCluster(it)),
+            (Key::Note(key), Record::Note(note)) => {
+                self.carry_out(Change::PutNote(key.clone(), Some(note)))
+            }
+            _ => Err(Fault {
+                what: "taking a record over",
+                cause: format!("that of {key} is of another kind"),
+            }),
+        }
+    }
+
+    fn insert_image(&mut self, id: ImageId, record: ImageRecord) -> Result<(), Fault> {
+        if let Some(at) = record.deleted_at {
+            let at = at.0.to_be_bytes().to_vec();
+            self.state.put(TOMBSTONES, &id.0, Some(at));
+        }
+        if let Some(upload) = record.upload {
+            self.carry_out(Change::PutUpload(id, upload))?;
+        }
+        let Some(image) = record.image else {
+            return Ok(());
+        };
+        let row = image.row;
+        if record.out_of_order {
+            let note = encode(&(row, image.created_at))?;
+            (self.state).put(META, &tables::out_of_order_key(row), Some(note));
+        }
+        for after in record.members {
+            let before = None;
+            self.carry_out(Change::PutMember { row, before, after })?;
+        }
+        self.carry_out(Change::PutImage {
+            before: None,
+            after: Arc::new(image),
+        })
+    }
+
+    /// Adds what a record counts, or takes it away.
+    fn count(&mut self, record: &Record, by: fn(u64, u64) -> u64) -> Result<(), Fault> {
+        let whole = record.image();
+        if let Some(image) = whole.and_then(|it| it.image.as_ref()) {
+            let images = &mut self.state.meta_mut().counters.images;
+            *images = by(*images, 1);
+            self.charge(image.attributes.owner.as_deref(), by, |it| {
+                it.add_image(image)
+            })?;
+        }
+        if let Some(state) = whole.and_then(|it| it.upload.as_ref()) {
+            self.charge(state.owner.as_deref(), by, |it| {
+                it.add_upload(&state.upload)
+            })?;
+        }
+        if let Some(task) = record.task().filter(|task| task.is_ours_to_do()) {
+            let open = &mut self.state.meta_mut().counters.open_tasks;
+            *open = by(*open, 1);
+            self.charge(task.run.owner.as_deref(), by, |it| it.add_task(task))?;
+        }
+        Ok(())
+    }
+
+    fn charge(
+        &mut self,
+        owner: Option<&str>,
+        by: fn(u64, u64) -> u64,
+        add: impl FnOnce(&mut Usage),
+    ) -> Result<(), Fault> {
+        let mut share = Usage::default();
+        add(&mut share);
+        let key = tables::owner_key(owner);
+        let has: Usage = self.state.get(tables::USAGE, &key)?.unwrap_or_default();
+        let usage = Usage {
+            live: by(has.live, share.live),
+            reserved: by(has.reserved, share.reserved),
+            images: by(has.images, share.images),
+            transfers: by(has.transfers, share.transfers),
+            staged: by(has.staged, share.staged),
+        };
+        self.carry_out(Change::PutUsage(owner.map(str::to_owned), usage))
+    }
+}

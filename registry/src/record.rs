@@ -1,0 +1,240 @@
+//! The registry as records that stand by themselves: the form in which a database keeps it.
+//!
+//! Everything else in the tables (indexes, usage, counts) follows from them.
+
+use std::{fmt, ops::Bound, str::FromStr};
+
+use glimpse_replication::Fault;
+use roaring::RoaringBitmap;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    cluster::Cluster,
+    encoding::{decode, encode, fault},
+    image::{Image, ImageId, Member, PendingDelete, Timestamp},
+    machine::{Change, MetadefChange, MetadefView as _},
+    metadef::{Definition, Kind, Namespace, NamespaceId, ResourceType},
+    query::Direction,
+    recount,
+    state::State,
+    tables::{self, UploadState},
+    task::{Task, TaskId},
+};
+
+/// What a record is of. As text: `image/<id>`, `cluster`, ...
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Key {
+    /// An image, or its id.
+    Image(ImageId),
+    /// A task.
+    Task(TaskId),
+    /// Data that is to be removed, by its sequence.
+    Delete(u64),
+    /// A type of resource, by its name.
+    ResourceType(String),
+    /// A namespace of metadata definitions.
+    Namespace(NamespaceId),
+    /// Nodes and duties.
+    Cluster,
+    /// A note.
+    Note(String),
+}
+
+/// What there is under a [`Key`] of the same name. Variants are only ever appended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Record {
+    /// An image, or its id.
+    Image(Box<ImageRecord>),
+    /// A task.
+    Task(Box<Task>),
+    /// Data that is to be removed.
+    Delete(PendingDelete),
+    /// A type of resource.
+    ResourceType(ResourceType),
+    /// A namespace, and what is in it by kind and name.
+    Namespace(Box<Namespace>, Vec<(Kind, Definition)>),
+    /// Nodes and duties.
+    Cluster(Cluster),
+    /// A note.
+    Note(String),
+}
+
+/// All that belongs to the id of an image.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageRecord {
+    /// When it was deleted for good.
+    pub deleted_at: Option<Timestamp>,
+    /// May outlive the image.
+    pub upload: Option<UploadState>,
+    /// By their ids.
+    pub members: Vec<Member>,
+    /// It was made by another service, at a time that does not fit its row.
+    pub out_of_order: bool,
+    /// Without its upload. Last, so that fields can be appended to it.
+    pub image: Option<Image>,
+}
+
+impl ImageRecord {
+    /// As a record, unless there is nothing.
+    pub fn into_record(self) -> Option<Record> {
+        (self != Self::default()).then(|| Record::Image(Box::new(self)))
+    }
+}
+
+impl Record {
+    /// As bytes, with a format and a checksum.
+    pub fn encode(&self) -> Result<Vec<u8>, Fault> {
+        encode(self)
+    }
+
+    /// Of those bytes.
+    pub fn decode(bytes: &[u8]) -> Result<Self, Fault> {
+        decode("decoding a record", bytes)
+    }
+
+    /// If it is that of an image.
+    pub fn image(&self) -> Option<&ImageRecord> {
+        let Self::Image(image) = self else {
+            return None;
+        };
+        Some(image)
+    }
+
+    /// If it is that of a task.
+    pub fn task(&self) -> Option<&Task> {
+        let Self::Task(task) = self else { return None };
+        Some(task)
+    }
+
+    /// If it is that of a namespace.
+    pub fn namespace(&self) -> Option<(&Namespace, &[(Kind, Definition)])> {
+        let Self::Namespace(namespace, definitions) = self else {
+            return None;
+        };
+        Some((namespace, definitions))
+    }
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Image(id) => write!(f, "image/{id}"),
+            Self::Task(id) => write!(f, "task/{id}"),
+            Self::Delete(sequence) => write!(f, "delete/{sequence}"),
+            Self::ResourceType(name) => write!(f, "resource-type/{name}"),
+            Self::Namespace(id) => write!(f, "namespace/{}", id.0),
+            Self::Cluster => f.write_str("cluster"),
+            Self::Note(key) => write!(f, "note/{key}"),
+        }
+    }
+}
+
+impl FromStr for Key {
+    type Err = Fault;
+
+    fn from_str(text: &str) -> Result<Self, Fault> {
+        let key = match text.split_once('/') {
+            Some(("image", id)) => id.parse().ok().map(Self::Image),
+            Some(("task", id)) => id.parse().ok().map(Self::Task),
+            Some(("delete", sequence)) => sequence.parse().ok().map(Self::Delete),
+            Some(("resource-type", name)) => Some(Self::ResourceType(name.to_owned())),
+            Some(("namespace", id)) => id.parse().ok().map(NamespaceId).map(Self::Namespace),
+            Some(("note", key)) => Some(Self::Note(key.to_owned())),
+            Some(_) | None => (text == "cluster").then_some(Self::Cluster),
+        };
+        key.ok_or_else(|| fault("reading the key of a record")(format!("{text:?} is none")))
+    }
+}
+
+impl Change {
+    /// The record that it changes; `None`: only what follows from records.
+    pub(crate) fn key(&self) -> Option<Key> {
+        Some(match self {
+            Self::PutImage { after: image, .. } | Self::RemoveImage { image, .. } => {
+                Key::Image(image.id)
+            }
+            Self::PutMember { after: member, .. } | Self::RemoveMember { member, .. } => {
+                Key::Image(member.image_id)
+            }
+            Self::PutUpload(id, _) | Self::RemoveUpload(id) | Self::RemoveTombstone(id) => {
+                Key::Image(*id)
+            }
+            Self::PutTask { after: task, .. } | Self::RemoveTask(task) => Key::Task(task.id),
+            Self::PutPendingDelete(pending) => Key::Delete(pending.sequence),
+            Self::RemovePendingDelete(sequence) => Key::Delete(*sequence),
+            Self::Metadef(
+                MetadefChange::PutNamespace { after: it, .. } | MetadefChange::RemoveNamespace(it),
+            ) => Key::Namespace(it.id),
+            Self::Metadef(
+                MetadefChange::PutDefinition(id, ..) | MetadefChange::RemoveDefinition(id, ..),
+            ) => Key::Namespace(*id),
+            Self::Metadef(MetadefChange::PutResourceType(it)) => Key::ResourceType(it.name.clone()),
+            Self::PutCluster(_) => Key::Cluster,
+            Self::PutNote(key, _) => Key::Note(key.clone()),
+            Self::PutUsage(..)
+            | Self::Reindex(..)
+            | Self::Mend(..)
+            | Self::PutCounters(_)
+            | Self::Remember(..) => return None,
+        })
+    }
+}
+
+impl State {
+    /// The record under a key.
+    pub(crate) fn record(&self, key: &Key) -> Result<Option<Record>, Fault> {
+        Ok(match key {
+            Key::Image(id) => self.image_record(*id)?.into_record(),
+            Key::Task(id) => tables::task(self, *id)?.map(Box::new).map(Record::Task),
+            Key::Delete(sequence) => {
+                let pending = self.get(tables::PENDING_DELETES, &sequence.to_be_bytes());
+                pending?.map(Record::Delete)
+            }
+            Key::ResourceType(name) => self.resource_type(name)?.map(Record::ResourceType),
+            Key::Namespace(id) => {
+                let mut all = Vec::new();
+                for kind in Kind::ALL {
+                    let definitions = self.definitions(*id, kind)?.into_iter();
+                    all.extend(definitions.map(|one| (kind, one)));
+                }
+                let namespace = self.namespace(*id)?;
+                namespace.map(|namespace| Record::Namespace(Box::new(namespace), all))
+            }
+            Key::Cluster => (self.get(tables::META, tables::CLUSTER_KEY)?).map(Record::Cluster),
+            Key::Note(key) => (self.get(tables::META, &tables::note_key(key))?).map(Record::Note),
+        })
+    }
+
+    fn image_record(&self, id: ImageId) -> Result<ImageRecord, Fault> {
+        let mut record = ImageRecord {
+            deleted_at: recount::deleted_at(self, id)?,
+            upload: self.get(tables::UPLOADS, &id.0)?,
+            ..ImageRecord::default()
+        };
+        if let Some(row) = tables::row_of(self, id)? {
+            record.image = recount::record(self, row)?;
+            record.members = tables::members(self, row)?;
+            let note = self.row(tables::META, &tables::out_of_order_key(row))?;
+            record.out_of_order = note.is_some();
+        }
+        Ok(record)
+    }
+
+    /// Rows of the images that are [`ImageRecord::out_of_order`], of those whose time of creation is `wanted`.
+    pub(crate) fn out_of_order(
+        &self,
+        wanted: impl Fn(Timestamp) -> bool,
+    ) -> Result<RoaringBitmap, Fault> {
+        let (first, last) = (
+            tables::out_of_order_key(0),
+            tables::out_of_order_key(u32::MAX),
+        );
+        let span = (Bound::Included(&*first), Bound::Included(&*last));
+        let mut rows = RoaringBitmap::new();
+        for entry in self.rows(tables::META, span, Direction::Ascending)? {
+            let (row, created_at): (u32, _) = decode(tables::META.reading(), &entry?.1)?;
+            rows.extend(wanted(created_at).then_some(row));
+        }
+        Ok(rows)
+    }
+}

@@ -1,0 +1,392 @@
+//! The reference and a node on one database and one store, both serving. `GLIMPSE_REFERENCE` is its Python environment,
+//! `GLIMPSE_BESIDE_SECONDS` says for how long changes are made.
+
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use futures_util::future::join_all;
+use glimpse_tests::{Answer, Client, Database, Node, Persona, Script, Setup, eventually};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+use serde_json::{Value, json};
+
+use crate::{assert_sound, on_both};
+
+on_both!(
+    whatever_is_changed_through_either_is_the_same_through_both,
+    the_reference_takes_a_schema_that_was_made_here_for_its_own
+);
+
+const KEY: &str = "a key of 24 bytes, as is";
+
+struct Reference {
+    _script: Script,
+    client: Client,
+    folder: PathBuf,
+}
+
+fn venv() -> PathBuf {
+    std::env::var("GLIMPSE_REFERENCE")
+        .expect("GLIMPSE_REFERENCE is set")
+        .into()
+}
+
+impl Reference {
+    async fn start(folder: &Path, database: &Database) -> Self {
+        let wait = if database.kind() == "sqlite" {
+            "?timeout=60"
+        } else {
+            ""
+        };
+        let more = format!(
+            "[DEFAULT]\nmetadata_encryption_key = {}\n[database]\nconnection = {}{wait}\n",
+            KEY,
+            database.url()
+        );
+        let mut serve = Command::new("python3");
+        serve.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("differential/serve.py"));
+        let (script, url) = Script::start(serve.arg(venv()).arg(folder).arg(more)).await;
+        Self {
+            _script: script,
+            client: Client::new(&url).as_persona(&Persona::admin()),
+            folder: folder.join("reference"),
+        }
+    }
+
+    /// `glance-manage db ...`; what it prints.
+    async fn manage(&self, words: &[&str]) -> String {
+        let mut manage = tokio::process::Command::new(venv().join("bin/glance-manage"));
+        manage
+            .arg("--config-file")
+            .arg(self.folder.join("etc/glance-api.conf"));
+        let output = manage.arg("db").args(words).output().await.unwrap();
+        assert!(output.status.success(), "{words:?}: {output:?}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+
+    /// A node on its database and its first store.
+    async fn neighbour(&self, database: &Database) -> Node {
+        let key = self.folder.join("key");
+        let mut node = Setup::trusted()
+            .on(database)
+            .store("name", "store1")
+            .store("path", self.folder.join("store1").to_str().unwrap())
+            .set("api.show_image_direct_url", true)
+            .set("api.show_multiple_locations", true)
+            .set("registry.timeout", "60s")
+            .set("registry.encryption_key_file", key.to_str().unwrap())
+            .prepare();
+        std::fs::write(&key, "not the same key").unwrap();
+        let refused = node.command(&["registry", "migrate"]).await;
+        assert!(
+            refused.stderr.contains("encryption_key_file"),
+            "{refused:?}"
+        );
+        std::fs::write(&key, KEY).unwrap();
+        let migrated = node.command(&["registry", "migrate"]).await;
+        assert_eq!(migrated.code, Some(0), "{migrated:?}");
+        std::fs::write(self.folder.join("store1").join(glimpse_tests::MARKER), "").unwrap();
+        node.restart().await;
+        node
+    }
+}
+
+/// One change of an image through one of them. Both answer alike, so what may be refused is known.
+async fn change(client: &Client, id: &str, random: &mut StdRng) -> Answer {
+    let (word, path) = (
+        ["a", "b", "\u{e4}"][random.random_range(0..3)],
+        format!("/v2/images/{id}"),
+    );
+    let plain = ["a", "b"][random.random_range(0..2)];
+    match random.random_range(0..14) {
+        0 => client.replace(id, "name", json!(word)).await,
+        1 | 2 => {
+            client
+                .patch(
+                    id,
+                    json!([{"op": "add", "path": format!("/{plain}"), "value": word}]),
+                )
+                .await
+        }
+        3 => {
+            client
+                .patch(id, json!([{"op": "remove", "path": format!("/{plain}")}]))
+                .await
+        }
+        4 => client.tag(id, plain).await,
+        5 => client.delete(&format!("{path}/tags/{plain}")).await,
+        6 | 7 => client.share(id, plain).await,
+        8 => client.decide(id, plain, "accepted").await,
+        9 => client.delete(&format!("{path}/members/{plain}")).await,
+        10 | 11 => client.upload(id, id.to_owned()).await,
+        12 => {
+            client
+                .act(id, ["deactivate", "reactivate"][random.random_range(0..2)])
+                .await
+        }
+        _ => {
+            client
+                .replace(id, "os_hidden", json!(random.random_bool(0.3)))
+                .await
+        }
+    }
+}
+
+/// Changes images of its own through either, and reads each change through the other. Gives their ids, and how many changes
+/// were made.
+async fn mix(both: &[Client; 2], seed: u64, until: Instant) -> (Vec<String>, usize) {
+    let (mut random, mut ids, mut changes) = (StdRng::seed_from_u64(seed), Vec::new(), 0);
+    while Instant::now() < until || ids.len() < 4 {
+        let id = both[random.random_range(0..2)]
+            .created(json!({"a": "0"}))
+            .await;
+        for _ in 0..8 {
+            let answer = change(&both[random.random_range(0..2)], &id, &mut random).await;
+            assert!(
+                matches!(answer.status, 200 | 204 | 403 | 404 | 409),
+                "{}",
+                answer.text()
+            );
+            changes += usize::from(answer.status < 300);
+            assert_same_image(both, &id).await;
+        }
+        if random.random_bool(0.3) {
+            both[random.random_range(0..2)]
+                .remove(&id)
+                .await
+                .expect(204);
+        }
+        ids.push(id);
+    }
+    (ids, changes)
+}
+
+/// Lists whose order says nothing are sorted.
+fn sorted(mut value: Value) -> Value {
+    match &mut value {
+        Value::Array(items) => {
+            items
+                .iter_mut()
+                .for_each(|item| *item = sorted(item.take()));
+            items.sort_by_key(Value::to_string);
+        }
+        Value::Object(members) => members.values_mut().for_each(|it| *it = sorted(it.take())),
+        _ => {}
+    }
+    value
+}
+
+async fn assert_same(both: &[Client; 2], path: &str) -> Value {
+    let mut seen = Vec::new();
+    for client in both {
+        let answer = client.get(path).await;
+        seen.push(if answer.status == 200 {
+            sorted(answer.json())
+        } else {
+            json!(answer.status)
+        });
+    }
+    assert_eq!(seen[0], seen[1], "{path}");
+    seen.remove(0)
+}
+
+async fn assert_same_image(both: &[Client; 2], id: &str) -> Value {
+    assert_same(both, &format!("/v2/images/{id}/members")).await;
+    assert_same(both, &format!("/v2/images/{id}")).await
+}
+
+async fn whatever_is_changed_through_either_is_the_same_through_both(database: Database) {
+    let folder = tempfile::tempdir().unwrap();
+    let reference = Reference::start(folder.path(), &database).await;
+    let old = reference
+        .client
+        .active(json!({"tags": ["old"]}), "old data")
+        .await;
+    let node = reference.neighbour(&database).await;
+    let both = [reference.client.clone(), node.client_of(&Persona::admin())];
+    assert_eq!(both[1].download(&old).await.expect(200).text(), "old data");
+
+    let number = |name| std::env::var(name).ok().and_then(|it| it.parse().ok());
+    let seed: u64 = number("GLIMPSE_BESIDE_SEED").unwrap_or_else(rand::random);
+    let until =
+        Instant::now() + Duration::from_secs(number("GLIMPSE_BESIDE_SECONDS").unwrap_or(10));
+    println!("GLIMPSE_BESIDE_SEED={seed}");
+    let mixed = join_all((0..3).map(|client| mix(&both, seed ^ client, until))).await;
+    println!("{} changes", mixed.iter().map(|it| it.1).sum::<usize>());
+    let ids = Vec::from_iter(mixed.into_iter().flat_map(|it| it.0));
+    for id in &ids {
+        if assert_same_image(&both, id).await["status"] == "active" {
+            for client in &both {
+                assert_eq!(client.download(id).await.expect(200).text(), *id);
+            }
+        }
+    }
+    assert_eq!(
+        database.sql("SELECT COUNT(*) FROM image_locations WHERE value LIKE '%://%'"),
+        "0"
+    );
+    // `file://`
+    assert_eq!(
+        database.sql("SELECT COUNT(*) FROM glimpse_records WHERE INSTR(record, X'66696c653a2f2f')"),
+        "0"
+    );
+
+    imports(&both).await;
+    definitions(&reference, &both).await;
+    assert_sound(&node).await;
+
+    both[1].remove(&old).await.expect(204);
+    assert!(reference.manage(&["check"]).await.contains("up to date"));
+    let tables = [
+        "images",
+        "image_properties",
+        "image_tags",
+        "image_members",
+        "image_locations",
+    ];
+    let older = tables
+        .map(|it| format!("UPDATE {it} SET deleted_at = '2020-01-01 00:00:00' WHERE deleted = 1;"));
+    database.sql(&older.concat());
+    for purge in ["purge", "purge_images_table"] {
+        reference
+            .manage(&[purge, "--age_in_days", "1", "--max_rows", "1000000"])
+            .await;
+    }
+    for table in tables {
+        assert_eq!(
+            database.sql(&format!("SELECT COUNT(*) FROM {table} WHERE deleted = 1")),
+            "0"
+        );
+    }
+    both[1].create(json!({"id": old})).await.expect(201);
+    let [mut theirs, mut ours] = [both[0].list_all("").await, both[1].list_all("").await];
+    theirs.sort();
+    ours.sort();
+    assert_eq!(theirs, ours);
+    assert_sound(&node).await;
+}
+
+/// Each shows the task of the other.
+async fn imports(both: &[Client; 2]) {
+    for client in both {
+        let id = client.created(json!({})).await;
+        client.stage(&id, "imported").await.expect(204);
+        client
+            .import(&id, json!({"method": {"name": "glance-direct"}}))
+            .await
+            .expect(202);
+        let task = eventually("the import", async || {
+            let task = client.tasks_of(&id).await.pop()?;
+            let is_free = client
+                .show(&id)
+                .await
+                .json()
+                .get("os_glance_import_task")
+                .is_none();
+            (task["status"] == "success" && is_free).then_some(task)
+        })
+        .await;
+        assert_same_image(both, &id).await;
+        assert_same(both, &format!("/v2/tasks/{}", task["id"].as_str().unwrap())).await;
+    }
+}
+
+async fn definitions(reference: &Reference, both: &[Client; 2]) {
+    const NAMESPACES: &str = "/v2/metadefs/namespaces";
+    let stock = venv().join("etc/glance/metadefs");
+    reference
+        .manage(&["load_metadefs", "--path", stock.to_str().unwrap()])
+        .await;
+    for (number, (one, other)) in [(&both[0], &both[1]), (&both[1], &both[0])]
+        .into_iter()
+        .enumerate()
+    {
+        let property = json!({"type": "string", "title": "\u{e4}"});
+        let namespace = json!({
+            "namespace": format!("N{number}"), "visibility": "public", "properties": {"p": property}, "tags": [{"name": "t"}],
+            "objects": [{"name": "o", "description": "d", "required": ["p"], "properties": {"p": property}}],
+            "resource_type_associations": [{"name": format!("OS::{number}"), "prefix": "x_"}],
+        });
+        one.post(NAMESPACES, namespace).await.expect(201);
+        let path = format!("{NAMESPACES}/N{number}");
+        assert_same(both, &path).await;
+        other
+            .put(&format!("{path}/objects/o"), json!({"name": "renamed"}))
+            .await
+            .expect(200);
+        other.delete(&format!("{path}/tags/t")).await.expect(204);
+        assert_same(both, &path).await;
+        other.delete(&path).await.expect(204);
+        assert_eq!(assert_same(both, &path).await, 404);
+    }
+    let all = both[0]
+        .get(&format!("{NAMESPACES}?limit=1000"))
+        .await
+        .json()["namespaces"]
+        .take();
+    assert!(all.as_array().unwrap().len() > 30);
+    for namespace in all.as_array().unwrap() {
+        assert_same(both, namespace["self"].as_str().unwrap()).await;
+    }
+}
+
+/// Columns, keys and indexes, as the database tells them.
+fn shape(database: &Database) -> String {
+    database.sql(match database.kind() {
+        "mysql" => {
+            "SELECT table_name, column_name, column_type, is_nullable, column_default, extra, collation_name \
+             FROM information_schema.columns WHERE table_schema = DATABASE() AND table_name NOT LIKE 'glimpse%' \
+             AND table_name <> 'alembic_version' ORDER BY 1, ordinal_position; \
+             SELECT table_name, index_name, non_unique, column_name FROM information_schema.statistics \
+             WHERE table_schema = DATABASE() AND table_name NOT LIKE 'glimpse%' ORDER BY 1, 2, seq_in_index; \
+             SELECT table_name, referenced_table_name FROM information_schema.referential_constraints \
+             WHERE constraint_schema = DATABASE() ORDER BY 1, 2"
+        }
+        _ => {
+            "SELECT t.name, c.name, replace(c.type, 'BIGINT', 'INTEGER'), c.\"notnull\", c.dflt_value, c.pk \
+             FROM sqlite_master t, pragma_table_info(t.name) c WHERE t.type = 'table' AND t.name NOT LIKE 'glimpse%' ORDER BY 1, c.cid; \
+             SELECT tbl_name, name FROM sqlite_master WHERE type = 'index' AND tbl_name NOT LIKE 'glimpse%' ORDER BY 1, 2"
+        }
+    })
+}
+
+async fn the_reference_takes_a_schema_that_was_made_here_for_its_own(database: Database) {
+    let ours = if database.kind() == "mysql" {
+        Database::mysql()
+    } else {
+        Database::sqlite()
+    }
+    .migrated();
+    let folder = tempfile::tempdir().unwrap();
+    for (database, action, said) in [
+        (&database, "sync", "synced successfully"),
+        (&ours, "check", "up to date"),
+    ] {
+        let config = folder.path().join("glance.conf");
+        std::fs::write(
+            &config,
+            format!("[database]\nconnection = {}\n", database.url()),
+        )
+        .unwrap();
+        let mut manage = tokio::process::Command::new(venv().join("bin/glance-manage"));
+        let output = manage
+            .arg("--config-file")
+            .arg(config)
+            .args(["db", action])
+            .output()
+            .await
+            .unwrap();
+        assert!(
+            String::from_utf8_lossy(&output.stdout).contains(said),
+            "{output:?}"
+        );
+    }
+    let (theirs, ours) = (shape(&database), shape(&ours));
+    let differs = theirs
+        .lines()
+        .zip(ours.lines())
+        .find(|(theirs, ours)| theirs != ours);
+    assert_eq!((differs, theirs.len()), (None, ours.len()));
+}

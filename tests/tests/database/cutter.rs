@@ -1,0 +1,112 @@
+//! A line to a database server that is cut at a chosen message of its clients.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+    task::JoinHandle,
+};
+
+/// The line; it ends when dropped.
+pub struct Cutter {
+    pub port: u16,
+    state: Arc<Mutex<State>>,
+    task: JoinHandle<()>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Messages that still pass, and whether the server gets the next one too.
+    plan: Option<(usize, bool)>,
+    /// At which it was cut.
+    cut: Option<Vec<u8>>,
+    is_down: bool,
+    messages: usize,
+}
+
+impl Cutter {
+    pub async fn to(server: u16) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (port, state) = (listener.local_addr().unwrap().port(), Arc::default());
+        let shared = Arc::clone(&state);
+        let task = tokio::spawn(async move {
+            while let Ok((client, _)) = listener.accept().await {
+                tokio::spawn(pass(client, server, Arc::clone(&shared)));
+            }
+        });
+        Self { port, state, task }
+    }
+
+    /// Cuts one connection, after so many messages. `arrives`: the server does what the next one says, and its answer is lost.
+    pub fn cut_after(&self, messages: usize, arrives: bool) {
+        self.state.lock().plan = Some((messages, arrives));
+    }
+
+    /// Takes that back; the message at which it was cut, if it was.
+    pub fn was_cut(&self) -> Option<Vec<u8>> {
+        let mut state = self.state.lock();
+        state.plan = None;
+        state.cut.take()
+    }
+
+    /// Cuts every connection at its next message, or no longer.
+    pub fn set_down(&self, is_down: bool) {
+        self.state.lock().is_down = is_down;
+    }
+
+    /// How many have come.
+    pub fn messages(&self) -> usize {
+        self.state.lock().messages
+    }
+}
+
+impl State {
+    /// `Some`: it is cut here; whether the message arrives.
+    fn cuts(&mut self, message: &[u8]) -> Option<bool> {
+        self.messages += 1;
+        match self.plan.take() {
+            _ if self.is_down => return Some(false),
+            Some((0, arrives)) => {
+                self.cut = Some(message.to_vec());
+                return Some(arrives);
+            }
+            plan => self.plan = plan.map(|(left, arrives)| (left - 1, arrives)),
+        }
+        None
+    }
+}
+
+async fn pass(mut client: TcpStream, server: u16, state: Arc<Mutex<State>>) -> std::io::Result<()> {
+    let mut server = TcpStream::connect(("127.0.0.1", server)).await?;
+    client.set_nodelay(true)?;
+    server.set_nodelay(true)?;
+    let (mut up, mut down, mut is_last) = (vec![0; 1 << 16], vec![0; 1 << 16], false);
+    loop {
+        tokio::select! {
+            read = client.read(&mut up) => {
+                let message = &up[..read?];
+                let cut = state.lock().cuts(message);
+                if message.is_empty() || cut == Some(false) {
+                    return Ok(());
+                }
+                is_last |= cut.is_some();
+                server.write_all(message).await?;
+            }
+            read = server.read(&mut down) => {
+                let answer = &down[..read?];
+                if answer.is_empty() || is_last {
+                    return Ok(());
+                }
+                client.write_all(answer).await?;
+            }
+        }
+    }
+}
+
+impl Drop for Cutter {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}

@@ -1,0 +1,301 @@
+//! Servers that go, go back, fill up, or are set up otherwise than usual.
+
+use glimpse_tests::{Database, MariaDb, Node, Setup, SmallDisk, TestAuthority, eventually};
+use serde_json::json;
+
+use crate::{assert_sound, cutter::Cutter, started};
+
+/// One that does not wait long for its database.
+fn impatient(database: &Database) -> Setup {
+    Setup::new().set("registry.timeout", "4s").on(database)
+}
+
+async fn is_ready(node: &Node, status: u16) -> String {
+    eventually("another answer of /ready", async || {
+        let answer = node.admin().get("/ready").await;
+        (answer.status == status).then(|| answer.text())
+    })
+    .await
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn wherever_the_connection_is_cut_each_call_is_done_once_and_answered() {
+    let database = Database::mysql().migrated();
+    let line = Cutter::to(database.ports()[0]).await;
+    let setup = Setup::new()
+        .on(&database)
+        .set("registry.url", database.url_at(line.port));
+    let node = setup.set("registry.timeout", "60s").start().await;
+    let client = node.client();
+
+    for arrives in [false, true] {
+        let (mut commits, mut rounds) = (0, 0);
+        loop {
+            line.cut_after(rounds, arrives);
+            // A second time each of these would be refused.
+            let id = client.created(json!({"os": "a", "tags": ["t"]})).await;
+            client.remove(&id).await.expect(204);
+            let Some(message) = line.was_cut() else { break };
+            commits += usize::from(message.ends_with(b"COMMIT"));
+            rounds += 1;
+        }
+        assert!(
+            commits >= 1 && rounds >= 20,
+            "{commits} commits among {rounds}"
+        );
+    }
+    let counts = "SELECT COUNT(*), MIN(deleted) FROM";
+    let counts = database.sql(&format!(
+        "{counts} images; {counts} image_tags; {counts} image_properties"
+    ));
+    let first = counts.lines().next().unwrap();
+    assert!(
+        first.ends_with("|1") && counts.lines().all(|it| it == first),
+        "{counts}"
+    );
+    assert_sound(&node).await;
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn a_show_and_a_page_take_one_statement_each() {
+    let database = Database::mysql().migrated();
+    let line = Cutter::to(database.ports()[0]).await;
+    let node = Setup::new()
+        .on(&database)
+        .set("registry.url", database.url_at(line.port))
+        .start()
+        .await;
+    let client = node.client();
+    for _ in 0..25 {
+        client.created(json!({"os": "a", "tags": ["t"]})).await;
+    }
+    let show = format!("/v2/images/{}", client.created(json!({})).await);
+
+    for path in ["/v2/images?limit=25", &show] {
+        let mut counts = Vec::new();
+        for _ in 0..21 {
+            let before = line.messages();
+            client.get(path).await.expect(200);
+            counts.push(line.messages() - before);
+        }
+        // Workers ask too, now and then.
+        counts.sort_unstable();
+        assert_eq!(counts[10], 1, "{path}: {counts:?}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn without_its_server_a_node_says_so_and_serves_only_what_may_be_old() {
+    let database = Database::mysql().migrated();
+    let line = Cutter::to(database.ports()[0]).await;
+    let node = impatient(&database)
+        .set("registry.url", database.url_at(line.port))
+        .start()
+        .await;
+    let client = node.client();
+    let id = client.active(json!({}), "data").await;
+
+    line.set_down(true);
+    let (write, read) = tokio::join!(client.create(json!({})), client.show(&id));
+    write.expect(503);
+    assert!(!read.expect(503).text().contains("127.0.0.1"));
+    let lenient = client.with("cache-control", "max-stale=60");
+    assert_eq!(lenient.download(&id).await.expect(200).text(), "data");
+    assert!(
+        is_ready(&node, 503)
+            .await
+            .contains("the database does not answer")
+    );
+
+    line.set_down(false);
+    is_ready(&node, 200).await;
+    assert_eq!(client.list_all("").await, [id]);
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn a_database_that_lacks_commits_is_not_used_until_it_has_them_even_if_it_has_others() {
+    let database = Database::mysql().migrated();
+    let line = Cutter::to(database.ports()[0]).await;
+    let node = impatient(&database)
+        .set("registry.url", database.url_at(line.port))
+        .start()
+        .await;
+    let (client, lagging) = (node.client(), database.dump());
+    let id = client.active(json!({}), "data").await;
+    // As an address that leads to another server from now on.
+    let fail_over = async |to: &str| {
+        line.set_down(true);
+        is_ready(&node, 503).await;
+        let left = database.dump();
+        database.sql(to);
+        line.set_down(false);
+        left
+    };
+
+    let whole = fail_over(&lagging).await;
+    node.logs("the database lacks what it had committed").await;
+    client.show(&id).await.expect(503);
+    let unaware = Setup::new().on(&database).start().await;
+    for _ in 0..30 {
+        unaware.client().created(json!({})).await;
+    }
+    drop(unaware);
+    client.list("").await.expect(503);
+    client.create(json!({})).await.expect(503);
+
+    fail_over(&whole).await;
+    is_ready(&node, 200).await;
+    assert_eq!(client.download(&id).await.expect(200).text(), "data");
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn reads_ask_the_replica_and_never_lack_what_their_node_has_written() {
+    let (database, replica) = (Database::mysql().migrated(), Database::mysql());
+    let line = Cutter::to(database.ports()[0]).await;
+    let setup = impatient(&database).set("registry.url", database.url_at(line.port));
+    let mut node = setup.start().await;
+    node.stop().await;
+    // One that has stopped following.
+    replica.sql(&database.dump());
+    node.configure("registry.read_url", replica.url());
+    node.restart().await;
+    let id = node.client().created(json!({})).await;
+
+    line.set_down(true);
+    node.client().show(&id).await.expect(200);
+    node.client().create(json!({})).await.expect(503);
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn a_server_that_is_read_only_has_small_packets_or_a_wrong_clock_serves_what_it_can() {
+    let server = MariaDb::start(
+        "max-allowed-packet = 256K\ndefault-time-zone = +09:00\ninit-connect = 'SET timestamp = 86400'",
+    );
+    let (node, database) = started(server.database()).await;
+    let client = node.client();
+    let id = client.active(json!({}), "data").await;
+    let created_at = database
+        .sql("SELECT created_at FROM images")
+        .replace(' ', "T")
+        + "Z";
+    let age = jiff::Timestamp::now().duration_since(created_at.parse().unwrap());
+    assert!(age.as_secs().abs() < 3600, "{created_at}");
+    assert_eq!(client.show(&id).await.field("created_at"), created_at);
+
+    let large = |count| {
+        json!(serde_json::Map::from_iter(
+            (0..count).map(|it| (format!("p{it}"), json!("v".repeat(60_000))))
+        ))
+    };
+    assert!(
+        client
+            .create(large(5))
+            .await
+            .expect(400)
+            .text()
+            .contains("max_allowed_packet")
+    );
+    client.create(large(2)).await.expect(201);
+    let row = |it| {
+        format!(
+            "INSERT INTO image_properties (image_id, name, value, created_at, deleted) VALUES ('{id}', 'p{it}', REPEAT('v', 60000), NOW(), 0);"
+        )
+    };
+    database.sql(&String::from_iter((0..5).map(row)));
+    client.tag(&id, "t").await.expect(204);
+    node.logs("served without its properties").await;
+    assert_eq!(
+        database.sql("SELECT COUNT(*) FROM image_properties WHERE deleted = 0"),
+        "7"
+    );
+
+    database.sql("SET GLOBAL read_only = 1");
+    client.create(json!({})).await.expect(503);
+    node.logs("the database is read-only").await;
+    assert_eq!(client.download(&id).await.expect(200).text(), "data");
+    node.admin().get("/ready").await.expect(200);
+    database.sql("SET GLOBAL read_only = 0");
+    client.create(json!({})).await.expect(201);
+}
+
+/// Writes until that is refused.
+async fn fills_up(database: Database, disk: &SmallDisk) {
+    let (node, _database) = started(database).await;
+    let (client, mut made) = (node.client(), Vec::new());
+    made.push(client.active(json!({}), "data").await);
+
+    disk.fill();
+    let refused = loop {
+        let answer = client.create(json!({"large": "v".repeat(60_000)})).await;
+        match answer.status {
+            201 => made.push(answer.field("id")),
+            _ => break answer,
+        }
+    };
+    assert!(refused.expect(503).text().contains("is full"));
+    assert_eq!(client.download(&made[0]).await.expect(200).text(), "data");
+
+    disk.free();
+    made.push(client.created(json!({"large": "v".repeat(60_000)})).await);
+    made.reverse();
+    assert_eq!(client.list_all("").await, made);
+    assert_sound(&node).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root and MariaDB: cargo xtask test --servers --stage database"]
+async fn a_full_disk_refuses_writes_and_loses_nothing() {
+    let folder = tempfile::tempdir().unwrap();
+    let place = folder.path().join("disk");
+    let disk = SmallDisk::mount(place.clone(), "128m");
+    fills_up(Database::sqlite_in(&place), &disk).await;
+    let server = MariaDb::start_in(&place, "");
+    fills_up(server.database(), &disk).await;
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn the_server_is_proved_by_tls_and_the_password_comes_from_its_file() {
+    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [files, others] = folders
+        .each_ref()
+        .map(|it| TestAuthority::generate().write(it.path(), "127.0.0.1"));
+    let server = MariaDb::start(&format!(
+        "ssl-cert = {}\nssl-key = {}",
+        files["cert"], files["key"]
+    ));
+    let (database, password) = (
+        server.database().migrated(),
+        folders[0].path().join("password"),
+    );
+    database.sql("ALTER USER 'image'@'127.0.0.1' REQUIRE SSL");
+    let setup = |authority: &toml::Table, secret: &str| {
+        std::fs::write(&password, secret).unwrap();
+        let url = format!(
+            "{}?ssl_ca={}",
+            database.url().replace(":imagepass", ""),
+            authority["ca"].as_str().unwrap()
+        );
+        Setup::new()
+            .on(&database)
+            .set("registry.url", url)
+            .set("registry.password_file", password.to_str().unwrap())
+    };
+
+    let refused = setup(&others, "imagepass\n").refused().await.output;
+    assert!(refused.contains("certificate"), "{refused}");
+    let refused = setup(&files, "wrong").refused().await.output;
+    assert!(refused.contains("Access denied"), "{refused}");
+    setup(&files, "imagepass\n")
+        .start()
+        .await
+        .client()
+        .created(json!({}))
+        .await;
+}

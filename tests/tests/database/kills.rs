@@ -1,0 +1,150 @@
+//! kill -9 of a node and of its database server, at random, under load.
+
+use std::{cell::Cell, collections::BTreeSet, time::Duration};
+
+use futures_util::future::join_all;
+use glimpse_tests::{Client, Database, MariaDb, Node, Setup, eventually};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+use serde_json::json;
+
+use crate::assert_sound;
+
+/// What a writer was told of one image.
+#[derive(Debug)]
+struct Told {
+    id: String,
+    /// Its three marks are at least that.
+    step: u64,
+    /// `None`: it was not answered.
+    is_deleted: Option<bool>,
+}
+
+/// Each change sets a column, a property and a tag to one number, so half of one shows.
+async fn write(client: Client, goes_on: &Cell<bool>, answers: &Cell<u64>) -> Vec<Told> {
+    let mut all = Vec::new();
+    while goes_on.get() {
+        let body = json!({"min_ram": 0, "step": "0", "tags": ["0"]});
+        let made = client
+            .call("POST", "/v2/images")
+            .json(&body)
+            .attempt()
+            .await;
+        let Some(made) = made.ok().filter(|answer| answer.status == 201) else {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            continue;
+        };
+        let mut told = Told {
+            id: made.field("id"),
+            step: 0,
+            is_deleted: Some(false),
+        };
+        let path = format!("/v2/images/{}", told.id);
+        for step in 1..3 {
+            let values = [
+                ("/min_ram", json!(step)),
+                ("/step", json!(step.to_string())),
+                ("/tags", json!([step.to_string()])),
+            ];
+            let body = json!(
+                values.map(|(path, value)| json!({"op": "replace", "path": path, "value": value}))
+            );
+            let call = client
+                .call("PATCH", &path)
+                .header("content-type", glimpse_tests::PATCH_V21);
+            if call
+                .body(body.to_string())
+                .attempt()
+                .await
+                .is_ok_and(|it| it.status == 200)
+            {
+                told.step = step;
+            }
+        }
+        if all.len() % 3 == 0 {
+            let deleted = client.call("DELETE", &path).attempt().await;
+            told.is_deleted = deleted.is_ok_and(|it| it.status == 204).then_some(true);
+        }
+        answers.set(answers.get() + 1);
+        all.push(told);
+    }
+    all
+}
+
+async fn survives(database: &Database, server: Option<&MariaDb>) {
+    let number = |name| std::env::var(name).ok().and_then(|it| it.parse().ok());
+    let (seed, rounds) = (
+        number("GLIMPSE_KILL_SEED").unwrap_or_else(rand::random),
+        number("GLIMPSE_KILL_ROUNDS").unwrap_or(8),
+    );
+    println!("GLIMPSE_KILL_SEED={seed}");
+    let setup = Setup::new().set("registry.checkpoint_interval", "100ms");
+    let mut node = setup.on(database).start().await;
+    let (mut random, goes_on, answers) =
+        (StdRng::seed_from_u64(seed), Cell::new(true), Cell::new(0));
+    let writers = join_all(
+        (0..4)
+            .map(|_| write(node.client(), &goes_on, &answers))
+            .collect::<Vec<_>>(),
+    );
+    let killer = async {
+        for round in 0..rounds {
+            let enough = answers.get() + random.random_range(4..30);
+            eventually("more writes", async || {
+                (answers.get() >= enough).then_some(())
+            })
+            .await;
+            let server = server.filter(|_| round % 2 == 0);
+            if let Some(server) = server {
+                server.kill().await;
+            }
+            let is_killed = server.is_none() || random.random_bool(0.3);
+            if is_killed {
+                node.kill();
+            }
+            if let Some(server) = server {
+                server.restart().await;
+            }
+            if is_killed {
+                node.restart().await;
+            }
+        }
+        goes_on.set(false);
+    };
+    let (told, ()) = tokio::join!(writers, killer);
+    judge(&node, told.into_iter().flatten().collect()).await;
+}
+
+async fn judge(node: &Node, told: Vec<Told>) {
+    let client = node.client();
+    let there = BTreeSet::from_iter(client.list_all("limit=1000").await);
+    for id in &there {
+        let image = client.show(id).await.json();
+        let step = image["min_ram"].as_u64().unwrap();
+        assert_eq!(
+            (&image["step"], &image["tags"]),
+            (&json!(step.to_string()), &json!([step.to_string()])),
+            "{image}"
+        );
+        assert!(
+            told.iter().all(|it| it.id != *id || it.step <= step),
+            "{image}"
+        );
+    }
+    for one in &told {
+        assert_ne!(one.is_deleted, Some(there.contains(&one.id)), "{one:?}");
+    }
+    assert_sound(node).await;
+}
+
+#[tokio::test]
+#[ignore = "cargo xtask test --servers --stage database"]
+async fn no_acknowledged_write_is_lost_and_none_is_half_on_sqlite() {
+    survives(&Database::sqlite().migrated(), None).await;
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn no_acknowledged_write_is_lost_and_none_is_half_on_mariadb() {
+    let server = MariaDb::start("");
+    survives(&server.database().migrated(), Some(&server)).await;
+}

@@ -1,0 +1,113 @@
+//! Several nodes on one database: on Galera each at a server of its own.
+
+use futures_util::future::join_all;
+use glimpse_tests::{Database, Node, Setup, eventually, free_port};
+use serde_json::json;
+
+use crate::assert_sound;
+
+async fn three(database: &Database, setup: impl Fn(usize) -> Setup) -> Vec<Node> {
+    let url = |number: usize| database.url_at(database.ports()[number % database.ports().len()]);
+    join_all((0..3).map(|it| setup(it).on(database).set("registry.url", url(it)).start())).await
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn each_reads_what_another_has_written_and_no_update_is_lost() {
+    let database = Database::mysql().migrated();
+    let nodes = three(&database, |_| Setup::new().set("registry.timeout", "60s")).await;
+    let id = nodes[0].client().created(json!({})).await;
+
+    for number in 0..30 {
+        let written = nodes[number % 3]
+            .client()
+            .replace(&id, "min_disk", json!(number))
+            .await
+            .expect(200);
+        let read = nodes[(number + 1) % 3].client().show(&id).await;
+        assert_eq!(
+            (read.json(), read.header("etag")),
+            (written.json(), written.header("etag"))
+        );
+    }
+    let counts = async |node: &Node| {
+        let (client, mut done) = (node.client(), 0);
+        while done < 15 {
+            let read = client.show(&id).await.expect(200);
+            let next = json!(read.json()["min_ram"].as_u64().unwrap() + 1);
+            match client
+                .with("if-match", read.header("etag").unwrap())
+                .replace(&id, "min_ram", next)
+                .await
+            {
+                written if written.status == 200 => done += 1,
+                refused => drop(refused.expect(412)),
+            }
+        }
+    };
+    join_all(nodes.iter().map(counts)).await;
+
+    assert_eq!(database.sql("SELECT min_ram FROM images"), "45");
+    assert_sound(&nodes[0]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn they_find_each_other_there_and_serve_what_lies_on_the_disk_of_another() {
+    let database = Database::mysql().migrated();
+    let member = |number| {
+        let setup = Setup::new().set("node.name", format!("node-{number}"));
+        setup.set("cluster.listen", format!("127.0.0.1:{}", free_port()))
+    };
+    let mut nodes = three(&database, member).await;
+    let id = nodes[0].client().active(json!({}), "data").await;
+
+    for node in &nodes {
+        eventually("the data of another node", async || {
+            let answer = node.client().file(&id).attempt().await.ok()?;
+            (answer.text() == "data").then_some(())
+        })
+        .await;
+    }
+    nodes[0].kill();
+    nodes[0].restart().await;
+    let status = nodes[1].command(&["cluster", "status"]).await;
+    assert!(
+        (0..3).all(|it| status.stdout.contains(&format!("node-{it}"))),
+        "{status:?}"
+    );
+    nodes[2].client().remove(&id).await.expect(204);
+    for node in &nodes {
+        node.keeps(0).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn an_upload_is_left_to_its_node_while_that_lives_and_cleared_up_by_another_after() {
+    let (database, store) = (Database::mysql().migrated(), tempfile::tempdir().unwrap());
+    let setup = |_| {
+        Setup::new()
+            .store("path", store.path().to_str().unwrap())
+            .set("limits.upload_lease", "6s")
+            .set("workers.duty_lease", "2s")
+            .set("registry.timeout", "4s")
+    };
+    let mut nodes = three(&database, setup).await;
+    let client = nodes[1].client();
+    let (whole, dead) = (
+        client.created(json!({})).await,
+        client.created(json!({})).await,
+    );
+
+    let mut going_on = nodes[1].standing_upload(&whole, 4).await;
+    let _standing = nodes[0].standing_upload(&dead, 4).await;
+    nodes[2].kill();
+    nodes[2].restart().await;
+    nodes[0].kill();
+    client.reaches(&dead, "queued").await;
+
+    going_on.send("d").await;
+    client.reaches(&whole, "active").await;
+    assert_eq!(nodes[2].client().download(&whole).await.text(), "abcd");
+}

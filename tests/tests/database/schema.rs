@@ -1,0 +1,207 @@
+//! Which databases and data directories a node takes, and `glimpse registry`.
+
+use glimpse_tests::{Database, Node, Setup};
+use serde_json::json;
+
+use crate::{assert_sound, id, new_image, on_both, started};
+
+on_both!(
+    a_database_that_is_not_as_it_must_be_is_refused_by_what_is_wrong,
+    all_that_was_there_before_the_migration_is_served_newest_first,
+    a_node_that_has_lost_its_mirror_or_missed_too_much_reads_all_anew,
+    a_snapshot_of_a_node_on_a_database_begins_a_replicated_registry,
+);
+
+async fn refusal(database: &Database) -> String {
+    let refused = Setup::new().on(database).refused().await;
+    assert_eq!(refused.code, Some(1), "{}", refused.output);
+    assert!(!refused.output.contains("imagepass"), "{}", refused.output);
+    refused.output
+}
+
+async fn a_database_that_is_not_as_it_must_be_is_refused_by_what_is_wrong(database: Database) {
+    assert!(
+        refusal(&database)
+            .await
+            .contains("run `glimpse registry migrate`")
+    );
+    let database = database.migrated();
+    let node = Setup::new().on(&database).prepare();
+    let revision = |name| format!("UPDATE alembic_version SET version_num = '{name}'");
+    let (half, whole) = ("2024_1_expand01", "2024_1_contract01");
+
+    for (damage, mend, words) in [
+        (
+            &*revision("2031_1_contract01"),
+            &*revision(whole),
+            "2031_1_contract01",
+        ),
+        (&revision(half), &revision(whole), "glance-manage db sync"),
+        (
+            "ALTER TABLE tasks RENAME COLUMN user_id TO other",
+            "ALTER TABLE tasks RENAME COLUMN other TO user_id",
+            "the table tasks is not as its revision says",
+        ),
+        (
+            "UPDATE glimpse_head SET revision = 9",
+            "UPDATE glimpse_head SET revision = 1",
+            "at revision 9",
+        ),
+    ] {
+        database.sql(damage);
+        let (start, migrate) = (
+            refusal(&database).await,
+            node.command(&["registry", "migrate"]).await,
+        );
+        assert!(
+            start.contains(words) && migrate.stderr.contains(words),
+            "{start} {migrate:?}"
+        );
+        database.sql(mend);
+    }
+    // What a migration that was broken off leaves, the next one mends.
+    for (damage, words) in [
+        (
+            "DROP TRIGGER glimpse_image_tags_delete",
+            "no trigger glimpse_image_tags_delete",
+        ),
+        ("UPDATE glimpse_head SET revision = 0", "has not ended"),
+        (
+            "UPDATE glimpse_head SET revision = 0; DROP TABLE alembic_version; DROP TABLE metadef_tags",
+            "revisions []",
+        ),
+    ] {
+        database.sql(damage);
+        let start = refusal(&database).await;
+        assert!(start.contains(words), "{start}");
+        assert_eq!(node.command(&["registry", "migrate"]).await.code, Some(0));
+        assert_sound(&node).await;
+    }
+}
+
+async fn all_that_was_there_before_the_migration_is_served_newest_first(database: Database) {
+    let database = database.migrated();
+    let mut node = Setup::new().set("registry.page", 7).on(&database).prepare();
+    assert_eq!(node.command(&["registry", "unmigrate"]).await.code, Some(2));
+    assert_eq!(
+        node.command(&["registry", "unmigrate", "--yes"]).await.code,
+        Some(0)
+    );
+    let second = |number: u32| number * 7 % 10;
+    let rows = (0..40).map(|it| {
+        new_image(
+            &id(it),
+            "queued",
+            &format!("2020-01-01 00:00:0{}", second(it)),
+        )
+    });
+    database.sql(&rows.collect::<String>());
+
+    let migrated = node.command(&["registry", "migrate", "-o", "json"]).await;
+    assert!(
+        migrated.stdout.contains("\"to_take_over\": 40"),
+        "{migrated:?}"
+    );
+    node.restart().await;
+
+    let mut wanted = Vec::from_iter(0..40);
+    wanted.sort_by_key(|number| std::cmp::Reverse((second(*number), *number)));
+    assert_eq!(
+        node.client().list_all("limit=6").await,
+        Vec::from_iter(wanted.into_iter().map(id))
+    );
+    let stats = node
+        .command(&["registry", "stats", "-o", "json"])
+        .await
+        .stdout;
+    assert!(
+        stats.contains("\"images\": 40") && stats.contains("\"glimpse_inbox\": 0"),
+        "{stats}"
+    );
+}
+
+async fn a_node_that_has_lost_its_mirror_or_missed_too_much_reads_all_anew(database: Database) {
+    let database = database.migrated();
+    let setup = || {
+        Setup::new()
+            .set("registry.history", 8)
+            .set("registry.page", 3)
+            .on(&database)
+    };
+    let (mut away, other) = tokio::join!(setup().start(), setup().start());
+    let (client, theirs) = (away.client(), other.client());
+    let (kept, purged) = (
+        client.active(json!({}), "data").await,
+        client.created(json!({})).await,
+    );
+    let etag = async || client.show(&kept).await.header("etag").unwrap().to_owned();
+    let before = etag().await;
+
+    away.stop().await;
+    database.sql(&format!("DELETE FROM images WHERE id = '{purged}'"));
+    for _ in 0..30 {
+        theirs.created(json!({})).await;
+    }
+    assert_eq!(
+        database.sql("SELECT COUNT(*) FROM glimpse_records WHERE record IS NULL"),
+        "0"
+    );
+    away.restart().await;
+    away.logs("too far behind").await;
+    assert_eq!(client.list_all("").await, theirs.list_all("").await);
+
+    away.stop().await;
+    std::fs::write(away.data().join("registry/mirror.redb"), "rubbish").unwrap();
+    away.restart().await;
+    assert_eq!(client.list_all("").await, theirs.list_all("").await);
+    assert_eq!(etag().await, before);
+    assert_eq!(client.download(&kept).await.expect(200).text(), "data");
+}
+
+async fn a_snapshot_of_a_node_on_a_database_begins_a_replicated_registry(database: Database) {
+    let (mut node, _database) = started(database).await;
+    let client = node.client();
+    let id = client.active(json!({"os": "a"}), "data").await;
+    let before = client.show(&id).await.json();
+    assert_eq!(
+        node.command(&["cluster", "snapshot", "save", "all"])
+            .await
+            .code,
+        Some(0)
+    );
+    node.stop().await;
+
+    node.configure("registry.type", "replicated");
+    node.configure("registry.url", "");
+    node.spawn();
+    assert_eq!(node.wait_for_exit().await.code(), Some(1));
+    node.logs("is the data directory of a database").await;
+    std::fs::remove_dir_all(node.data()).unwrap();
+    let restored = node
+        .command(&["cluster", "snapshot", "restore", "all"])
+        .await;
+    assert_eq!(restored.code, Some(0), "{restored:?}");
+    node.restart().await;
+
+    assert_eq!(client.show(&id).await.json(), before);
+    assert_eq!(client.download(&id).await.expect(200).text(), "data");
+    client.tag(&id, "goes on").await.expect(204);
+}
+
+#[tokio::test]
+#[ignore = "cargo xtask test --servers --stage database"]
+async fn the_data_directory_of_another_registry_is_refused() {
+    let (mut on_database, _first) = started(Database::sqlite()).await;
+    let (mut replicated, second) = (Node::start().await, Database::sqlite().migrated());
+    for (node, words) in [
+        (&mut on_database, "another database"),
+        (&mut replicated, "a replicated registry"),
+    ] {
+        node.stop().await;
+        node.configure("registry.type", "sqlite");
+        node.configure("registry.url", second.url());
+        node.spawn();
+        assert_eq!(node.wait_for_exit().await.code(), Some(1));
+        node.logs(words).await;
+    }
+}
