@@ -50,6 +50,8 @@ enum Table {
     Workers(Options),
     /// An edge behind slow links and without, beside nginx, Varnish, qemu-nbd and a plain download.
     Edge(Options),
+    /// A node on SQL, beside the reference on the same MariaDB, and on SQLite.
+    Database(Options),
     /// Have a shell run a command beside the reference image service, which is installed and started for it: on Debian,
     /// as root, with a database server from its packages
     Reference {
@@ -125,6 +127,7 @@ fn main() -> ExitCode {
         Table::Stores(options) => run("stores", rows::stores, options),
         Table::Workers(options) => run("workers", rows::workers, options),
         Table::Edge(options) => run("edge", rows::edge, options),
+        Table::Database(options) => run("database", rows::database, options),
         Table::CrashTables { file } => rows::crash_tables(&file).map(|()| true),
     };
     match result {

@@ -34,6 +34,7 @@ pub(crate) struct Reference {
     pub(crate) process: Process,
     pub(crate) api: Api,
     database: Process,
+    database_port: u16,
 }
 
 /// Has a shell run `command` while the reference runs; the exit code is the command's.
@@ -144,7 +145,34 @@ impl Reference {
             process,
             api,
             database,
+            database_port,
         })
+    }
+
+    /// Of its MariaDB.
+    pub(crate) fn database_url(&self) -> String {
+        format!(
+            "mysql://glance:glance@127.0.0.1:{}/glance",
+            self.database_port
+        )
+    }
+
+    /// Runs statements there; what they give.
+    pub(crate) fn sql(&self, statements: &str) -> Result<String> {
+        let mut client = Command::new("mariadb");
+        client.args([
+            "--no-defaults",
+            "-uglance",
+            "-pglance",
+            "-h127.0.0.1",
+            "-N",
+            "glance",
+        ]);
+        process::output(
+            client
+                .arg(format!("-P{}", self.database_port))
+                .args(["-e", statements]),
+        )
     }
 }
 

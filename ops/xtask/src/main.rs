@@ -70,7 +70,7 @@ enum Task {
     },
     /// Run one table of measurements beside its peers
     Bench {
-        /// The table: node, api, cluster, cache, stores, workers or edge
+        /// The table: node, api, cluster, cache, stores, workers, edge or database
         name: String,
         /// A shorter run, whose figures only tell that the bench works
         #[arg(long)]

@@ -1,0 +1,196 @@
+//! The table `database`: a node on SQL, beside the reference on the same MariaDB, and each on a file of SQLite.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::{fresh, tell};
+use crate::{
+    Options,
+    api::Api,
+    glimpse,
+    load::{self, Ask, Figures},
+    process::{self, Process},
+    reference::{ALL_ADMINS, Reference},
+    row::{Bar, Row},
+};
+
+const CONNECTIONS: usize = 8;
+const PAGE: &str = "/v2/images?limit=25";
+
+pub(crate) fn database(options: &Options) -> Result<Vec<Row>> {
+    let (mut rows, mut failed) = (Vec::new(), Vec::new());
+    if ["show-sql", "list-sql", "list-queries"]
+        .iter()
+        .any(|row| options.wants(row))
+    {
+        tell(&mut failed, "show-sql", on_mariadb(options, &mut rows));
+    }
+    if options.wants("sqlite") {
+        tell(&mut failed, "sqlite", on_sqlite(options, &mut rows));
+    }
+    rows.extend(failed.into_iter().map(Row::broken));
+    Ok(rows)
+}
+
+/// A node on a database that is made ready for it.
+fn node(options: &Options, kind: &str, url: &str) -> Result<(Process, Api)> {
+    let data = fresh(options, &format!("glimpse-{kind}"))?;
+    let settings = format!("[registry]\ntype = {kind:?}\nurl = {url:?}\n");
+    let ports = process::free_ports()?;
+    let config = glimpse::configure(&data, ports, &settings)?;
+    let begun = Instant::now();
+    process::run(&mut glimpse::command(
+        options,
+        &["registry", "migrate"],
+        &config,
+    ))?;
+    let migrated = begun.elapsed();
+    let serve = glimpse::command(options, &["serve"], &config);
+    let (mut process, api) = (
+        Process::start(serve, &data.with_extension("log"))?,
+        Api::at(ports[0]),
+    );
+    process.wait_port(api.port, Duration::from_secs(60))?;
+    // It takes connections while it takes the images over, and answers after.
+    while api.get("/versions").is_err() {
+        ensure!(
+            begun.elapsed() < Duration::from_secs(1800),
+            "the node does not answer"
+        );
+        process.wait_port(api.port, Duration::from_secs(1))?;
+    }
+    println!(
+        "{kind}: migrated in {migrated:.1?}, serving after {:.1?}",
+        begun.elapsed()
+    );
+    Ok((process, api))
+}
+
+/// The rounds of ours and of the reference, in turns.
+fn both(
+    options: &Options,
+    sides: [(u32, Api); 2],
+    clients: usize,
+    ask: &Ask,
+) -> Result<[Vec<Figures>; 2]> {
+    let mut all = [Vec::new(), Vec::new()];
+    for _ in 0..options.rounds {
+        for ((pid, api), rounds) in sides.iter().zip(&mut all) {
+            rounds.push(load::load(*pid, *api, clients, options.seconds(), ask)?);
+        }
+    }
+    Ok(all)
+}
+
+fn of(rounds: &[Vec<Figures>; 2], figure: impl Fn(&Figures) -> f64) -> [Vec<f64>; 2] {
+    rounds
+        .each_ref()
+        .map(|side| side.iter().map(&figure).collect())
+}
+
+/// So many images with three properties and a tag each, one a minute.
+fn fill(reference: &Reference, count: usize) -> Result<()> {
+    let statements = format!(
+        "INSERT INTO images (id, name, status, created_at, updated_at, deleted, min_disk, min_ram, visibility, owner, disk_format, \
+         container_format) SELECT UUID(), CONCAT('image-', seq), 'queued', '2024-01-01' + INTERVAL seq MINUTE, \
+         '2024-01-01' + INTERVAL seq MINUTE, 0, 0, 0, 'public', CONCAT('project-', seq % 100), 'qcow2', 'bare' FROM seq_1_to_{count}; \
+         INSERT INTO image_properties (image_id, name, value, created_at, deleted) \
+         SELECT id, CONCAT('property-', seq), 'value', created_at, 0 FROM images, seq_1_to_3; \
+         INSERT INTO image_tags (image_id, value, created_at, deleted) SELECT id, 'golden', created_at, 0 FROM images; \
+         ANALYZE TABLE images, image_properties, image_tags"
+    );
+    reference.sql(&statements).map(drop)
+}
+
+fn on_mariadb(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
+    let (reference, count) = (Reference::start(&options.dir)?, options.many() / 10);
+    fill(&reference, count)?;
+    let (ours, api) = node(options, "mysql", &reference.database_url())?;
+    let page = api.get(PAGE)?;
+    ensure!(
+        page["images"] == reference.api.get(PAGE)?["images"],
+        "the two show different pages"
+    );
+    let show = page["images"][0]["self"].as_str().context("no image")?;
+    let sides = [(ours.pid(), api), (reference.process.pid(), reference.api)];
+    for (id, what, path, most) in [
+        ("show-sql", "show", show, 2.0),
+        ("list-sql", "page of 25", PAGE, 3.0),
+    ] {
+        if options.wants(id) {
+            let rounds = both(options, sides, CONNECTIONS, &Ask::Same(path.to_owned()))?;
+            let [we, they] = of(&rounds, |it| it.cpu_per_request() * 1e6);
+            let text = format!("{what} among {count}, CPU without the database's, reference");
+            rows.push(Row::new(id, text, "us", &we, &they, Bar::AtMost(0.05)));
+            let [we, they] = of(&rounds, Figures::requests_per_second);
+            let text = format!("{what} among {count}, requests, reference");
+            rows.push(Row::new(id, text, "1/s", &we, &they, Bar::AtLeast(3.0)));
+        }
+        if options.wants("list-queries") {
+            let [we, they] = sides.map(|(_, api)| statements(&reference, api, path));
+            let text = format!("statements for a {what}, one client, reference");
+            rows.push(Row::new(
+                "list-queries",
+                text,
+                "",
+                &[we?],
+                &[they?],
+                Bar::Below(most),
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// For each request of a lone client, as the server counts them: what an idle node asks is among them.
+fn statements(reference: &Reference, api: Api, path: &str) -> Result<f64> {
+    const REQUESTS: u32 = 20;
+    let count = || -> Result<f64> {
+        let said = reference.sql("SHOW GLOBAL STATUS LIKE 'Questions'")?;
+        Ok(said
+            .split_whitespace()
+            .nth(1)
+            .context("no count")?
+            .parse()?)
+    };
+    let (first, before) = (count()?, count()?);
+    for _ in 0..REQUESTS {
+        api.get(path)?;
+    }
+    // Less what counting takes.
+    Ok((count()? - before - (before - first)) / f64::from(REQUESTS))
+}
+
+fn on_sqlite(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
+    let folder = fresh(options, "sqlite")?;
+    std::fs::create_dir(&folder)?;
+    let url = |name: &str| format!("sqlite:///{}", folder.join(name).display());
+    let theirs = format!(
+        "[database]\nconnection = {}?timeout=60\n",
+        url("reference.db")
+    );
+    let reference = Reference::start_with(&options.dir, &theirs, ALL_ADMINS)?;
+    let (ours, api) = node(options, "sqlite", &url("glimpse.db"))?;
+    let ask = Ask::Post {
+        path: "/v2/images".to_owned(),
+        body: r#"{"name":"bench","disk_format":"raw","container_format":"bare"}"#.to_owned(),
+    };
+    let sides = [(ours.pid(), api), (reference.process.pid(), reference.api)];
+    for clients in [1, 16] {
+        let [we, they] = of(
+            &both(options, sides, clients, &ask)?,
+            Figures::requests_per_second,
+        );
+        let text = format!("durable creates on SQLite, {clients} clients, reference");
+        rows.push(Row::new(
+            "sqlite",
+            text,
+            "1/s",
+            &we,
+            &they,
+            Bar::AtLeast(3.0),
+        ));
+    }
+    Ok(())
+}
