@@ -60,6 +60,9 @@ impl FromStr for ImageId {
 pub struct Timestamp(pub u64);
 
 impl Timestamp {
+    /// Stands for a time that a database leaves null.
+    pub const NEVER: Self = Self(0);
+
     /// So much later, or the end of time.
     pub fn plus(self, time: Duration) -> Self {
         Self(

@@ -129,6 +129,12 @@ fn save(config: &Config, file: &Path) -> Result<(), String> {
 }
 
 fn restore(config: &Config, file: &Path, now: Duration) -> Result<(), String> {
+    if config.registry.is_database() {
+        // Before the stores are taken from those who use it.
+        return Err(
+            "a snapshot begins a replicated registry, and registry.type is a database".to_owned(),
+        );
+    }
     let root = &config.node.data_dir;
     let root = std::path::absolute(root).unwrap_or_else(|_| root.clone());
     let restored = backup::restore(config, file, now);

@@ -6,7 +6,7 @@ use glimpse_sql::{Cipher, Dialect, Target};
 
 use super::{Config, Problem, RegistryConfig, values::Secret};
 
-/// `registry.page` at most: each id is a value of a statement, in SQLite two.
+/// `registry.page` at most: each id is a value of a statement, in SQLite up to three.
 const MOST_PAGE: usize = 10_000;
 
 impl RegistryConfig {

@@ -101,7 +101,11 @@ impl Home {
     }
 }
 
-pub(super) fn settings(config: &Config, data_dir: &DataDir, beginning: Beginning) -> glimpse_registry::Config {
+pub(super) fn settings(
+    config: &Config,
+    data_dir: &DataDir,
+    beginning: Beginning,
+) -> glimpse_registry::Config {
     let RegistryConfig {
         kind: _,
         url: _,

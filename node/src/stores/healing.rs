@@ -20,6 +20,9 @@ pub(crate) async fn heal(app: &App, image: Arc<Image>) -> Arc<Image> {
     let Some(healed) = healed(&app.stores, &image) else {
         return image;
     };
+    if !is_to_be_saved(app, &image, &healed) {
+        return healed;
+    }
     let (attributes, data) = (healed.attributes.clone(), ImageData::of(&healed));
     // Boxed: every request would carry what hardly any needs.
     match Box::pin(
@@ -37,6 +40,13 @@ pub(crate) async fn heal(app: &App, image: Arc<Image>) -> Arc<Image> {
             healed
         }
     }
+}
+
+/// In a database Glance may need a location as it is: there one only gets a store where it has none, as from Glance itself.
+pub(crate) fn is_to_be_saved(app: &App, image: &Image, healed: &Image) -> bool {
+    let mut pairs = image.locations.iter().zip(&healed.locations);
+    !app.config.registry.is_database()
+        || pairs.all(|(old, new)| old == new || old.store.is_empty() && old.url == new.url)
 }
 
 /// `None`: there is nothing to put right.

@@ -12,6 +12,25 @@ use tokio::time::{Instant, timeout_at};
 use super::StepError;
 use crate::config::Config;
 
+/// Who else may want a duty.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Company {
+    Alone,
+    /// Any node that is started on the same database; there may be none.
+    Database,
+    Cluster,
+}
+
+impl Company {
+    pub(crate) fn of(config: &Config) -> Self {
+        match (config.is_alone(), config.cluster.listen.is_empty()) {
+            (true, _) => Self::Alone,
+            (false, true) => Self::Database,
+            (false, false) => Self::Cluster,
+        }
+    }
+}
+
 /// This node's part in it.
 pub(crate) struct Duty {
     name: String,
@@ -38,12 +57,14 @@ impl Duty {
 
     /// The same on a node of that configuration.
     pub(crate) fn on(config: &Config, name: &str) -> Self {
+        Self::among(name, Company::of(config), config.workers.duty_lease)
+    }
+
+    /// The same on a node in that company.
+    pub(crate) fn among(name: impl Into<String>, company: Company, lease: Duration) -> Self {
         Self {
-            inherits: config.cluster.listen.is_empty(),
-            ..Self::new(
-                name,
-                (!config.is_alone()).then_some(config.workers.duty_lease),
-            )
+            inherits: company == Company::Database,
+            ..Self::new(name, (company != Company::Alone).then_some(lease))
         }
     }
 
@@ -51,6 +72,11 @@ impl Duty {
     pub(crate) fn is_held(&self) -> bool {
         let goes_on = |until| Instant::now() < until || is_planted("an owner goes on for ever");
         self.lease.is_none() || self.until.is_some_and(goes_on)
+    }
+
+    /// How long a node has it at a time; `None`: this one is alone.
+    pub(crate) const fn lease(&self) -> Option<Duration> {
+        self.lease
     }
 
     /// Until when it is; `None`: as long as this node likes.

@@ -19,6 +19,7 @@ use glimpse_store::{Store, StoreError};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::duty::{Company, Duty};
 use super::{
     roster::{Member, Roster, Silence},
     wants::Want,
@@ -37,6 +38,7 @@ pub(crate) struct Holdings {
     pub(crate) staging: NamedStore,
     /// `node.name`; `None`: this node is alone.
     pub(crate) node: Option<String>,
+    pub(crate) company: Company,
     pub(crate) config: WorkersConfig,
     pub(crate) placement: Vec<Placement>,
     /// `limits.upload_lease`
@@ -123,9 +125,9 @@ impl Holdings {
         Ok(roster)
     }
 
-    /// How long a node has what only one may do; `None`: it is alone.
-    pub(super) fn lease(&self) -> Option<Duration> {
-        self.node.as_ref().map(|_| self.config.duty_lease)
+    /// This node's part in what only one may do.
+    pub(super) fn duty(&self, name: impl Into<String>) -> Duty {
+        Duty::among(name, self.company, self.config.duty_lease)
     }
 
     /// The store of a location: a configured one, or staging.

@@ -17,7 +17,7 @@ use super::{
     breaks,
     holdings::{Holdings, Machine},
 };
-use crate::{app::App, data::once};
+use crate::{app::App, data::once, workers::duty::Company};
 
 /// The spool's directory, below `node.data_dir`.
 const SPOOL: &str = "spool";
@@ -31,6 +31,7 @@ impl Holdings {
             stores: app.stores.clone(),
             staging: app.staging.named.clone(),
             node: app.cluster.as_ref().map(|_| config.node.name.clone()),
+            company: Company::of(config),
             config: config.workers.clone(),
             placement: config.placement.clone(),
             upload_lease: config.limits.upload_lease,

@@ -91,7 +91,10 @@ impl Reaper {
 
     /// Carries out deletions that were delayed. Whoever restores an image in time moves its version.
     async fn delayed(&mut self) -> Result<(), StepError> {
-        if self.store().is_some() || self.next_deleted > Instant::now() {
+        // They are Glance's, whose scrubber knows how long they are to stay.
+        let are_others =
+            self.config.keep_deleted.is_zero() && self.app.config.registry.is_database();
+        if are_others || self.store().is_some() || self.next_deleted > Instant::now() {
             return Ok(());
         }
         let registry = &self.app.registry;

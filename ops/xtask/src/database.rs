@@ -10,12 +10,27 @@ use crate::{
 };
 
 /// Areas of the API's tests that are mostly about what the registry keeps.
-const AREAS: &[&str] = &["actions::", "create::", "delete::", "etag::", "list::", "members::", "metadefs::", "tags::", "tasks::"];
+const AREAS: &[&str] = &[
+    "actions::",
+    "create::",
+    "delete::",
+    "etag::",
+    "list::",
+    "members::",
+    "metadefs::",
+    "tags::",
+    "tasks::",
+];
 /// Those of them for Galera, where each test's tables take long to make.
 const FEW_AREAS: &[&str] = &["etag::", "members::", "tags::"];
 
 /// Tests of the API that are about the log, the tables or the data directory of a replicated registry.
-const OF_THE_REPLICATED: &[&str] = &[];
+const OF_THE_REPLICATED: &[&str] = &[
+    "backup::a_new_cluster_",
+    "a_byte_flipped_in_the_tables",
+    "what_keeps_a_node_from_starting",
+    "a_lost_registry_is_refused",
+];
 
 /// A MariaDB of so many servers, for as long as this lives.
 pub(crate) fn mariadb(workspace: &Workspace, servers: &str) -> Result<Servers, String> {
@@ -45,7 +60,11 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
         command::run_tests(&mut api, budget.of((15, 600)), areas)
     };
     let conformance = |servers: &Servers| {
-        command::run_tests(tests(servers, "conformance", "3").arg("--ignored"), 3, &["mysql"])
+        command::run_tests(
+            tests(servers, "conformance", "3").arg("--ignored"),
+            3,
+            &["mysql"],
+        )
     };
 
     let single = mariadb(workspace, "1")?;
@@ -63,7 +82,11 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
 
     let galera = mariadb(workspace, "3")?;
     conformance(&galera)?;
-    command::run_tests(tests(&galera, "database", "1").args(["--ignored", "nodes::"]), 3, &[])?;
+    command::run_tests(
+        tests(&galera, "database", "1").args(["--ignored", "nodes::"]),
+        3,
+        &[],
+    )?;
     api(&galera, "mysql", FEW_AREAS)?;
     Ok(Outcome::Passed)
 }

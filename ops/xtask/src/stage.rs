@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use crate::{
-    clients, database, differential, edge, lint, openapi, rust_tests, servers, simulation, stores, tempest,
-    upgrade, workspace::Workspace,
+    clients, database, differential, edge, lint, openapi, rust_tests, servers, simulation, stores,
+    tempest, upgrade, workspace::Workspace,
 };
 
 /// How much a stage may spend.

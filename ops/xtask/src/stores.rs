@@ -79,7 +79,11 @@ pub(crate) struct Servers {
 
 impl Servers {
     /// Those of these scripts, which get these variables.
-    pub(crate) fn start(workspace: &Workspace, scripts: &[&'static str], settings: &[(&str, &str)]) -> Result<Self, String> {
+    pub(crate) fn start(
+        workspace: &Workspace,
+        scripts: &[&'static str],
+        settings: &[(&str, &str)],
+    ) -> Result<Self, String> {
         let mut servers = Self::default();
         for &name in scripts {
             println!("+ {name} serve");

@@ -48,14 +48,8 @@ pub async fn check(
         what: "making a mirror",
         cause: cause.to_string(),
     })?;
-    let mut session = Session {
-        config: config.clone(),
-        db,
-        mirror,
-        clock,
-        cluster_id,
-        mark: Arc::default(),
-    };
+    db.close().await;
+    let mut session = Session::new(config, &cluster_id, mirror, clock)?;
     session.db.begin_snapshot().await?;
     let head = ledger::head(&mut session.db, false).await?;
     session.follow(&head).await?;

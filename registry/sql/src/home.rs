@@ -26,7 +26,6 @@ use tokio::{
 
 use crate::{
     Config,
-    connection::Connection,
     error::{Error, Result},
     reads::{self, Read},
     session::Session,
@@ -165,14 +164,7 @@ async fn begin(
 ) -> Result<Session> {
     let (path, memory) = (registry.dir.join(MIRROR), registry.table_cache_bytes);
     let start = async |mirror: Mirror| {
-        let mut session = Session {
-            db: Connection::to(&config.target, &config),
-            mark: Arc::new(Mutex::new(mirror.mark()?)),
-            config: config.clone(),
-            mirror,
-            clock: Arc::clone(&clock),
-            cluster_id: cluster_id.clone(),
-        };
+        let mut session = Session::new(&config, &cluster_id, mirror, Arc::clone(&clock))?;
         insist(&mut session, None, async |it| it.refresh().await).await?;
         Ok(session)
     };

@@ -28,11 +28,15 @@ pub(crate) struct Session {
     pub(crate) config: Config,
     pub(crate) db: Connection,
     pub(crate) mirror: Mirror,
-    pub(crate) clock: Arc<dyn Clock>,
+    clock: Arc<dyn Clock>,
     /// Whose database it has to be.
-    pub(crate) cluster_id: String,
+    cluster_id: String,
     /// That of the mirror, for those who read.
     pub(crate) mark: Arc<Mutex<Mark>>,
+    /// Where catching up was broken off: the head that it went for, and the last record that it has.
+    halfway: Option<(Mark, u64, String)>,
+    /// Records that are asked for at once: fewer after a connection was lost, since they may be too large to come in time.
+    page: usize,
 }
 
 /// Commands on their way, over all tries.
@@ -60,6 +64,33 @@ impl<'e> Batch<'e> {
 }
 
 impl Session {
+    /// With the database of that cluster.
+    pub(crate) fn new(
+        config: &Config,
+        cluster_id: &str,
+        mirror: Mirror,
+        clock: Arc<dyn Clock>,
+    ) -> Result<Self> {
+        Ok(Self {
+            db: Connection::to(&config.target, config),
+            mark: Arc::new(Mutex::new(mirror.mark()?)),
+            config: config.clone(),
+            mirror,
+            clock,
+            cluster_id: cluster_id.to_owned(),
+            halfway: None,
+            page: config.page,
+        })
+    }
+
+    /// Ends a transaction that has failed.
+    pub(crate) async fn recover(&mut self, error: &Error) {
+        self.db.roll_back().await;
+        if matches!(error, Error::Lost(_)) {
+            self.page = self.page.div_ceil(4);
+        }
+    }
+
     /// Brings the mirror to what was committed before this call, by anybody. Takes no lock unless others have written.
     pub(crate) async fn refresh(&mut self) -> Result<()> {
         self.db.begin_snapshot().await?;
@@ -102,11 +133,11 @@ impl Session {
             }
         }
         let (mut draft, mut changed) = (self.mirror.draft()?, BTreeSet::new());
-        let touches = ledger::inbox(&mut self.db, self.config.page).await?;
+        let touches = ledger::inbox(&mut self.db, self.page).await?;
         let rows = self.load(Subjects::of_inbox(&touches)).await?;
         changed.extend(rows.adopt(&mut draft, self.now())?);
         ledger::strike(&mut self.db, &touches).await?;
-        let outcomes = match touches.len() < self.config.page {
+        let outcomes = match touches.len() < self.page {
             true => Some(self.decide(batch, &mut draft, &mut changed).await?),
             false => None,
         };
@@ -183,9 +214,16 @@ impl Session {
         }
         crate::migrate::check_head(head, &self.config)?;
         let (own, applied) = (*self.mark.lock(), self.mirror.applied());
-        if (own.version, own.stamp) == (head.mark.version, head.mark.stamp) {
+        if (own.version, own.stamp) == (head.mark.version, head.mark.stamp)
+            && own.version == applied
+        {
             return Ok(());
         }
+        // What has changed since it was broken off lies behind that place.
+        let (own, mut version, mut name) =
+            self.halfway
+                .clone()
+                .unwrap_or((own, own.version + 1, String::new()));
         if applied > 0 && own.version < head.forgotten {
             return Err(Error::Forgotten);
         }
@@ -196,9 +234,8 @@ impl Session {
             let (has, seen) = (head.mark.version, applied);
             return Err(Error::WentBack { has, seen });
         }
-        let (mut version, mut name) = (own.version + 1, String::new());
         for page in 1_u64.. {
-            let (cipher, most) = (self.config.cipher.as_ref(), self.config.page);
+            let (cipher, most) = (self.config.cipher.as_ref(), self.page);
             let entries =
                 ledger::records_after(&mut self.db, cipher, (version, &name), most).await?;
             let (mut draft, is_last) = (self.mirror.draft()?, entries.len() < most);
@@ -210,6 +247,9 @@ impl Session {
                 return self.publish(draft, head.mark);
             }
             self.mirror.publish(draft)?;
+            let began = self.halfway.take().map_or(head.mark, |(began, ..)| began);
+            self.halfway = Some((began, version, name.clone()));
+            self.widen();
             if page % 100 == 0 {
                 tracing::info!(at = version, of = head.mark.version, "reading the database");
             }
@@ -221,7 +261,13 @@ impl Session {
         draft.reach(mark)?;
         self.mirror.publish(draft)?;
         *self.mark.lock() = mark;
+        self.halfway = None;
+        self.widen();
         Ok(())
+    }
+
+    fn widen(&mut self) {
+        self.page = (self.page * 2).min(self.config.page);
     }
 
     pub(crate) fn now(&self) -> Timestamp {

@@ -148,7 +148,7 @@ pub(crate) async fn insist<T>(
             Ok(done) => return Ok(done),
             Err(error) => error,
         };
-        session.db.roll_back().await;
+        session.recover(&error).await;
         // Once: a new connection may lead to the server that has taken over.
         let may_have_moved = matches!(error, Error::ReadOnly(_)) && tries == 0;
         let may_help = may_have_moved || matches!(error, Error::Lost(_) | Error::Conflict(_));

@@ -14,10 +14,7 @@ use serde_json::{Value, json};
 
 use crate::{assert_sound, on_both};
 
-on_both!(
-    whatever_is_changed_through_either_is_the_same_through_both,
-    the_reference_takes_a_schema_that_was_made_here_for_its_own
-);
+on_both!(the_reference_takes_a_schema_that_was_made_here_for_its_own);
 
 const KEY: &str = "a key of 24 bytes, as is";
 
@@ -35,13 +32,8 @@ fn venv() -> PathBuf {
 
 impl Reference {
     async fn start(folder: &Path, database: &Database) -> Self {
-        let wait = if database.kind() == "sqlite" {
-            "?timeout=60"
-        } else {
-            ""
-        };
         let more = format!(
-            "[DEFAULT]\nmetadata_encryption_key = {}\n[database]\nconnection = {}{wait}\n",
+            "[DEFAULT]\nmetadata_encryption_key = {}\n[database]\nconnection = {}\n",
             KEY,
             database.url()
         );
@@ -197,7 +189,10 @@ async fn assert_same_image(both: &[Client; 2], id: &str) -> Value {
     assert_same(both, &format!("/v2/images/{id}")).await
 }
 
-async fn whatever_is_changed_through_either_is_the_same_through_both(database: Database) {
+#[tokio::test]
+#[ignore = "needs MariaDB and the reference: cargo xtask test --servers --stage database"]
+async fn whatever_is_changed_through_either_is_the_same_through_both() {
+    let database = Database::mysql();
     let folder = tempfile::tempdir().unwrap();
     let reference = Reference::start(folder.path(), &database).await;
     let old = reference
@@ -265,6 +260,30 @@ async fn whatever_is_changed_through_either_is_the_same_through_both(database: D
     theirs.sort();
     ours.sort();
     assert_eq!(theirs, ours);
+    assert_sound(&node).await;
+}
+
+/// Not at once: the reference gives a transaction up when anybody else has written to the file since it began.
+#[tokio::test]
+#[ignore = "needs the reference: cargo xtask test --servers --stage database"]
+async fn on_sqlite_they_take_turns() {
+    let (folder, database) = (tempfile::tempdir().unwrap(), Database::sqlite());
+    let reference = Reference::start(folder.path(), &database).await;
+    let theirs = reference
+        .client
+        .active(json!({"tags": ["t"]}), "theirs")
+        .await;
+    let mut node = reference.neighbour(&database).await;
+    let both = [reference.client.clone(), node.client_of(&Persona::admin())];
+    let ours = both[1].active(json!({"os": "a"}), "ours").await;
+    assert_same(&both, "/v2/images").await;
+
+    node.stop().await;
+    assert_eq!(both[0].download(&ours).await.expect(200).text(), "ours");
+    both[0].tag(&ours, "t").await.expect(204);
+    both[0].remove(&theirs).await.expect(204);
+    node.restart().await;
+    assert_same(&both, "/v2/images").await;
     assert_sound(&node).await;
 }
 

@@ -22,6 +22,8 @@ struct State {
     plan: Option<(usize, bool)>,
     /// At which it was cut.
     cut: Option<Vec<u8>>,
+    /// The plan after each cut.
+    again: Option<(usize, bool)>,
     is_down: bool,
     messages: usize,
 }
@@ -42,6 +44,13 @@ impl Cutter {
     /// Cuts one connection, after so many messages. `arrives`: the server does what the next one says, and its answer is lost.
     pub fn cut_after(&self, messages: usize, arrives: bool) {
         self.state.lock().plan = Some((messages, arrives));
+    }
+
+    /// The same again and again.
+    pub fn cut_every(&self, messages: usize) {
+        let mut state = self.state.lock();
+        state.again = Some((messages, false));
+        state.plan = state.again;
     }
 
     /// Takes that back; the message at which it was cut, if it was.
@@ -69,7 +78,7 @@ impl State {
         match self.plan.take() {
             _ if self.is_down => return Some(false),
             Some((0, arrives)) => {
-                self.cut = Some(message.to_vec());
+                (self.cut, self.plan) = (Some(message.to_vec()), self.again);
                 return Some(arrives);
             }
             plan => self.plan = plan.map(|(left, arrives)| (left - 1, arrives)),

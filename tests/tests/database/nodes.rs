@@ -64,7 +64,8 @@ async fn they_find_each_other_there_and_serve_what_lies_on_the_disk_of_another()
 
     for node in &nodes {
         eventually("the data of another node", async || {
-            let answer = node.client().file(&id).attempt().await.ok()?;
+            let path = format!("/v2/images/{id}/file");
+            let answer = node.client().call("GET", &path).attempt().await.ok()?;
             (answer.text() == "data").then_some(())
         })
         .await;
@@ -106,6 +107,8 @@ async fn an_upload_is_left_to_its_node_while_that_lives_and_cleared_up_by_anothe
     nodes[2].restart().await;
     nodes[0].kill();
     client.reaches(&dead, "queued").await;
+
+    assert_eq!(database.sql("SELECT COUNT(*) FROM glimpse_records WHERE name = 'cluster' AND INSTR(record, 'reaper')"), "1");
 
     going_on.send("d").await;
     client.reaches(&whole, "active").await;

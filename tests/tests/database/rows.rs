@@ -15,6 +15,8 @@ on_both!(
     placeholders_are_not_shown_and_stay,
     a_change_that_went_past_the_triggers_is_found_and_not_overwritten,
     what_others_have_begun_is_left_to_them,
+    a_delete_that_glance_has_delayed_keeps_its_data_and_can_be_taken_back,
+    the_name_that_glance_has_for_a_store_stays,
 );
 
 const LONG_AGO: &str = "2020-01-01 00:00:00";
@@ -391,15 +393,9 @@ async fn what_the_collation_or_a_column_does_not_take_is_refused_and_nothing_els
     let add = json!({"op": "add", "path": "/colour", "value": "blue"});
     let refused = client.patch(&id, json!([add])).await.expect(409);
     assert!(refused.text().contains(&id), "{}", refused.text());
-    let long = json!([{"op": "add", "path": "/long", "value": "\u{20ac}".repeat(30_000)}]);
-    assert!(
-        client
-            .patch(&id, long)
-            .await
-            .expect(400)
-            .text()
-            .contains("too long")
-    );
+    database.sql("ALTER TABLE images MODIFY name VARCHAR(8)");
+    let refused = client.replace(&id, "name", json!("far too long")).await;
+    assert!(refused.expect(400).text().contains("too long for column"));
     assert_eq!(client.show(&id).await.field("Colour"), "red");
 
     // The row of the one that goes is that of the one that comes.
@@ -411,9 +407,79 @@ async fn what_the_collation_or_a_column_does_not_take_is_refused_and_nothing_els
         "SELECT name, value, deleted FROM image_properties WHERE image_id = '{id}'"
     ));
     assert_eq!(rows, "colour|blue|0");
-    client.share(&id, "m").await.expect(200);
-    client.share(&id, "M").await.expect(409);
+    client.share(&id, "e").await.expect(200);
+    client.share(&id, "\u{c9}").await.expect(409);
     assert_eq!(client.list_all("tag=A").await, [id.as_str()]);
     client.remove(&id).await.expect(204);
     assert_sound(&node).await;
+}
+
+async fn a_delete_that_glance_has_delayed_keeps_its_data_and_can_be_taken_back(database: Database) {
+    let (mut node, database) = started(database).await;
+    let client = node.client();
+    let (id, other) = (
+        client.active(json!({}), "data").await,
+        client.active(json!({}), "other").await,
+    );
+
+    // Its three transactions, each of which is seen.
+    let deleted = format!("deleted = 1, deleted_at = '{LONG_AGO}', updated_at = '{LONG_AGO}'");
+    for step in [
+        format!(
+            "UPDATE image_locations SET status = 'pending_delete', {deleted} WHERE image_id = '{id}'"
+        ),
+        format!("UPDATE images SET status = 'pending_delete' WHERE id = '{id}'"),
+        format!("UPDATE images SET {deleted} WHERE id = '{id}'"),
+    ] {
+        database.sql(&step);
+        client.list("").await.expect(200);
+    }
+    // A reaper looks for such at its start.
+    node.stop().await;
+    node.restart().await;
+    client.remove(&other).await.expect(204);
+    node.keeps(1).await;
+
+    client.act(&id, "restore").await.expect(204);
+    assert_eq!(client.download(&id).await.expect(200).text(), "data");
+}
+
+async fn the_name_that_glance_has_for_a_store_stays(database: Database) {
+    let (node, database) = started(database).await;
+    let client = node.client();
+    let id = client.active(json!({}), "data").await;
+
+    for (theirs, after) in [
+        (r#"{"store": "ceph"}"#, r#"{"store": "ceph"}"#),
+        ("{}", r#"{"store":"local"}"#),
+    ] {
+        database.sql(&format!(
+            "UPDATE image_locations SET meta_data = '{theirs}'"
+        ));
+        assert_eq!(client.download(&id).await.expect(200).text(), "data");
+        assert_eq!(database.sql("SELECT meta_data FROM image_locations"), after);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs sqlite3: cargo xtask test --servers --stage database"]
+async fn an_id_in_another_case_takes_no_image_over() {
+    let (node, database) = started(Database::sqlite()).await;
+    let (client, id) = (node.client(), id(1));
+    client
+        .active(json!({"id": id, "name": "ours"}), "data")
+        .await;
+
+    for twin in [id.to_uppercase(), id.replacen('a', "A", 1)] {
+        database.sql(&new_image(&twin, "queued", "2099-01-01 00:00:00"));
+        database.sql(&format!(
+            "INSERT INTO image_members (image_id, member, can_share, created_at, deleted) VALUES ('{twin}', 'thief', 0, '{LONG_AGO}', 0)"
+        ));
+        assert_eq!(client.show(&id).await.field("name"), "ours");
+        client
+            .get(&format!("/v2/images/{id}/members/thief"))
+            .await
+            .expect(404);
+        assert!(findings(&node).await.contains(&twin));
+    }
 }

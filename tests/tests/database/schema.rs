@@ -170,6 +170,13 @@ async fn a_snapshot_of_a_node_on_a_database_begins_a_replicated_registry(databas
         Some(0)
     );
     node.stop().await;
+    let refused = node
+        .command(&["cluster", "snapshot", "restore", "all"])
+        .await;
+    assert!(
+        refused.stderr.contains("registry.type is a database"),
+        "{refused:?}"
+    );
 
     node.configure("registry.type", "replicated");
     node.configure("registry.url", "");

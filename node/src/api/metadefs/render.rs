@@ -29,9 +29,9 @@ pub(super) fn namespace(namespace: &Namespace) -> Map<String, Value> {
     put("visibility", attributes.visibility().into());
     put("protected", attributes.protected.into());
     put("created_at", time(namespace.created_at));
-    put("updated_at", time(namespace.updated_at));
     put("self", path(namespace).into());
     put("schema", "/v2/schemas/metadefs/namespace".into());
+    shown.extend(updated(namespace.updated_at));
     shown
 }
 
@@ -117,17 +117,21 @@ pub(super) fn prefix(association: &Definition) -> Option<String> {
 
 /// A type of resource.
 pub(super) fn resource_type(resource_type: &ResourceType) -> Value {
-    json!({
-        "name": resource_type.name,
-        "created_at": time(resource_type.created_at),
-        "updated_at": time(resource_type.updated_at),
-    })
+    let mut shown = Map::from_iter(updated(resource_type.updated_at));
+    shown.insert("name".to_owned(), resource_type.name.as_str().into());
+    shown.insert("created_at".to_owned(), time(resource_type.created_at));
+    Value::Object(shown)
+}
+
+/// Nothing of what `glance-manage` has loaded into a database and nobody has changed since.
+fn updated(at: Timestamp) -> Option<(String, Value)> {
+    (at != Timestamp::NEVER).then(|| ("updated_at".to_owned(), time(at)))
 }
 
 fn name_and_times(shown: &mut Map<String, Value>, definition: &Definition) {
     shown.insert("name".to_owned(), definition.name.as_str().into());
     shown.insert("created_at".to_owned(), time(definition.created_at));
-    shown.insert("updated_at".to_owned(), time(definition.updated_at));
+    shown.extend(updated(definition.updated_at));
 }
 
 /// What was said of a definition: always an object, since only such are kept.

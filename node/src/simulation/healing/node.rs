@@ -70,6 +70,7 @@ pub(in crate::simulation) fn start(
         node: Some(name.to_owned()),
         config: bound::config(),
         placement: placement(),
+        company: crate::workers::duty::Company::Cluster,
         upload_lease: LEASE,
         counters: Default::default(),
         metrics: Arc::default(),

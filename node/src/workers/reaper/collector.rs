@@ -79,7 +79,7 @@ impl Collector {
     /// The one for all that no other does.
     pub(super) fn new(holdings: Arc<Holdings>, config: ReaperConfig) -> Self {
         Self {
-            duty: Duty::new(Reaper::NAME, holdings.lease()),
+            duty: holdings.duty(Reaper::NAME),
             failed: Retries::new(&WorkersConfig {
                 first_backoff: config.first_backoff,
                 max_backoff: config.max_backoff,

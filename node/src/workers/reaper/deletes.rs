@@ -39,9 +39,9 @@ impl<'a> Errand<'a> {
             .flat_map(|image| image.copies())
             .filter(|at| at.defect().is_none());
         // Without its credentials, or under another name of its store.
-        let (same, holder) = (healing::cleaned(url), pending.location.holder());
-        let same = same.as_ref().unwrap_or(url);
-        let is_kept = kept.any(|at| at.url == *same && at.holder() == holder);
+        let clean = |url: &str| healing::cleaned(url).unwrap_or_else(|| url.to_owned());
+        let (same, holder) = (clean(url), pending.location.holder());
+        let is_kept = kept.any(|at| clean(&at.url) == same && at.holder() == holder);
         if is_kept || healing::has_no_driver(url) {
             return Ok(Self::Forget);
         }
@@ -202,7 +202,7 @@ impl Collector {
             return Ok(());
         }
         let (registry, sequences) = (&self.holdings.registry, Vec::from_iter(self.done.clone()));
-        let told = match self.holdings.lease() {
+        let told = match self.duty.lease() {
             Some(_) => registry.data_reaped_on_duty(Reaper::NAME, sequences).await,
             None => registry.data_reaped(sequences).await,
         };

@@ -288,7 +288,7 @@ impl Replicator {
             return Some(step.await);
         };
         let (registry, duty) = (&self.holdings.registry, self.duties.entry(name.clone()));
-        let duty = duty.or_insert_with(|| Duty::new(name, self.holdings.lease()));
+        let duty = duty.or_insert_with(|| self.holdings.duty(name));
         match duty.take(registry).await {
             Ok(true) => duty.during(registry, step).await,
             Ok(false) | Err(_) => None,

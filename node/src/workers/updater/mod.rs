@@ -87,7 +87,8 @@ impl Updater {
         let mut places = image.locations.iter().map(|at| stores.get(&at.store));
         decide::errand(Facts {
             is_settled: image.is_at_rest(),
-            has_stale_location: healing::healed(stores, image).is_some(),
+            has_stale_location: healing::healed(stores, image)
+                .is_some_and(|healed| healing::is_to_be_saved(&self.app, image, &healed)),
             is_undescribed: image.manifest.is_none()
                 || lacks_hash && self.app.config.locations.do_secure_hash,
             is_readable: image.size.is_some() && places.any(|store| store.is_some()),

@@ -92,7 +92,7 @@ pub(super) struct Rows {
 
 fn times(row: &mut Row) -> (Timestamp, Timestamp) {
     let created_at = row.time().unwrap_or_default();
-    (created_at, row.time().unwrap_or(created_at))
+    (created_at, row.time().unwrap_or(Timestamp::NEVER))
 }
 
 pub(super) async fn load(db: &mut Connection, lock: &str) -> Result<Rows> {
@@ -312,7 +312,7 @@ async fn store_namespace(
         it.visibility(),
         it.protected,
         it.owner.clone().unwrap_or_default(),
-        db.time(after.updated_at),
+        (after.updated_at != Timestamp::NEVER).then(|| db.time(after.updated_at)),
     ];
     let Some(before) = before else {
         values.push(db.time(after.created_at));

@@ -91,7 +91,8 @@ pub(crate) struct Changed {
 /// The rows of some subjects.
 pub(crate) struct Loaded {
     subjects: Subjects,
-    /// By their ids in lower case.
+    dialect: Dialect,
+    /// By [`images::name`].
     images: BTreeMap<String, images::Rows>,
     tasks: BTreeMap<String, tasks::Row>,
     metadefs: Option<metadefs::Rows>,
@@ -116,6 +117,7 @@ impl Loaded {
                 false => None,
             },
             subjects,
+            dialect: db.dialect(),
             room: db.packet() / 2,
         })
     }
@@ -129,9 +131,14 @@ impl Loaded {
             changed: Vec::new(),
         };
         for id in &self.subjects.images {
-            let rows = self.images.get(&id.to_ascii_lowercase());
-            let key = id.parse().ok().map(Key::Image);
-            adopter.one(("images", id), key, rows.is_some(), |before, flaws| {
+            let name = images::name(self.dialect, id);
+            let rows = self.images.get(&name);
+            let key = name
+                .parse()
+                .ok()
+                .map(Key::Image)
+                .filter(|_| name == id.to_ascii_lowercase());
+            adopter.one(("images", &name), key, rows.is_some(), |before, flaws| {
                 let before = before.and_then(Record::image);
                 images::record(rows, before, flaws).into_record()
             })?;
@@ -228,10 +235,12 @@ impl Adopter<'_> {
                 let record = record(self.draft.record(&key)?.as_ref(), &mut flaws);
                 self.take(key, record, &mut flaws)?;
             }
-            None if is_there => flaws.push("its id is no UUID, so it is not served".to_owned()),
+            None if is_there => {
+                flaws.push("its id is no UUID in one case, so it is not served".to_owned())
+            }
             None => {}
         }
-        self.note(format!("{table}, id {:?}", id.to_ascii_lowercase()), flaws)
+        self.note(format!("{table}, id {id:?}"), flaws)
     }
 
     fn take(&mut self, key: Key, mut record: Option<Record>, flaws: &mut Flaws) -> Result<()> {
@@ -276,7 +285,12 @@ impl Adopter<'_> {
 pub(crate) fn among(db: &Connection, ids: &[String]) -> (String, Vec<Cell>) {
     let mut all = ids.to_vec();
     if db.dialect() == Dialect::Sqlite {
-        all.extend(ids.iter().map(|id| id.to_ascii_uppercase()));
+        all.extend(
+            ids.iter()
+                .flat_map(|id| [id.to_ascii_lowercase(), id.to_ascii_uppercase()]),
+        );
+        all.sort_unstable();
+        all.dedup();
     }
     let list = format!("IN ({})", marks(all.len()));
     (list, all.into_iter().map(Cell::from).collect())

@@ -3,7 +3,7 @@
 mod record;
 mod store;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map::Entry};
 
 use glimpse_registry::{
     copies::is_internal,
@@ -13,7 +13,7 @@ use glimpse_registry::{
 
 pub(super) use self::{record::record, store::Writer};
 use super::{Changed, among};
-use crate::{cipher::Cipher, connection::Connection, error::Result, value::Row};
+use crate::{cipher::Cipher, connection::Connection, error::Result, target::Dialect, value::Row};
 
 /// The property that is the lock of an import (image-api 3.2).
 const LOCK: &str = "os_glance_import_task";
@@ -31,6 +31,8 @@ const LOCATIONS: &str = "image_locations";
 pub(super) struct Rows {
     /// As it is spelled.
     id: String,
+    /// A younger row with that id in another case.
+    twin: Option<String>,
     status: String,
     deleted: bool,
     created_at: Option<Timestamp>,
@@ -75,7 +77,16 @@ struct Child {
 const TIMES: &str =
     "deleted, CAST(created_at AS CHAR), CAST(updated_at AS CHAR), CAST(deleted_at AS CHAR)";
 
-/// By their ids in lower case. The row of an image is locked first: Glance changes it in every transaction that changes
+/// What the rows of an id go by: it in lower case. In SQLite clients of Glance can make one row for each spelling of somebody
+/// else's id, and only two of those can be looked up: the others go by themselves.
+pub(super) fn name(dialect: Dialect, id: &str) -> String {
+    match dialect == Dialect::MySql || id == id.to_ascii_uppercase() {
+        true => id.to_ascii_lowercase(),
+        false => id.to_owned(),
+    }
+}
+
+/// By their [`name`]s. The row of an image is locked first: Glance changes it in every transaction that changes
 /// more than one of its tables, so none of those is seen in half.
 pub(super) async fn load(
     db: &mut Connection,
@@ -83,7 +94,7 @@ pub(super) async fn load(
     ids: &[String],
     lock: &str,
 ) -> Result<BTreeMap<String, Rows>> {
-    let mut all = BTreeMap::new();
+    let mut all = BTreeMap::<_, Rows>::new();
     if ids.is_empty() {
         return Ok(all);
     }
@@ -92,8 +103,15 @@ pub(super) async fn load(
         "SELECT id, status, {TIMES}, name, visibility, protected, os_hidden, owner, disk_format, container_format, \
          min_disk, min_ram, size, virtual_size, checksum, os_hash_algo, os_hash_value FROM images WHERE id {list}{lock}"
     );
-    for rows in db.query(&sql, &values).await?.into_iter().map(image) {
-        all.insert(rows.id.to_ascii_lowercase(), rows);
+    let dialect = db.dialect();
+    let mut found = Vec::from_iter(db.query(&sql, &values).await?.into_iter().map(image));
+    // Of two of one name the older is the image.
+    found.sort_by_key(|rows| rows.created_at);
+    for rows in found {
+        match all.entry(name(dialect, &rows.id)) {
+            Entry::Vacant(place) => drop(place.insert(rows)),
+            Entry::Occupied(older) => older.into_mut().twin = Some(rows.id),
+        }
     }
     type Place = fn(&mut Rows) -> &mut Vec<Child>;
     let children: [(&str, &str, Place); 4] = [
@@ -108,7 +126,9 @@ pub(super) async fn load(
         let sql =
             format!("SELECT image_id, id, {TIMES}, {columns} FROM {table} WHERE image_id {list}");
         for mut row in db.query(&sql, &values).await? {
-            if let Some(rows) = all.get_mut(&row.word().to_ascii_lowercase()) {
+            let id = row.word();
+            let is_its = |rows: &&mut Rows| dialect == Dialect::MySql || rows.id == id;
+            if let Some(rows) = all.get_mut(&name(dialect, &id)).filter(is_its) {
                 place(rows).push(child(row));
             }
         }

@@ -36,6 +36,11 @@ pub(in crate::glance) fn record(
     let Some((rows, Ok(id))) = rows.map(|rows| (rows, rows.id.parse())) else {
         return record;
     };
+    flaws.extend(
+        rows.twin
+            .iter()
+            .map(|twin| format!("a younger row has the id {twin:?}, and is not served")),
+    );
     let known = before.and_then(|before| before.image.as_ref());
     let status = Status::parse(&rows.status);
     let is_pending = status == Some(Status::PendingDelete);
@@ -45,7 +50,12 @@ pub(in crate::glance) fn record(
         return record;
     }
     if let Some(before) = before.filter(|_| is_pending && known.is_some_and(Image::is_deleted)) {
-        return before.clone();
+        // Which rows went with it, only the record knows for sure; but the scrubber takes its locations one by one.
+        let mut record = before.clone();
+        if let Some(image) = &mut record.image {
+            image.locations = locations(rows, known, flaws);
+        }
+        return record;
     }
     let status = status.unwrap_or_else(|| {
         let said = &rows.status;
@@ -219,7 +229,7 @@ fn members_of(id: ImageId, rows: &Rows, known: &[Member], flaws: &mut Flaws) -> 
 fn locations(rows: &Rows, known: Option<&Image>, flaws: &mut Flaws) -> Vec<Location> {
     let is_kept = |row: &&Child| match row.status.as_str() {
         "active" => !row.deleted,
-        status => rows.deleted && status == "pending_delete",
+        status => status == "pending_delete" && rows.status == status,
     };
     let mut known: Vec<&Location> = known.iter().flat_map(|it| &it.locations).collect();
     let location = |row: &Child| {

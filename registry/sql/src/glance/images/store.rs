@@ -311,6 +311,9 @@ impl<'c> Writer<'c> {
             let (name, status) = (member.member_id.as_str(), member.status.as_str());
             let [created_at, updated_at] =
                 [member.created_at, member.updated_at].map(|it| db.time(it));
+            if after.len() > 1 && before.iter().all(|known| known.member_id != name) {
+                self.refuse_twin(db, rows, name).await?;
+            }
             let own = rows.members.iter().filter(|row| row.name == name);
             match own.min_by_key(|row| row.deleted) {
                 Some(row) => {
@@ -320,25 +323,6 @@ impl<'c> Writer<'c> {
                     (db.execute(&sql, &cells![updated_at, created_at, status, row.id])).await?;
                 }
                 None => {
-                    // MySQL would take two that differ in case alone, and then refuse to delete their image: both get one
-                    // `deleted_at`, which is part of the key.
-                    let is_twin = |it: &&Member| {
-                        it.member_id != name
-                            && it
-                                .member_id
-                                .trim_end()
-                                .eq_ignore_ascii_case(name.trim_end())
-                    };
-                    if let Some(twin) = after
-                        .iter()
-                        .find(is_twin)
-                        .filter(|_| db.dialect() == crate::Dialect::MySql)
-                    {
-                        return Err(Error::Duplicate(format!(
-                            "members {name:?} and {:?}",
-                            twin.member_id
-                        )));
-                    }
                     self.add(
                         MEMBERS,
                         rows,
@@ -351,6 +335,18 @@ impl<'c> Writer<'c> {
         Ok(())
     }
 
+    /// MySQL would take two members that are the same by its collation, and then refuse to delete their image: both get one
+    /// `deleted_at`, which is part of the key.
+    async fn refuse_twin(&mut self, db: &mut Connection, rows: &Rows, name: &str) -> Result<()> {
+        self.flush(db).await?;
+        let sql = "SELECT `member` FROM image_members WHERE image_id = ? AND `member` = ? AND deleted = 0";
+        let twin = db.row(sql, &cells![rows.id.as_str(), name]).await?;
+        match twin.map(|mut twin| twin.word()).filter(|twin| twin != name) {
+            Some(twin) => Err(Error::Duplicate(format!("members {name:?} and {twin:?}"))),
+            None => Ok(()),
+        }
+    }
+
     /// Their order is that of their ids, so from the first one that is out of its place all get new rows.
     async fn locations(
         &mut self,
@@ -358,9 +354,9 @@ impl<'c> Writer<'c> {
         rows: &Rows,
         after: &[Location],
     ) -> Result<()> {
-        let is_its = |row: &&Child| match rows.deleted {
-            true => row.status == "pending_delete",
-            false => row.status == "active" && !row.deleted,
+        let is_its = |row: &&Child| match row.status.as_str() {
+            "active" => !row.deleted,
+            status => status == "pending_delete" && rows.status == status,
         };
         let (mut left, mut gone) = (rows.locations.iter().filter(is_its), Vec::new());
         for location in after {
