@@ -245,6 +245,12 @@ impl Node {
             .map(|app| (app, data_dir))
         })
         .await??;
+        if let Some(cluster) = cluster
+            .as_ref()
+            .filter(|_| app.config.registry.is_database())
+        {
+            cluster.introduce(&app.registry).await;
+        }
         let service = Arc::new(ImageApi::new(Arc::clone(&app)));
         let peers = listener.zip(cluster).map(|(listener, cluster)| {
             let runs = cluster.run(listener, Arc::clone(&app), Arc::clone(&service));

@@ -80,6 +80,11 @@ impl Cluster {
     /// The other nodes; the one of that name first.
     pub(crate) fn others(&self, first: Option<&str>) -> Vec<Peer> {
         let mut others = self.members.all();
+        if first.is_some_and(|first| others.iter().all(|member| member.name != first)) {
+            // On a database a node has data a moment after its first start, before the steward has seen it.
+            self.catch_up();
+            others = self.members.all();
+        }
         others.retain(|member| member.raft_id != self.members.own);
         others.sort_by_key(|member| Some(member.name.as_str()) != first);
         let peer = |Member { raft_id, name, .. }| Peer { raft_id, name };

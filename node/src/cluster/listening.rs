@@ -154,6 +154,9 @@ async fn receive(
     let from = greeting.from.raft_id;
     if cluster.members.get(from).is_none() {
         // It may have joined a moment ago.
+        if app.config.registry.is_database() {
+            drop(registry.confirm().await);
+        }
         let known = steward::follow(cluster, registry).await;
         known.map_err(io::Error::other)?;
     }

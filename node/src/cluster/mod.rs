@@ -150,6 +150,22 @@ impl Cluster {
         );
     }
 
+    /// Makes this node known in its database, so that none has its data before the others can find it. Where that fails
+    /// the steward goes on trying, and says so.
+    pub(crate) async fn introduce(self: &Arc<Self>, registry: &Registry) {
+        drop(steward::step(self, registry).await);
+    }
+
+    /// Takes over what the registry says of the members now. Blocks on the disk where that is new, which is seldom.
+    fn catch_up(&self) {
+        if let Some(registry) = self.registry.get()
+            && let Ok(known) = registry.read_local().cluster()
+        {
+            // The steward does the same, and tells a failure.
+            drop(self.members.update(&known, &registry.status().members));
+        }
+    }
+
     /// Notes that a node of another cluster takes this one for one of its own.
     fn note_sought(&self, registry: &Registry) {
         let mut sought = self.sought.lock();

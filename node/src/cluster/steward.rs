@@ -64,7 +64,8 @@ pub(super) async fn follow(cluster: &Cluster, registry: &Registry) -> Result<Kno
     Ok(known)
 }
 
-async fn step(cluster: &Arc<Cluster>, registry: &Registry) -> Result<(), String> {
+/// One look.
+pub(super) async fn step(cluster: &Arc<Cluster>, registry: &Registry) -> Result<(), String> {
     let known = follow(cluster, registry).await?;
     let myself = myself(cluster);
     tend(registry, &known, myself, cluster.config.timeout).await

@@ -128,11 +128,12 @@ impl Connection {
             return Ok(());
         }
         // A node that hangs within a transaction loses its locks with its session. The triggers pass over `@glimpse`.
+        // Behind who waits for the lock of a table, all of Glance waits.
         let seconds = self.timeout.as_secs().max(2);
         let (lock, idle) = (seconds / 2, seconds * 3);
         self.script(&format!(
             "SET SESSION sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', autocommit = 1, @glimpse = 1, \
-             innodb_lock_wait_timeout = {lock}, lock_wait_timeout = {lock}, wait_timeout = {idle}; \
+             innodb_lock_wait_timeout = {lock}, lock_wait_timeout = 1, wait_timeout = {idle}; \
              SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
         ))
         .await?;

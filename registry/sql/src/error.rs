@@ -46,6 +46,9 @@ pub enum Error {
         "this node has missed more changes than the database remembers: its next start makes its mirror anew"
     )]
     Forgotten,
+    /// The inbox is long.
+    #[error("what others have written to the database is still being taken over")]
+    Busy,
     /// Anything else that the server says: a wrong password, a missing right.
     #[error("the database refuses: {0}")]
     Refused(String),
@@ -147,6 +150,7 @@ impl Error {
             | Self::Schema(_)
             | Self::WentBack { .. }
             | Self::Forgotten
+            | Self::Busy
             | Self::Refused(_) => self.unavailable().into(),
         }
     }

@@ -6,7 +6,7 @@ use std::{
     path::Path,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -42,6 +42,7 @@ pub(crate) struct Shared {
     reads: mpsc::Sender<Read>,
     /// Why the database could not be read last.
     away: Mutex<Option<Arc<str>>>,
+    is_wrong: AtomicBool,
     /// What went wrong last, so that it is said once.
     said: Mutex<String>,
     durable: AtomicU64,
@@ -49,26 +50,27 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// Notes how the database has answered. A fault: the node cannot go on.
-    pub(crate) fn judge<T>(&self, result: Result<T>) -> Result<Result<T>, Fault> {
+    /// Notes how the database has answered reads, or writes. A fault: the node cannot go on.
+    pub(crate) fn judge<T>(&self, result: Result<T>, of_reads: bool) -> Result<Result<T>, Fault> {
         let error = match &result {
             Ok(_) => {
                 self.note_well();
-                self.said.lock().clear();
+                if !of_reads {
+                    self.said.lock().clear();
+                }
                 return Ok(result);
             }
             Err(Error::Fault(fault)) => return Err(fault.clone()),
             Err(error @ Error::Forgotten) => return Err(fault("following the database", error)),
-            Err(error) if error.is_of_values() => return Ok(result),
+            Err(error) if error.is_of_values() && !of_reads => return Ok(result),
             Err(error) => error,
         };
         let cause = error.to_string();
         // Where only writes fail the node is ready: it serves the rest.
-        if !matches!(
-            error,
-            Error::ReadOnly(_) | Error::Full(_) | Error::Conflict(_)
-        ) {
+        let is_wrong = matches!(error, Error::WentBack { .. } | Error::Schema(_));
+        if of_reads || is_wrong {
             *self.away.lock() = Some(cause.as_str().into());
+            self.is_wrong.fetch_or(is_wrong, Ordering::Relaxed);
         }
         if std::mem::replace(&mut *self.said.lock(), cause.clone()) != cause {
             tracing::error!(cause, "the database cannot be used now");
@@ -76,8 +78,14 @@ impl Shared {
         Ok(result)
     }
 
+    /// Whether the database was last found to be another than it must be: no replica can say that this is over.
+    pub(crate) fn is_wrong(&self) -> bool {
+        self.is_wrong.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn note_well(&self) {
         if self.away.lock().take().is_some() {
+            self.is_wrong.store(false, Ordering::Relaxed);
             self.said.lock().clear();
             tracing::info!("the database answers again");
         }
@@ -109,6 +117,7 @@ pub fn open(
         errands,
         reads,
         away: Mutex::default(),
+        is_wrong: AtomicBool::default(),
         said: Mutex::default(),
         durable: AtomicU64::default(),
         ended: watch::Sender::new(None),
@@ -165,7 +174,7 @@ async fn begin(
     let (path, memory) = (registry.dir.join(MIRROR), registry.table_cache_bytes);
     let start = async |mirror: Mirror| {
         let mut session = Session::new(&config, &cluster_id, mirror, Arc::clone(&clock))?;
-        insist(&mut session, None, async |it| it.refresh().await).await?;
+        insist(&mut session, None, async |it| it.refresh(None).await).await?;
         Ok(session)
     };
     let cause = match Mirror::open(&path, memory) {

@@ -76,12 +76,30 @@ pub(crate) async fn head(db: &mut Connection, locked: bool) -> Result<Head> {
     })
 }
 
-/// Version and stamp of the head; `None`: the inbox has something. Of one moment.
-pub(crate) async fn glance_at(db: &mut Connection) -> Result<Option<(u64, i64)>> {
-    let sql = "SELECT version, stamp, EXISTS (SELECT 1 FROM glimpse_inbox) FROM glimpse_head WHERE id = 1";
+/// What a read has to know, of one moment.
+pub(crate) struct Look {
+    /// Version and stamp of the head.
+    pub(crate) at: (u64, i64),
+    /// The inbox has something.
+    pub(crate) is_touched: bool,
+    pub(crate) is_read_only: bool,
+}
+
+pub(crate) async fn look(db: &mut Connection) -> Result<Look> {
+    let sql = match db.dialect() {
+        Dialect::Sqlite => {
+            "SELECT version, stamp, EXISTS (SELECT 1 FROM glimpse_inbox) FROM glimpse_head WHERE id = 1"
+        }
+        Dialect::MySql => {
+            "SELECT version, stamp, EXISTS (SELECT 1 FROM glimpse_inbox), CAST(@@read_only AS CHAR) FROM glimpse_head WHERE id = 1"
+        }
+    };
     let mut row = db.row(sql, &[]).await?.ok_or_else(headless)?;
-    let at = (row.number(), row.number());
-    Ok((!row.flag()).then_some(at))
+    Ok(Look {
+        at: (row.number(), row.number()),
+        is_touched: row.flag(),
+        is_read_only: row.text().is_some_and(|it| it != "0" && it != "OFF"),
+    })
 }
 
 /// Whether that commit is in the history.

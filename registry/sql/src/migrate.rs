@@ -239,7 +239,7 @@ async fn migrate_on(
         db.execute(revision, &cells![0_u32]).await?;
     }
     for (_, trigger) in &missing {
-        db.script(trigger).await?;
+        alter(db, config, trigger).await?;
     }
     let mut to_adopt = None;
     if again || is_unfinished || !missing.is_empty() {
@@ -251,6 +251,17 @@ async fn migrate_on(
         triggers: missing.len(),
         to_adopt,
     })
+}
+
+/// Changes a table that is in use: in short tries, between which its users go on.
+async fn alter(db: &mut Connection, config: &Config, sql: &str) -> Result<()> {
+    for _ in 0..config.retries {
+        match db.script(sql).await {
+            Err(Error::Conflict(_)) => tokio::time::sleep(config.retry_interval).await,
+            done => return done,
+        }
+    }
+    db.script(sql).await
 }
 
 /// Whether the newest location can be read with the key, or without one.
@@ -300,7 +311,7 @@ pub async fn remove(config: &Config) -> Result<()> {
     let dialect = db.dialect();
     // First: without the inbox they would fail Glance's writes.
     for (name, _) in GLANCE.iter().flat_map(|table| table.triggers(dialect)) {
-        db.script(&format!("DROP TRIGGER IF EXISTS {name}")).await?;
+        alter(&mut db, config, &format!("DROP TRIGGER IF EXISTS {name}")).await?;
     }
     for table in OURS {
         db.script(&format!("DROP TABLE IF EXISTS {}", table.name))

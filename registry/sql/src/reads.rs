@@ -50,14 +50,14 @@ pub(crate) async fn run(
             });
         }
         let before = *mark.lock();
-        let found = look(&mut db).await;
+        let found = look(&mut db, config.replica.is_some()).await;
         // A write of this node may have ended meanwhile.
         let now = *mark.lock();
         let has = |at: &(u64, i64)| {
             let is_behind = config.replica.is_some() && at.0 < now.version;
             is_behind || [before, now].iter().any(|it| (it.version, it.stamp) == *at)
         };
-        if found.as_ref().is_ok_and(|at| at.as_ref().is_some_and(has)) {
+        if !shared.is_wrong() && found.as_ref().is_ok_and(|at| at.as_ref().is_some_and(has)) {
             shared.note_well();
             waiting
                 .into_iter()
@@ -79,7 +79,15 @@ pub(crate) async fn run(
     }
 }
 
-async fn look(db: &mut Connection) -> Result<Option<(u64, i64)>> {
+/// Version and stamp of the head; `None`: the inbox has something.
+async fn look(db: &mut Connection, is_replica: bool) -> Result<Option<(u64, i64)>> {
     db.connect().await?;
-    ledger::glance_at(db).await
+    let mut found = ledger::look(db).await?;
+    // A primary that was demoted keeps its connections and stands still. The address leads to the new one.
+    if found.is_read_only && !is_replica {
+        db.hang_up();
+        db.connect().await?;
+        found = ledger::look(db).await?;
+    }
+    Ok((!found.is_touched).then_some(found.at))
 }

@@ -11,6 +11,7 @@ use glimpse_registry::{
 };
 use glimpse_replication::Clock;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::{
     Config,
@@ -33,10 +34,22 @@ pub(crate) struct Session {
     cluster_id: String,
     /// That of the mirror, for those who read.
     pub(crate) mark: Arc<Mutex<Mark>>,
-    /// Where catching up was broken off: the head that it went for, and the last record that it has.
-    halfway: Option<(Mark, u64, String)>,
+    halfway: Option<Halfway>,
     /// Records that are asked for at once: fewer after a connection was lost, since they may be too large to come in time.
     page: usize,
+}
+
+/// Version and name of a record.
+type Place = (u64, String);
+
+/// How far a new mirror is filled.
+#[derive(Clone)]
+struct Halfway {
+    /// The version of the head when that began: what was removed before, it never had.
+    began: u64,
+    /// The head of which it has the last page.
+    last: Mark,
+    place: Place,
 }
 
 /// Commands on their way, over all tries.
@@ -92,23 +105,31 @@ impl Session {
     }
 
     /// Brings the mirror to what was committed before this call, by anybody. Takes no lock unless others have written.
-    pub(crate) async fn refresh(&mut self) -> Result<()> {
+    pub(crate) async fn refresh(&mut self, until: Option<Instant>) -> Result<()> {
         self.db.begin_snapshot().await?;
         let head = ledger::head(&mut self.db, false).await?;
         let is_touched = !ledger::inbox(&mut self.db, 1).await?.is_empty();
         self.follow(&head).await?;
         self.db.commit().await?;
         if is_touched {
-            self.write(&mut Batch::new(&[], false)).await?;
+            self.write(&mut Batch::new(&[], false), until).await?;
         }
         Ok(())
     }
 
-    /// Applies commands behind all that was committed before this call, and gives their outcomes.
-    pub(crate) async fn write(&mut self, batch: &mut Batch<'_>) -> Result<Vec<Outcome>> {
+    /// Applies commands behind all that was committed before this call, and gives their outcomes. An inbox that is not empty
+    /// by `until` is left to the next call.
+    pub(crate) async fn write(
+        &mut self,
+        batch: &mut Batch<'_>,
+        until: Option<Instant>,
+    ) -> Result<Vec<Outcome>> {
         for turn in 1_u64.. {
             if let Some(outcomes) = self.turn(batch).await? {
                 return Ok(outcomes);
+            }
+            if until.is_some_and(|until| until < Instant::now()) {
+                return Err(Error::Busy);
             }
             if turn % 100 == 0 {
                 let images = self.mirror.reader().view().image_count();
@@ -205,56 +226,82 @@ impl Session {
         Loaded::load(&mut self.db, self.config.cipher.as_ref(), subjects, true).await
     }
 
-    /// Brings the mirror to a head that stays as it is, by its lock or in a snapshot. Readers see that at once where it is
-    /// one page; else page by page, and no record older than before.
+    /// Brings the mirror to a head that stays as it is, by its lock or in a snapshot. Readers see all of that at once; the
+    /// history bounds how much it is.
     pub(crate) async fn follow(&mut self, head: &Head) -> Result<()> {
         if head.cluster_id != self.cluster_id {
             let cause = "this is another database than the node began with";
             return Err(Error::Schema(cause.to_owned()));
         }
         crate::migrate::check_head(head, &self.config)?;
-        let (own, applied) = (*self.mark.lock(), self.mirror.applied());
-        if (own.version, own.stamp) == (head.mark.version, head.mark.stamp)
-            && own.version == applied
-        {
+        let own = *self.mark.lock();
+        if own.version == 0 && (self.halfway.is_some() || head.mark.version > 0) {
+            return self.fill(head).await;
+        }
+        if (own.version, own.stamp) == (head.mark.version, head.mark.stamp) {
             return Ok(());
         }
-        // What has changed since it was broken off lies behind that place.
-        let (own, mut version, mut name) =
-            self.halfway
-                .clone()
-                .unwrap_or((own, own.version + 1, String::new()));
-        if applied > 0 && own.version < head.forgotten {
-            return Err(Error::Forgotten);
-        }
-        if head.mark.version < applied || own.version > 0 && !ledger::has(&mut self.db, own).await?
-        {
-            // The address may lead to the right server again.
-            self.db.hang_up();
-            let (has, seen) = (head.mark.version, applied);
-            return Err(Error::WentBack { has, seen });
-        }
-        for page in 1_u64.. {
-            let (cipher, most) = (self.config.cipher.as_ref(), self.page);
-            let entries =
-                ledger::records_after(&mut self.db, cipher, (version, &name), most).await?;
-            let (mut draft, is_last) = (self.mirror.draft()?, entries.len() < most);
-            for entry in entries {
-                (version, name) = (entry.version, entry.key.to_string());
-                draft.put(&entry.key, entry.record, version)?;
+        self.may_go_on(head, own.version, own).await?;
+        let (mut draft, mut place) = (self.mirror.draft()?, (own.version + 1, String::new()));
+        while self.read_page(&mut draft, &mut place).await? {}
+        self.publish(draft, head.mark)
+    }
+
+    /// Reads all records into a mirror that had none, page by page, and goes on from there if it was broken off.
+    async fn fill(&mut self, head: &Head) -> Result<()> {
+        let (began, mut place) = match self.halfway.clone() {
+            Some(Halfway { began, last, place }) => {
+                self.may_go_on(head, began, last).await?;
+                (began, place)
             }
-            if is_last {
+            // By a process that has ended.
+            None if self.mirror.applied() > 0 => return Err(Error::Forgotten),
+            None => (head.mark.version, (0, String::new())),
+        };
+        for page in 1_u64.. {
+            let mut draft = self.mirror.draft()?;
+            if !self.read_page(&mut draft, &mut place).await? {
                 return self.publish(draft, head.mark);
             }
             self.mirror.publish(draft)?;
-            let began = self.halfway.take().map_or(head.mark, |(began, ..)| began);
-            self.halfway = Some((began, version, name.clone()));
-            self.widen();
+            self.halfway = Some(Halfway {
+                began,
+                last: head.mark,
+                place: place.clone(),
+            });
             if page % 100 == 0 {
-                tracing::info!(at = version, of = head.mark.version, "reading the database");
+                tracing::info!(at = place.0, of = head.mark.version, "reading the database");
             }
         }
         Ok(())
+    }
+
+    /// Whether the database still tells all that has happened `since` that version, and has the commit `seen`.
+    async fn may_go_on(&mut self, head: &Head, since: u64, seen: Mark) -> Result<()> {
+        if since < head.forgotten {
+            return Err(Error::Forgotten);
+        }
+        if !ledger::has(&mut self.db, seen).await? {
+            // The address may lead to the right server again.
+            self.db.hang_up();
+            let (has, seen) = (head.mark.version, seen.version);
+            return Err(Error::WentBack { has, seen });
+        }
+        Ok(())
+    }
+
+    /// Puts the records behind a place into a draft, and moves that; whether there may be more.
+    async fn read_page(&mut self, draft: &mut Draft, place: &mut Place) -> Result<bool> {
+        let (cipher, most) = (self.config.cipher.as_ref(), self.page);
+        let entries =
+            ledger::records_after(&mut self.db, cipher, (place.0, &place.1), most).await?;
+        let is_full = entries.len() == most;
+        for entry in entries {
+            *place = (entry.version, entry.key.to_string());
+            draft.put(&entry.key, entry.record, entry.version)?;
+        }
+        self.widen();
+        Ok(is_full)
     }
 
     fn publish(&mut self, mut draft: Draft, mark: Mark) -> Result<()> {
@@ -267,7 +314,7 @@ impl Session {
     }
 
     fn widen(&mut self) {
-        self.page = (self.page * 2).min(self.config.page);
+        self.page = (self.page + self.page.div_ceil(8)).min(self.config.page);
     }
 
     pub(crate) fn now(&self) -> Timestamp {

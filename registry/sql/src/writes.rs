@@ -64,9 +64,9 @@ pub(crate) async fn run(
         }
         // A write has caught up on its way.
         if !write_all(session, writes, shared).await? && !reads.is_empty() {
-            let until = reads.iter().map(|read| read.until).min();
-            let fresh = insist(session, until, async |it| it.refresh().await).await;
-            if let Err(error) = shared.judge(fresh)? {
+            let until = reads.iter().map(|read| read.until).max();
+            let fresh = insist(session, until, async |it| it.refresh(until).await).await;
+            if let Err(error) = shared.judge(fresh, true)? {
                 reads
                     .drain(..)
                     .for_each(|read| read.answer(Err(error.unavailable())));
@@ -92,7 +92,7 @@ async fn write_all(
     if writes.is_empty() {
         return Ok(false);
     }
-    let until = writes.iter().map(|write| write.until).min();
+    let until = writes.iter().map(|write| write.until).max();
     let (commands, answers): (Vec<_>, Vec<_>) = writes
         .into_iter()
         .map(|it| (it.envelope, it.answer))
@@ -107,7 +107,7 @@ async fn write_all(
         }
     }
     tell(&done, is_open, answers);
-    Ok(shared.judge(done)?.is_ok())
+    Ok(shared.judge(done, false)?.is_ok())
 }
 
 /// The outcomes; and where there are none, whether it may have been committed all the same.
@@ -116,7 +116,7 @@ async fn attempt(
     mut batch: Batch<'_>,
     until: Option<Instant>,
 ) -> (Result<Vec<Outcome>>, bool) {
-    let done = insist(session, until, async |it| it.write(&mut batch).await).await;
+    let done = insist(session, until, async |it| it.write(&mut batch, until).await).await;
     (done, batch.is_in_doubt())
 }
 
@@ -144,11 +144,16 @@ pub(crate) async fn insist<T>(
 ) -> Result<T> {
     let mut tries = 0;
     loop {
+        let had = session.mirror.applied();
         let error = match work(session).await {
             Ok(done) => return Ok(done),
             Err(error) => error,
         };
         session.recover(&error).await;
+        // A start has no deadline, and goes on for as long as it gets anywhere.
+        if until.is_none() && session.mirror.applied() > had {
+            tries = 0;
+        }
         // Once: a new connection may lead to the server that has taken over.
         let may_have_moved = matches!(error, Error::ReadOnly(_)) && tries == 0;
         let may_help = may_have_moved || matches!(error, Error::Lost(_) | Error::Conflict(_));

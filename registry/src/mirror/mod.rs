@@ -59,7 +59,7 @@ impl Mirror {
         Ok(self.reader().view().state().mark()?.unwrap_or_default())
     }
 
-    /// The last change that it has anything of: behind [`Mirror::mark`] while it is catching up.
+    /// The last change that it has anything of: behind [`Mirror::mark`] while a new one is being filled.
     pub fn applied(&self) -> LogIndex {
         self.0.applied_index()
     }

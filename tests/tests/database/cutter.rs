@@ -20,8 +20,8 @@ pub struct Cutter {
 struct State {
     /// Messages that still pass, and whether the server gets the next one too.
     plan: Option<(usize, bool)>,
-    /// At which it was cut.
-    cut: Option<Vec<u8>>,
+    at_commit: Option<bool>,
+    was_cut: bool,
     /// The plan after each cut.
     again: Option<(usize, bool)>,
     is_down: bool,
@@ -53,11 +53,14 @@ impl Cutter {
         state.plan = state.again;
     }
 
-    /// Takes that back; the message at which it was cut, if it was.
-    pub fn was_cut(&self) -> Option<Vec<u8>> {
-        let mut state = self.state.lock();
-        state.plan = None;
-        state.cut.take()
+    /// The same at the next commit.
+    pub fn cut_at_commit(&self, arrives: bool) {
+        self.state.lock().at_commit = Some(arrives);
+    }
+
+    /// Whether it was, since this was last asked.
+    pub fn was_cut(&self) -> bool {
+        std::mem::take(&mut self.state.lock().was_cut)
     }
 
     /// Cuts every connection at its next message, or no longer.
@@ -75,10 +78,14 @@ impl State {
     /// `Some`: it is cut here; whether the message arrives.
     fn cuts(&mut self, message: &[u8]) -> Option<bool> {
         self.messages += 1;
+        if let Some(arrives) = self.at_commit.take_if(|_| message.ends_with(b"COMMIT")) {
+            self.was_cut = true;
+            return Some(arrives);
+        }
         match self.plan.take() {
             _ if self.is_down => return Some(false),
             Some((0, arrives)) => {
-                (self.cut, self.plan) = (Some(message.to_vec()), self.again);
+                (self.was_cut, self.plan) = (true, self.again);
                 return Some(arrives);
             }
             plan => self.plan = plan.map(|(left, arrives)| (left - 1, arrives)),

@@ -30,20 +30,23 @@ async fn wherever_the_connection_is_cut_each_call_is_done_once_and_answered() {
     let client = node.client();
 
     for arrives in [false, true] {
-        let (mut commits, mut rounds) = (0, 0);
-        loop {
-            line.cut_after(rounds, arrives);
-            // A second time each of these would be refused.
-            let id = client.created(json!({"os": "a", "tags": ["t"]})).await;
-            client.remove(&id).await.expect(204);
-            let Some(message) = line.was_cut() else { break };
-            commits += usize::from(message.ends_with(b"COMMIT"));
-            rounds += 1;
+        // A second time each of these would be refused.
+        let create = async || client.created(json!({"os": "a", "tags": ["t"]})).await;
+        for messages in 0..60 {
+            line.cut_after(messages, arrives);
+            while !line.was_cut() {
+                client.remove(&create().await).await.expect(204);
+            }
         }
-        assert!(
-            commits >= 1 && rounds >= 20,
-            "{commits} commits among {rounds}"
-        );
+        // More than once: a worker's commit may be hit instead.
+        for _ in 0..3 {
+            line.cut_at_commit(arrives);
+            let id = create().await;
+            assert!(line.was_cut());
+            line.cut_at_commit(arrives);
+            client.remove(&id).await.expect(204);
+            assert!(line.was_cut());
+        }
     }
     let counts = "SELECT COUNT(*), MIN(deleted) FROM";
     let counts = database.sql(&format!(
@@ -101,7 +104,10 @@ async fn without_its_server_a_node_says_so_and_serves_only_what_may_be_old() {
     line.set_down(true);
     let (write, read) = tokio::join!(client.create(json!({})), client.show(&id));
     write.expect(503);
-    assert!(!read.expect(503).text().contains("127.0.0.1"));
+    assert_eq!(
+        read.expect(503).field("message"),
+        "The database cannot be used now; try again later"
+    );
     let lenient = client.with("cache-control", "max-stale=60");
     assert_eq!(lenient.download(&id).await.expect(200).text(), "data");
     assert!(
@@ -325,7 +331,7 @@ async fn a_new_node_reads_all_though_its_connection_is_cut_again_and_again() {
     line.cut_every(70);
     let second = setup.start().await;
 
-    assert!(line.was_cut().is_some() && !second.log().contains("made anew"));
+    assert!(line.was_cut() && !second.log().contains("made anew"));
     assert_eq!(
         second.client().list_all("").await,
         first.client().list_all("").await

@@ -1,7 +1,7 @@
 //! Several nodes on one database: on Galera each at a server of its own.
 
 use futures_util::future::join_all;
-use glimpse_tests::{Database, Node, Setup, eventually, free_port};
+use glimpse_tests::{Database, Node, Setup, free_port};
 use serde_json::json;
 
 use crate::assert_sound;
@@ -63,12 +63,7 @@ async fn they_find_each_other_there_and_serve_what_lies_on_the_disk_of_another()
     let id = nodes[0].client().active(json!({}), "data").await;
 
     for node in &nodes {
-        eventually("the data of another node", async || {
-            let path = format!("/v2/images/{id}/file");
-            let answer = node.client().call("GET", &path).attempt().await.ok()?;
-            (answer.text() == "data").then_some(())
-        })
-        .await;
+        assert_eq!(node.client().download(&id).await.expect(200).text(), "data");
     }
     nodes[0].kill();
     nodes[0].restart().await;
