@@ -32,6 +32,9 @@ const OF_THE_REPLICATED: &[&str] = &[
     "a_lost_registry_is_refused",
 ];
 
+/// Tests of it with names that differ in case alone, which the keys of MySQL take for the same.
+const OF_CASE: &[&str] = &["tags_are_made_shown_renamed_and_removed_one_by_one"];
+
 /// A MariaDB of so many servers, for as long as this lives.
 pub(crate) fn mariadb(workspace: &Workspace, servers: &str) -> Result<Servers, String> {
     let settings = [("MARIADB_PORT", "10500"), ("MARIADB_NODES", servers)];
@@ -56,7 +59,10 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     let api = |servers: &Servers, home: &str, areas: &[&str]| {
         let (mut api, areas) = (tests(servers, "api", "8"), budget.of((areas, &[])));
         api.args(areas).env("GLIMPSE_TEST_REGISTRY", home);
-        api.args(OF_THE_REPLICATED.iter().flat_map(|name| ["--skip", name]));
+        let skipped = OF_THE_REPLICATED
+            .iter()
+            .chain(OF_CASE.iter().filter(|_| home == "mysql"));
+        api.args(skipped.flat_map(|name| ["--skip", name]));
         command::run_tests(&mut api, budget.of((15, 600)), areas)
     };
     let conformance = |servers: &Servers| {

@@ -54,6 +54,15 @@ macro_rules! bound {
     };
 }
 
+/// What the queries of a transaction see.
+#[derive(Clone, Copy)]
+pub(crate) enum Sees {
+    /// What is committed by then.
+    EachCommit,
+    /// What was committed before the first one that takes no lock.
+    OneMoment,
+}
+
 /// A way to a database.
 pub(crate) struct Connection {
     target: Target,
@@ -95,6 +104,14 @@ impl Connection {
         match self.dialect() {
             Dialect::Sqlite => "",
             Dialect::MySql => " FOR UPDATE",
+        }
+    }
+
+    /// What follows a table whose rows are locked by their keys. A small one would be scanned, and the rows of others waited for.
+    pub(crate) const fn by_key(&self) -> &'static str {
+        match self.dialect() {
+            Dialect::Sqlite => "",
+            Dialect::MySql => " FORCE INDEX (PRIMARY)",
         }
     }
 
@@ -150,12 +167,15 @@ impl Connection {
         Ok(())
     }
 
-    /// Begins a transaction that writes; each of its statements sees what is committed by then.
-    pub(crate) async fn begin(&mut self) -> Result<()> {
+    /// Begins a transaction that writes.
+    pub(crate) async fn begin(&mut self, sees: Sees) -> Result<()> {
         self.connect().await?;
-        self.script(match self.dialect() {
-            Dialect::Sqlite => "BEGIN IMMEDIATE",
-            Dialect::MySql => "BEGIN",
+        self.script(match (self.dialect(), sees) {
+            (Dialect::Sqlite, _) => "BEGIN IMMEDIATE",
+            (Dialect::MySql, Sees::EachCommit) => "BEGIN",
+            (Dialect::MySql, Sees::OneMoment) => {
+                "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; BEGIN"
+            }
         })
         .await
     }

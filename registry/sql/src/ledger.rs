@@ -125,20 +125,32 @@ pub(crate) async fn inbox(db: &mut Connection, most: usize) -> Result<Vec<Touch>
 pub(crate) async fn strike(db: &mut Connection, touches: &[Touch]) -> Result<()> {
     if !touches.is_empty() {
         let ids: Vec<Cell> = touches.iter().map(|touch| touch.id.into()).collect();
-        let sql = format!(
-            "DELETE FROM glimpse_inbox WHERE id IN ({})",
-            marks(ids.len())
-        );
+        // Only that form takes a hint.
+        let which = if db.by_key().is_empty() {
+            ""
+        } else {
+            "glimpse_inbox"
+        };
+        let (by_key, marks) = (db.by_key(), marks(ids.len()));
+        let sql = format!("DELETE {which} FROM glimpse_inbox{by_key} WHERE id IN ({marks})");
         db.execute(&sql, &ids).await?;
     }
     Ok(())
 }
 
-/// Empties the inbox of what this transaction has touched itself. Only SQLite's triggers cannot tell, and there nobody
-/// else writes meanwhile.
-pub(crate) async fn strike_own(db: &mut Connection) -> Result<()> {
+/// The greatest id in the inbox.
+pub(crate) async fn last_touch(db: &mut Connection) -> Result<Option<i64>> {
+    let row = db.row("SELECT MAX(id) FROM glimpse_inbox", &[]).await?;
+    Ok(row.and_then(|mut row| row.int()))
+}
+
+/// Takes out of the inbox what this transaction has touched itself, behind the `last` row that was there. Only SQLite's
+/// triggers cannot tell, and there nobody else writes meanwhile.
+pub(crate) async fn strike_own(db: &mut Connection, last: Option<i64>) -> Result<()> {
     if db.dialect() == Dialect::Sqlite {
-        db.execute("DELETE FROM glimpse_inbox", &[]).await?;
+        let after = cells![last.unwrap_or(i64::MIN)];
+        db.execute("DELETE FROM glimpse_inbox WHERE id > ?", &after)
+            .await?;
     }
     Ok(())
 }

@@ -4,8 +4,9 @@
 //! versions, a head that says how far they are, its history, and the inbox in which triggers note what anybody else has
 //! touched. Each node keeps a [`Mirror`] of the records, with all indexes.
 //!
-//! A write is one transaction under the lock of the head (`session`): catch up, adopt what is in the inbox, have the machine
-//! decide, compare the rows that this concerns, store. A read asks in one statement whether there is anything new (`reads`),
+//! A write is one transaction under the lock of the head (`session`): catch up, have the machine
+//! decide, compare the rows that this concerns, store. What is in the inbox is adopted before, in one of its own.
+//! A read asks in one statement whether there is anything new (`reads`),
 //! and is answered by the mirror.
 //!
 //! [`Mirror`]: glimpse_registry::mirror::Mirror

@@ -1,4 +1,4 @@
-//! The transactions of a node: one that catches up, and one that writes.
+//! The transactions of a node: one that catches up, one that adopts, and one that writes.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::{
     Config,
-    connection::Connection,
+    connection::{Connection, Sees},
     error::{Error, Result},
     glance::{Changed, Loaded, Subjects},
     ledger::{self, Head},
@@ -112,26 +112,36 @@ impl Session {
         self.follow(&head).await?;
         self.db.commit().await?;
         if is_touched {
-            self.write(&mut Batch::new(&[], false), until).await?;
+            self.adopt(until).await?;
         }
         Ok(())
     }
 
-    /// Applies commands behind all that was committed before this call, and gives their outcomes. An inbox that is not empty
-    /// by `until` is left to the next call.
-    pub(crate) async fn write(
-        &mut self,
-        batch: &mut Batch<'_>,
-        until: Option<Instant>,
-    ) -> Result<Vec<Outcome>> {
-        for turn in 1_u64.. {
-            if let Some(outcomes) = self.turn(batch).await? {
-                return Ok(outcomes);
+    /// Takes over all that is in the inbox, a page in each transaction. What is left at `until` is left to the next call.
+    ///
+    /// No row of Glance's is locked for it: Glance answers most deadlocks with 500.
+    async fn adopt(&mut self, until: Option<Instant>) -> Result<()> {
+        for page in 1_u64.. {
+            self.db.begin(Sees::OneMoment).await?;
+            // The moment is that of the first read behind this lock.
+            let head = ledger::head(&mut self.db, true).await?;
+            self.follow(&head).await?;
+            let touches = ledger::inbox(&mut self.db, self.page).await?;
+            let is_last = touches.len() < self.page;
+            let rows = self.load(Subjects::of_inbox(&touches), false).await?;
+            let mut draft = self.mirror.draft()?;
+            let changed = BTreeSet::from_iter(rows.adopt(&mut draft, self.now())?);
+            ledger::strike(&mut self.db, &touches).await?;
+            let mark = self.advance(&head, &draft, &changed).await?;
+            self.db.commit().await?;
+            self.publish(draft, mark)?;
+            if is_last {
+                break;
             }
             if until.is_some_and(|until| until < Instant::now()) {
                 return Err(Error::Busy);
             }
-            if turn % 100 == 0 {
+            if page % 100 == 0 {
                 let images = self.mirror.reader().view().image_count();
                 tracing::info!(
                     images,
@@ -139,44 +149,70 @@ impl Session {
                 );
             }
         }
-        Ok(Vec::new())
+        Ok(())
     }
 
-    /// One transaction. `None`: the inbox took all of it, and has more.
-    async fn turn(&mut self, batch: &mut Batch<'_>) -> Result<Option<Vec<Outcome>>> {
-        self.db.begin().await?;
-        let head = ledger::head(&mut self.db, true).await?;
-        self.follow(&head).await?;
+    /// Applies commands behind all that was committed before this call, and gives their outcomes.
+    pub(crate) async fn write(
+        &mut self,
+        batch: &mut Batch<'_>,
+        until: Option<Instant>,
+    ) -> Result<Vec<Outcome>> {
+        let mut head = self.lock().await?;
+        let mut last_touch = ledger::last_touch(&mut self.db).await?;
+        // Once: what comes after that is no older than this call.
+        if last_touch.is_some() && !batch.is_in_doubt() {
+            self.db.roll_back().await;
+            self.adopt(until).await?;
+            head = self.lock().await?;
+            last_touch = ledger::last_touch(&mut self.db).await?;
+        }
         for (mark, outcomes) in &mut batch.doubts {
             if ledger::has(&mut self.db, *mark).await? {
                 self.db.roll_back().await;
-                return Ok(Some(std::mem::take(outcomes)));
+                return Ok(std::mem::take(outcomes));
             }
         }
         let (mut draft, mut changed) = (self.mirror.draft()?, BTreeSet::new());
-        let touches = ledger::inbox(&mut self.db, self.page).await?;
-        let rows = self.load(Subjects::of_inbox(&touches)).await?;
-        changed.extend(rows.adopt(&mut draft, self.now())?);
-        ledger::strike(&mut self.db, &touches).await?;
-        let outcomes = match touches.len() < self.page {
-            true => Some(self.decide(batch, &mut draft, &mut changed).await?),
-            false => None,
-        };
-        let mut mark = head.mark;
+        let outcomes = self.decide(batch, &mut draft, &mut changed).await?;
         if !changed.is_empty() {
-            mark = draft.mark(rand::random());
-            let records = changed.iter().map(|key| Ok((key, draft.record(key)?)));
-            let records = records.collect::<Result<Vec<_>>>()?;
-            ledger::advance(&mut self.db, self.config.cipher.as_ref(), records, mark).await?;
-            ledger::forget(&mut self.db, &head, self.config.history).await?;
+            ledger::strike_own(&mut self.db, last_touch).await?;
         }
+        let mark = self.advance(&head, &draft, &changed).await?;
         if let Err(error) = self.db.commit().await {
-            let is_open = matches!(error, Error::Lost(_) | Error::Refused(_)) && mark != head.mark;
-            (batch.doubts).extend(outcomes.filter(|_| is_open).map(|it| (mark, it)));
+            if matches!(error, Error::Lost(_) | Error::Refused(_)) && mark != head.mark {
+                batch.doubts.push((mark, outcomes));
+            }
             return Err(error);
         }
         self.publish(draft, mark)?;
         Ok(outcomes)
+    }
+
+    /// Begins a transaction in which this node is the one that writes, and has all that the others have.
+    async fn lock(&mut self) -> Result<Head> {
+        self.db.begin(Sees::EachCommit).await?;
+        let head = ledger::head(&mut self.db, true).await?;
+        self.follow(&head).await?;
+        Ok(head)
+    }
+
+    /// Stores the records of a draft that have changed, if any have; the state that this is.
+    async fn advance(
+        &mut self,
+        head: &Head,
+        draft: &Draft,
+        changed: &BTreeSet<Key>,
+    ) -> Result<Mark> {
+        if changed.is_empty() {
+            return Ok(head.mark);
+        }
+        let mark = draft.mark(rand::random());
+        let records = changed.iter().map(|key| Ok((key, draft.record(key)?)));
+        let records = records.collect::<Result<Vec<_>>>()?;
+        ledger::advance(&mut self.db, self.config.cipher.as_ref(), records, mark).await?;
+        ledger::forget(&mut self.db, head, self.config.history).await?;
+        Ok(mark)
     }
 
     /// Has the machine decide on rows that are locked, and stores what it has changed in Glance's tables.
@@ -202,7 +238,7 @@ impl Session {
             };
             let changes = keys.iter().map(change).collect::<Result<Vec<_>>>()?;
             let rows = self
-                .load(Subjects::of_changes(&changes, batch.thorough))
+                .load(Subjects::of_changes(&changes, batch.thorough), true)
                 .await?;
             // Somebody may have committed since the inbox was read.
             let newer = rows.adopt(draft, self.now())?;
@@ -213,7 +249,6 @@ impl Session {
             if !changes.is_empty() {
                 let (cipher, now) = (self.config.cipher.as_ref(), tried.view().time());
                 rows.store(&mut self.db, cipher, &changes, now).await?;
-                ledger::strike_own(&mut self.db).await?;
             }
             *draft = tried;
             changed.extend(keys);
@@ -222,8 +257,8 @@ impl Session {
         Err(Error::Conflict("the rows keep changing".to_owned()))
     }
 
-    async fn load(&mut self, subjects: Subjects) -> Result<Loaded> {
-        Loaded::load(&mut self.db, self.config.cipher.as_ref(), subjects, true).await
+    async fn load(&mut self, subjects: Subjects, locked: bool) -> Result<Loaded> {
+        Loaded::load(&mut self.db, self.config.cipher.as_ref(), subjects, locked).await
     }
 
     /// Brings the mirror to a head that stays as it is, by its lock or in a snapshot. Readers see all of that at once; the

@@ -1,5 +1,5 @@
 //! The rows of metadata definitions. They are few and change seldom, so all are read whenever one is touched, and
-//! namespaces are known by their names.
+//! namespaces are known by their names. None is locked for that: Glance changes them in many transactions, and repeats none.
 
 use std::collections::BTreeMap;
 
@@ -95,10 +95,10 @@ fn times(row: &mut Row) -> (Timestamp, Timestamp) {
     (created_at, row.time().unwrap_or(Timestamp::NEVER))
 }
 
-pub(super) async fn load(db: &mut Connection, lock: &str) -> Result<Rows> {
+pub(super) async fn load(db: &mut Connection) -> Result<Rows> {
     let mut rows = Rows::default();
     let sql = format!(
-        "SELECT id, {TIMES}, namespace, display_name, description, visibility, protected, owner FROM metadef_namespaces d{lock}"
+        "SELECT id, {TIMES}, namespace, display_name, description, visibility, protected, owner FROM metadef_namespaces d"
     );
     for mut row in db.query(&sql, &[]).await? {
         let (id, (created_at, updated_at)) = (row.number(), times(&mut row));

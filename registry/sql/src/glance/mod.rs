@@ -1,6 +1,6 @@
 //! Glance's tables: their rows as records, and changes of records as changes of rows (image-api 9).
 //!
-//! Each kind has `load`, which locks what it reads; a pure `record`, which makes a record of the rows and of what was known
+//! Each kind has `load`; a pure `record`, which makes a record of the rows and of what was known
 //! before, and gives the same again if nobody else has changed them; and `store`, which writes only what differs. So a row
 //! that breaks the rules is served as well as it can be, and stays as it is.
 
@@ -113,7 +113,7 @@ impl Loaded {
             images: images::load(db, cipher, &subjects.images, lock).await?,
             tasks: tasks::load(db, &subjects.tasks, lock).await?,
             metadefs: match subjects.metadefs {
-                true => Some(metadefs::load(db, lock).await?),
+                true => Some(metadefs::load(db).await?),
                 false => None,
             },
             subjects,

@@ -86,7 +86,7 @@ pub(super) fn name(dialect: Dialect, id: &str) -> String {
     }
 }
 
-/// By their [`name`]s. The row of an image is locked first: Glance changes it in every transaction that changes
+/// By their [`name`]s. The row of an image is read first, with the `lock`: Glance changes it in every transaction that changes
 /// more than one of its tables, so none of those is seen in half.
 pub(super) async fn load(
     db: &mut Connection,
@@ -101,7 +101,8 @@ pub(super) async fn load(
     let (list, values) = among(db, ids);
     let sql = format!(
         "SELECT id, status, {TIMES}, name, visibility, protected, os_hidden, owner, disk_format, container_format, \
-         min_disk, min_ram, size, virtual_size, checksum, os_hash_algo, os_hash_value FROM images WHERE id {list}{lock}"
+         min_disk, min_ram, size, virtual_size, checksum, os_hash_algo, os_hash_value FROM images{} WHERE id {list}{lock}",
+        db.by_key()
     );
     let dialect = db.dialect();
     let mut found = Vec::from_iter(db.query(&sql, &values).await?.into_iter().map(image));
