@@ -48,6 +48,13 @@ impl Database {
             &mut client("mariadb", ports[0]),
             &format!("CREATE DATABASE {name}"),
         );
+        // The other servers of a Galera have it a moment later.
+        for port in &ports[1..] {
+            run(
+                &mut client("mariadb", *port),
+                "SET wsrep_sync_wait = 1; SELECT 1",
+            );
+        }
         Self(Place::MySql(name, ports))
     }
 

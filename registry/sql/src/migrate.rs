@@ -157,7 +157,11 @@ async fn missing_triggers(db: &mut Connection) -> Result<Vec<(String, String)>> 
 /// Adds our tables and triggers to a database of Glance's, which may be in use, or makes all in an empty one. What is
 /// there stays, so it can be broken off and run again. `again`: the nodes look at all rows once more. `progress` is told
 /// how many they will.
-pub async fn migrate(config: &Config, again: bool, progress: impl FnMut(u64)) -> Result<Migrated> {
+pub async fn migrate(
+    config: &Config,
+    again: bool,
+    mut progress: impl FnMut(u64),
+) -> Result<Migrated> {
     if let Place::File(path) = &config.target.0 {
         // Locations may hold secrets. To close a file ends the process' locks on it, so one that is there is not opened.
         let made = OpenOptions::new()
@@ -170,7 +174,15 @@ pub async fn migrate(config: &Config, again: bool, progress: impl FnMut(u64)) ->
         }
     }
     let mut db = connect(config).await?;
-    let done = migrate_on(&mut db, config, again, progress).await;
+    let mut done = migrate_on(&mut db, config, again, &mut progress).await;
+    // A table that is in use is waited for in short tries; and Galera gives statements up for changes of any schema.
+    for _ in 0..config.retries {
+        if !matches!(done, Err(Error::Conflict(_))) {
+            break;
+        }
+        tokio::time::sleep(config.retry_interval).await;
+        done = migrate_on(&mut db, config, again, &mut progress).await;
+    }
     db.close().await;
     done
 }
@@ -239,7 +251,7 @@ async fn migrate_on(
         db.execute(revision, &cells![0_u32]).await?;
     }
     for (_, trigger) in &missing {
-        alter(db, config, trigger).await?;
+        db.script(trigger).await?;
     }
     let mut to_adopt = None;
     if again || is_unfinished || !missing.is_empty() {

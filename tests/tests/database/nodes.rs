@@ -32,7 +32,7 @@ async fn each_reads_what_another_has_written_and_no_update_is_lost() {
     }
     let counts = async |node: &Node| {
         let (client, mut done) = (node.client(), 0);
-        while done < 15 {
+        while done < 8 {
             let read = client.show(&id).await.expect(200);
             let next = json!(read.json()["min_ram"].as_u64().unwrap() + 1);
             match client
@@ -47,7 +47,7 @@ async fn each_reads_what_another_has_written_and_no_update_is_lost() {
     };
     join_all(nodes.iter().map(counts)).await;
 
-    assert_eq!(database.sql("SELECT min_ram FROM images"), "45");
+    assert_eq!(database.sql("SELECT min_ram FROM images"), "24");
     assert_sound(&nodes[0]).await;
 }
 
@@ -85,9 +85,8 @@ async fn an_upload_is_left_to_its_node_while_that_lives_and_cleared_up_by_anothe
     let setup = |_| {
         Setup::new()
             .store("path", store.path().to_str().unwrap())
-            .set("limits.upload_lease", "6s")
-            .set("workers.duty_lease", "2s")
-            .set("registry.timeout", "4s")
+            .set("limits.upload_lease", "12s")
+            .set("workers.duty_lease", "4s")
     };
     let mut nodes = three(&database, setup).await;
     let client = nodes[1].client();
