@@ -31,9 +31,9 @@ impl Database {
         Self(Place::Sqlite(TempDir::new_in(folder).expect("a folder")))
     }
 
-    /// One on the servers of the stage, which `GLIMPSE_MYSQL_PORTS` names.
+    /// One on the servers of the stage, which `MARIADB_PORTS` names.
     pub fn mysql() -> Self {
-        let ports = std::env::var("GLIMPSE_MYSQL_PORTS").expect("GLIMPSE_MYSQL_PORTS is set");
+        let ports = std::env::var("MARIADB_PORTS").expect("MARIADB_PORTS is set");
         Self::at(
             ports
                 .split(' ')

@@ -97,7 +97,7 @@ def database(home, folder, number):
     """Its URL for that node, which on Galera has a server of its own. For the first one it is made anew."""
     if home == "sqlite":
         return f"sqlite:///{folder}/glance.db"
-    ports = os.environ["GLIMPSE_MYSQL_PORTS"].split()
+    ports = os.environ["MARIADB_PORTS"].split()
     port = ports[number % len(ports)]
     if number == 0:
         subprocess.run(["mariadb", "--no-defaults", "-uroot", "-h127.0.0.1", "-P", port, "-e",

@@ -1,7 +1,7 @@
 //! What every [`Home`](glimpse_registry::home::Home) has to do, through the registry that is kept in it. The measure is the
 //! machine by itself, on tables of its own.
 //!
-//! Those on MySQL need `GLIMPSE_MYSQL_PORTS` and the client `mariadb`, which stage `database` sees to.
+//! Those on MySQL need `MARIADB_PORTS` and the client `mariadb`, which stage `database` sees to.
 
 #![allow(
     clippy::unwrap_used,
@@ -88,7 +88,7 @@ impl Place {
     }
 
     async fn mysql() -> Self {
-        let ports = std::env::var("GLIMPSE_MYSQL_PORTS").unwrap();
+        let ports = std::env::var("MARIADB_PORTS").unwrap();
         let (port, name) = (
             ports.split(' ').next().unwrap(),
             format!("image_{:x}", rand::random::<u64>()),
