@@ -16,6 +16,9 @@ use crate::{
 };
 
 const CONNECTIONS: usize = 8;
+/// Answers for each client that make a round, and seconds after which that is given up.
+const FEWEST: u64 = 3;
+const LONGEST: f64 = 100.0;
 const PAGE: &str = "/v2/images?limit=25";
 
 pub(crate) fn database(options: &Options) -> Result<Vec<Row>> {
@@ -77,7 +80,19 @@ fn both(
     let mut all = [Vec::new(), Vec::new()];
     for _ in 0..options.rounds {
         for ((pid, api), rounds) in sides.iter().zip(&mut all) {
-            rounds.push(load::load(*pid, *api, clients, options.seconds(), ask)?);
+            let mut seconds = options.seconds();
+            // The reference takes seconds for a page among so many: a round without answers is no figure.
+            let figures = loop {
+                let figures = load::load(*pid, *api, clients, seconds, ask)?;
+                if figures.requests >= FEWEST * clients as u64 {
+                    break figures;
+                }
+                ensure!(seconds < LONGEST, "hardly any answer in {seconds} s");
+                seconds *= 4.0;
+            };
+            // What it still works on would count against the next round.
+            api.get("/versions")?;
+            rounds.push(figures);
         }
     }
     Ok(all)
@@ -118,15 +133,6 @@ fn on_mariadb(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         ("show-sql", "show", show, 2.0),
         ("list-sql", "page of 25", PAGE, 3.0),
     ] {
-        if options.wants(id) {
-            let rounds = both(options, sides, CONNECTIONS, &Ask::Same(path.to_owned()))?;
-            let [we, they] = of(&rounds, |it| it.cpu_per_request() * 1e6);
-            let text = format!("{what} among {count}, CPU without the database's, reference");
-            rows.push(Row::new(id, text, "us", &we, &they, Bar::AtMost(0.05)));
-            let [we, they] = of(&rounds, Figures::requests_per_second);
-            let text = format!("{what} among {count}, requests, reference");
-            rows.push(Row::new(id, text, "1/s", &we, &they, Bar::AtLeast(3.0)));
-        }
         if options.wants("list-queries") {
             let [we, they] = sides.map(|(_, api)| statements(&reference, api, path));
             let text = format!("statements for a {what}, one client, reference");
@@ -138,6 +144,15 @@ fn on_mariadb(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
                 &[they?],
                 Bar::Below(most),
             ));
+        }
+        if options.wants(id) {
+            let rounds = both(options, sides, CONNECTIONS, &Ask::Same(path.to_owned()))?;
+            let [we, they] = of(&rounds, |it| it.cpu_per_request() * 1e6);
+            let text = format!("{what} among {count}, CPU without the database's, reference");
+            rows.push(Row::new(id, text, "us", &we, &they, Bar::AtMost(0.05)));
+            let [we, they] = of(&rounds, Figures::requests_per_second);
+            let text = format!("{what} among {count}, requests, reference");
+            rows.push(Row::new(id, text, "1/s", &we, &they, Bar::AtLeast(3.0)));
         }
     }
     Ok(())
