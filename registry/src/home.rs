@@ -1,4 +1,4 @@
-//! Where a registry is kept: in a Raft group ([`crate::replicated`]), or in a database that others write to as well.
+//! Where a registry is kept: in a Raft group (`replicated`), or in a database that others write to as well.
 //!
 //! A home orders commands, makes what follows from them durable, and keeps the tables of this node up to date. It knows no
 //! rule of images: [`crate::machine`] decides in all of them, and every [`crate::View`] is one of those tables.
