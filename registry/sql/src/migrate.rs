@@ -34,7 +34,15 @@ pub struct Migrated {
 /// Proves that a database is one that a node can use, and says which cluster it is of.
 pub async fn identify(config: &Config) -> Result<String> {
     let mut db = connect(config).await?;
-    let head = verify(&mut db, config).await;
+    let mut head = verify(&mut db, config).await;
+    // Galera gives a look at the schema up while any other is changed.
+    for _ in 0..config.retries {
+        if !matches!(head, Err(Error::Conflict(_))) {
+            break;
+        }
+        tokio::time::sleep(config.retry_interval).await;
+        head = verify(&mut db, config).await;
+    }
     db.close().await;
     Ok(head?.cluster_id)
 }
