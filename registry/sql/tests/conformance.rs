@@ -190,6 +190,14 @@ fn fitted(mut command: Command, view: &View) -> Command {
     {
         *expected = expected.map(|_| u64::MAX);
     }
+    // The API renames no association, and the machine makes no type for one that is.
+    if let Command::Metadef(MetadefCommand::UpdateDefinition {
+        name, definition, ..
+    }) = &mut command
+        && definition.kind == Kind::ResourceType
+    {
+        definition.name.clone_from(name);
+    }
     command
 }
 
