@@ -334,7 +334,7 @@ async fn snapshot(State(admin): State<Arc<Admin>>) -> Response {
     let Ok(_one) = admin.saving.try_lock() else {
         return refused("another snapshot is being written".to_owned());
     };
-    let view = match admin.app.registry.read().await {
+    let view = match admin.app.registry.read_last().await {
         Ok(view) => view,
         Err(error) => return refused(error.to_string()),
     };
@@ -344,7 +344,7 @@ async fn snapshot(State(admin): State<Arc<Admin>>) -> Response {
         drop(std::fs::remove_file(&to));
         let name = about.app.config.node.name.clone();
         let stores = crate::data_dir::read_store_roots(&about.data_dir)?;
-        backup::write(&to, &about.identity, &name, stores, &view)
+        backup::write(&to, &about.identity.cluster_id, &name, stores, &view)
     });
     match written.await {
         Ok(Ok(bytes)) => {

@@ -15,6 +15,7 @@ use std::{
 
 use glimpse_registry::{
     image::{Location, PendingDelete},
+    mirror::Mirror,
     snapshot::{self, Summary},
 };
 use glimpse_replication::transport::Snapshot;
@@ -24,7 +25,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     config::Config,
-    data_dir::{DataDir, DataDirError, Founder, Identity, StoreRoots},
+    data_dir::{DataDir, DataDirError, Founder, StoreRoots},
+    moving::{self, Scratch, export},
 };
 
 /// What a running node calls one that it makes in its data directory, from where `glimpse cluster` takes it.
@@ -90,6 +92,9 @@ pub enum BackupError {
     /// The registry.
     #[error("registry: {0}")]
     Registry(#[from] glimpse_registry::OpenError),
+    /// The database; for people.
+    #[error("{0}")]
+    Database(String),
     /// A store's directory.
     #[error(transparent)]
     Store(#[from] glimpse_store::file::NotOurs),
@@ -103,7 +108,7 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
 /// Writes a backup to `path`, which must not exist; durable on return, and gone where that fails. Blocks.
 pub fn write(
     path: &Path,
-    identity: &Identity,
+    cluster_id: &str,
     node: &str,
     stores: StoreRoots,
     registry: &dyn Snapshot,
@@ -113,7 +118,7 @@ pub fn write(
         .unwrap_or_default();
     let head = Head {
         glimpse_backup: VERSION,
-        cluster_id: identity.cluster_id.clone(),
+        cluster_id: cluster_id.to_owned(),
         node: node.to_owned(),
         program: env!("CARGO_PKG_VERSION").to_owned(),
         taken_at: taken_at.as_secs(),
@@ -139,7 +144,7 @@ pub fn write(
 }
 
 /// Reads a backup's first line; the rest is the snapshot.
-fn open(path: &Path) -> Result<(Head, impl Read), BackupError> {
+pub(crate) fn open(path: &Path) -> Result<(Head, impl Read + use<>), BackupError> {
     let mut from = BufReader::with_capacity(BUFFER, File::open(path).map_err(at(path))?);
     let mut line = Vec::new();
     (&mut from)
@@ -165,9 +170,11 @@ pub fn inspect(path: &Path) -> Result<(Head, Summary), BackupError> {
 }
 
 /// Makes the data directory of a node that begins a new cluster with the registry of a backup, and gives it the
-/// stores. Says what the old one was about to delete, which the new one will not. Blocks.
-pub fn restore(
+/// stores. Says what the old one was about to delete, which the new one will not. `database`: the empty one in which the
+/// registry is to be. Blocks.
+pub async fn restore(
     config: &Config,
+    database: Option<&glimpse_sql::Config>,
     path: &Path,
     now: Duration,
 ) -> Result<Vec<PendingDelete>, BackupError> {
@@ -197,16 +204,9 @@ pub fn restore(
                     .ok_or(problem)
             })?;
     }
-    let founder = Founder {
-        cluster_id: uuid::Uuid::from_bytes(rand::random()).to_string(),
-        // Below 2^53, so that it survives JSON readers that know doubles only.
-        raft_id: rand::random_range(1..1 << 53),
-    };
+    let founder = Founder::of_new_cluster();
     let raft_id = founder.raft_id;
     let cluster_id = founder.cluster_id.clone();
-    let made = DataDir::open_as(root, now, Some(founder))?;
-    // What is cut from here on is no new node without images, but one that lacks its registry.
-    made.keep_registry()?;
     // Each node may have had the stores elsewhere.
     let mut roots = head.stores.clone();
     let mut seen = |location: &Location| {
@@ -219,19 +219,48 @@ pub fn restore(
             }
         }
     };
-    let spared = snapshot::restore(
-        &made.registry(),
-        raft_id,
-        rand::random(),
-        &mut from,
-        &mut seen,
-    )?;
+    let mut restore =
+        |dir: &Path| snapshot::restore(dir, raft_id, rand::random(), &mut from, &mut seen);
+    let (made, spared) = match database {
+        Some(database) => {
+            let filled = fill(config, database, &cluster_id, restore).await;
+            let spared = filled.map_err(|error| {
+                BackupError::Database(format!("{}: {}", database.target, error.in_full()))
+            })?;
+            let made = DataDir::open_as(root, now, Some(founder))?;
+            made.keep_database()?;
+            (made, spared)
+        }
+        None => {
+            let made = DataDir::open_as(root, now, Some(founder))?;
+            // What is cut from here on is no new node without images, but one that lacks its registry.
+            made.keep_registry()?;
+            let spared = restore(&made.registry())?;
+            (made, spared)
+        }
+    };
     made.keep_store_roots(&roots)?;
     // Last: from here on the old cluster is shut out.
     for (store, place) in &places {
         owner(&head.cluster_id, store).pass_on(place, &owner(&cluster_id, store))?;
     }
     Ok(spared)
+}
+
+/// Gives an empty database the registry that `restore` makes in a directory.
+async fn fill<T>(
+    config: &Config,
+    database: &glimpse_sql::Config,
+    cluster_id: &str,
+    restore: impl FnOnce(&Path) -> Result<T, glimpse_registry::OpenError>,
+) -> moving::Result<T> {
+    let scratch = Scratch::new(config)?;
+    let (dir, memory) = scratch.place();
+    let restored = restore(&dir)?;
+    let tables = Mirror::open(&dir.join(glimpse_registry::TABLES), memory)?;
+    let export = export::copied(database, cluster_id, &tables.view(), &scratch).await?;
+    export.open().await?;
+    Ok(restored)
 }
 
 /// Writes a backup of what a node has that does not run, its whole log included: for a cluster of which most nodes
@@ -249,7 +278,13 @@ pub fn salvage(config: &Config, path: &Path, now: Duration) -> Result<u64, Backu
     let view = snapshot::salvage(&data_dir.registry(), &copy);
     let written = view.map_err(BackupError::from).and_then(|view| {
         let stores = data_dir.store_roots()?;
-        write(path, data_dir.identity(), &config.node.name, stores, &view)
+        write(
+            path,
+            &data_dir.identity().cluster_id,
+            &config.node.name,
+            stores,
+            &view,
+        )
     });
     drop(fs::remove_file(&copy));
     written

@@ -6,6 +6,8 @@
 //! REGISTRY      there once a registry was begun
 //! MEMBERS       there on members of a cluster: who they are
 //! DATABASE      in place of REGISTRY: the registry is in a database, of which `registry` has a mirror
+//! IMPORT        while `glimpse registry import` has not ended: no node starts
+//! JOINING       in place of DATABASE: the node has joined a group, and has not begun its registry yet
 //! STORES        by store name, every directory that it has had: locations may still name them
 //! registry/     the log and the tables
 //! cache/        the pool
@@ -89,11 +91,38 @@ pub struct Founder {
     pub raft_id: u64,
 }
 
+impl Founder {
+    /// A new node of that cluster.
+    pub fn in_cluster(cluster_id: String) -> Self {
+        let raft_id = new_raft_id();
+        Self {
+            cluster_id,
+            raft_id,
+        }
+    }
+
+    /// The first node of a new one.
+    pub fn of_new_cluster() -> Self {
+        Self::in_cluster(uuid::Uuid::from_bytes(random_uuid()).to_string())
+    }
+}
+
+/// Below 2^53, so that it survives JSON readers that know doubles only.
+pub fn new_raft_id() -> u64 {
+    rand::random_range(1..1 << 53)
+}
+
 /// Who the members of the cluster are.
 const MEMBERS: &str = "MEMBERS";
 
 /// Says that the registry of this directory is in a database.
 const DATABASE_MARK: &str = "DATABASE";
+
+/// Says that it was, and that the next start joins a group.
+const JOINING_MARK: &str = "JOINING";
+
+/// How far an import is.
+const IMPORT: &str = "IMPORT";
 
 /// What is there once a registry was begun.
 const REGISTRY_PARTS: [&str; 3] = ["registry", "registry/log", "registry/tables.redb"];
@@ -291,11 +320,12 @@ impl DataDir {
 
     /// Notes, durably, that a registry was begun. To be called before anything else is kept.
     pub fn keep_registry(&self) -> Result<(), DataDirError> {
-        if self.root.join(REGISTRY_MARK).exists() {
-            return Ok(());
+        if !self.root.join(REGISTRY_MARK).exists() {
+            let text = "A registry was begun here: the folder `registry` must hold it.\n";
+            replace(&self.root, REGISTRY_MARK, text)?;
         }
-        let text = "A registry was begun here: the folder `registry` must hold it.\n";
-        replace(&self.root, REGISTRY_MARK, text)
+        remove(&self.root, DATABASE_MARK)?;
+        remove(&self.root, JOINING_MARK)
     }
 
     /// Whether its registry is in a database.
@@ -313,6 +343,48 @@ impl DataDir {
             DATABASE_MARK,
             "The registry of this node is in a database.\n",
         )
+    }
+
+    /// Whether an import into the directory `root` has begun and not ended.
+    pub fn is_importing(root: &Path) -> bool {
+        root.join(IMPORT).exists()
+    }
+
+    /// What is kept of that.
+    pub fn import<T: DeserializeOwned>(&self) -> Result<Option<T>, DataDirError> {
+        read(&self.root, IMPORT)
+    }
+
+    /// Keeps it, durably.
+    pub fn keep_import(&self, kept: &impl Serialize) -> Result<(), DataDirError> {
+        write(&self.root, IMPORT, kept)
+    }
+
+    /// Makes it that of the only node of a group, whose registry is there.
+    pub fn end_import(mut self, raft_id: u64) -> Result<(), DataDirError> {
+        self.identity.raft_id = raft_id;
+        write(&self.root, "FORMAT", &self.identity)?;
+        remove(&self.root, MEMBERS)?;
+        self.keep_registry()?;
+        // Whoever waits for the end of the import is to find no lock.
+        drop(self._lock);
+        remove(&self.root, IMPORT)
+    }
+
+    /// Makes that of a node on a database one of a new member of a group, which has all but its registry.
+    pub fn leave_database(
+        mut self,
+        raft_id: u64,
+        members: &impl Serialize,
+    ) -> Result<(), DataDirError> {
+        let (root, registry) = (&self.root, self.registry());
+        fs::remove_dir_all(&registry).map_err(at(&registry))?;
+        self.identity.raft_id = raft_id;
+        write(root, "FORMAT", &self.identity)?;
+        write(root, MEMBERS, members)?;
+        remove(root, IMPORT)?;
+        fs::rename(root.join(DATABASE_MARK), root.join(JOINING_MARK)).map_err(at(root))?;
+        sync_folder(root)
     }
 
     /// Who the members of its cluster are; `None`: it is alone.
@@ -336,11 +408,7 @@ impl DataDir {
 
     /// Keeps what [`DataDir::members`] gives, durably, in the directory `root` that this process has open.
     pub fn keep_members(root: &Path, members: &impl Serialize) -> Result<(), DataDirError> {
-        let text = toml::to_string(members).map_err(|cause| DataDirError::Damaged {
-            path: root.join(MEMBERS),
-            cause: cause.to_string(),
-        })?;
-        replace(root, MEMBERS, &text)
+        write(root, MEMBERS, members)
     }
 
     /// The directories that each store has had, oldest first.
@@ -385,9 +453,27 @@ fn read<T: DeserializeOwned>(root: &Path, name: &str) -> Result<Option<T>, DataD
     Ok(Some(read))
 }
 
+/// Makes a file of the root say that, durably and at once.
+fn write(root: &Path, name: &str, value: &impl Serialize) -> Result<(), DataDirError> {
+    let text = toml::to_string(value).map_err(|cause| DataDirError::Damaged {
+        path: root.join(name),
+        cause: cause.to_string(),
+    })?;
+    replace(root, name, &text)
+}
+
+/// Removes a file of the root if it is there, durably.
+fn remove(root: &Path, name: &str) -> Result<(), DataDirError> {
+    match fs::remove_file(root.join(name)) {
+        Ok(()) => sync_folder(root),
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(cause) => Err(at(&root.join(name))(cause)),
+    }
+}
+
 /// By the mark, or by what is written only once there is a registry.
 fn has_registry(root: &Path) -> Result<bool, DataDirError> {
-    if root.join(DATABASE_MARK).exists() {
+    if root.join(DATABASE_MARK).exists() || root.join(JOINING_MARK).exists() {
         return Ok(false);
     }
     if root.join(REGISTRY_MARK).exists() || root.join("STORES").exists() {
@@ -576,11 +662,7 @@ fn create(
     let Founder {
         cluster_id,
         raft_id,
-    } = founder.unwrap_or_else(|| Founder {
-        cluster_id: uuid::Uuid::from_bytes(random_uuid()).to_string(),
-        // Below 2^53, so that it survives JSON readers that know doubles only.
-        raft_id: rand::random_range(1..1 << 53),
-    });
+    } = founder.unwrap_or_else(Founder::of_new_cluster);
     let identity = Identity {
         version: FORMAT_VERSION,
         cluster_id,
@@ -588,11 +670,7 @@ fn create(
         created_at: now.as_secs(),
         formats: formats(),
     };
-    let text = toml::to_string(&identity).map_err(|cause| DataDirError::Damaged {
-        path: root.join("FORMAT"),
-        cause: cause.to_string(),
-    })?;
-    replace(root, "FORMAT", &text)?;
+    write(root, "FORMAT", &identity)?;
     Ok(identity)
 }
 

@@ -22,6 +22,7 @@ pub mod jobs;
 pub mod key_manager;
 pub mod keystone;
 pub mod metrics;
+mod moving;
 mod nbd;
 pub mod node;
 pub mod outbound;

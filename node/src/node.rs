@@ -30,6 +30,7 @@ use crate::{
     data_dir::{DataDir, DataDirError},
     key_manager::KeyManager,
     metrics::Metrics,
+    moving,
     outbound::{self, Outbound},
     overload::{self, Overload},
     policy::{Policy, PolicyError, Remote, Sources},
@@ -154,6 +155,8 @@ pub struct Node {
     stopping: CancellationToken,
     /// What hears the other nodes, until the registry has ended.
     _peers: Option<AbortOnDropHandle<()>>,
+    /// What answers `glimpse registry`.
+    _socket: AbortOnDropHandle<()>,
     /// Held until everything else has ended.
     data_dir: DataDir,
 }
@@ -190,7 +193,7 @@ impl Node {
         // The lock first: a second start is told who holds the directory, not which port is taken.
         let founder = home.founder(&config)?;
         let data_dir = DataDir::open_as(&config.node.data_dir, clock.wall(), founder)?;
-        home.claim(&data_dir)?;
+        home.claim(&data_dir).await?;
         let cluster = Cluster::open(&config, &data_dir)?.map(Arc::new);
         // Then the addresses, before a large registry is opened. Connections wait in the kernel
         // until the node serves.
@@ -286,7 +289,10 @@ impl Node {
         }
         let mappings = app.cache.mappings().clone();
         let api = Running::start(api, service, mappings, stopping.clone());
+        let socket =
+            moving::socket::serve(Arc::clone(&app), data_dir.identity().cluster_id.clone());
         let node = Self {
+            _socket: AbortOnDropHandle::new(tokio::spawn(socket)),
             app,
             api,
             admin,
@@ -654,9 +660,9 @@ pub async fn serve(
             }
         }
     });
-    let told = async {
+    let mut told = std::pin::pin!(async {
         let _ = told.await;
-    };
+    });
     if config.edge.is_on() {
         let edge = crate::edge::Running::start(config).await;
         let edge = edge.inspect_err(|cause| tracing::error!(%cause, "the edge does not start"))?;
@@ -666,6 +672,11 @@ pub async fn serve(
             }
         }));
         return Ok(edge.run(told).await?);
+    }
+    tokio::select! {
+        biased;
+        () = moving::import::ended(&config) => {}
+        () = &mut told => return Ok(()),
     }
     let node = Node::start(config)
         .await

@@ -9,7 +9,7 @@ use crate::image::Timestamp;
 ///
 /// Nodes of a cluster are updated one by one, so something new may be proposed only once [`Cluster::features`] says that
 /// all of them know it.
-pub const FEATURES: u32 = MENDING;
+pub const FEATURES: u32 = CLOSING;
 
 /// From these [`FEATURES`] on there is [`ClusterCommand::PutNote`].
 pub(crate) const NOTES: u32 = 2;
@@ -19,6 +19,9 @@ pub(crate) const UPKEEP: u32 = 3;
 
 /// From these on there is [`crate::upkeep::UpkeepCommand::Mend`].
 pub(crate) const MENDING: u32 = 4;
+
+/// From these on the machine heeds the note [`crate::moving::CLOSED`].
+pub(crate) const CLOSING: u32 = 5;
 
 /// A node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

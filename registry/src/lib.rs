@@ -6,6 +6,7 @@
 //! least as new as every write acknowledged before the call.
 //!
 //! That is one [`home::Home`]. In another one a database has the [`record`]s, and the tables are its [`mirror`].
+//! From one home to another a registry is [`moving`].
 //!
 //! A simulation passes its own clock, log disk and transport as [`glimpse_replication::Seams`], and tables on a file of
 //! the same disk ([`store::Store::open_on`]), to [`Registry::start`]; or it drives a [`store::Store`] itself.
@@ -31,6 +32,7 @@ mod mend;
 pub mod metadef;
 mod metadef_tables;
 pub mod mirror;
+pub mod moving;
 pub mod outcome;
 mod plan;
 mod postings;
@@ -63,6 +65,9 @@ pub use crate::{
     tables::TABLE_FORMAT,
     view::View,
 };
+
+/// The file of the tables, in the directory of a replicated registry.
+pub const TABLES: &str = "tables.redb";
 
 /// Why a registry call has no result.
 #[derive(Debug, Clone, thiserror::Error)]

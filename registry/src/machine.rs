@@ -24,10 +24,11 @@ use glimpse_replication::{Fault, LogIndex, planted::is_planted};
 pub use self::metadefs::{MetadefChange, MetadefView};
 pub use crate::tables::{Counters, UploadState, Usage};
 use crate::{
-    cluster::Cluster,
+    cluster::{Cluster, ClusterCommand},
     command::{Bounds, Command, CommandId, Envelope},
     encoding::fault,
     image::{Image, ImageId, Location, Member, PendingDelete, Timestamp, Upload},
+    moving::CLOSED,
     outcome::{CountedThing, Outcome, Rejection, Remembered},
     status::Status,
     task::{Import, Task, TaskId},
@@ -37,6 +38,8 @@ use crate::{
 pub trait StateView {
     /// What the machine counts.
     fn counters(&self) -> Counters;
+    /// See [`crate::moving`].
+    fn is_closed(&self) -> bool;
     /// What is remembered of a command that was applied before.
     fn remembered(&self, id: CommandId) -> Result<Option<Remembered>, Fault>;
     /// A live image, without its upload.
@@ -163,6 +166,7 @@ pub fn decide(
         usages: BTreeMap::new(),
     };
     let held = match envelope.only_at {
+        _ if view.is_closed() && !opens(&envelope.command) => Err(Rejection::Closed.into()),
         Some((image, version)) => draft.at_version(image, version).map(drop),
         None => Ok(()),
     };
@@ -194,6 +198,10 @@ pub fn decide(
     changes.push(Change::PutCounters(counters));
     changes.push(Change::Remember(envelope.id, Remembered::of(&outcome)));
     Ok((changes, outcome))
+}
+
+fn opens(command: &Command) -> bool {
+    matches!(command, Command::Cluster(ClusterCommand::PutNote { key, note: None }) if key == CLOSED)
 }
 
 /// An image as it is now, with its upload.

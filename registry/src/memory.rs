@@ -89,6 +89,15 @@ impl Memory {
         })
     }
 
+    /// Of nothing.
+    pub(crate) fn empty() -> Self {
+        Self {
+            bounds: Remember::STANDARD,
+            groups: HashMap::new(),
+            oldest: 0,
+        }
+    }
+
     /// How much is remembered.
     pub(crate) const fn bounds(&self) -> Remember {
         self.bounds

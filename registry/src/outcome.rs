@@ -209,6 +209,9 @@ pub enum Rejection {
     /// The database takes two names for one, by its collation; in its words. Never in a log.
     #[error("the database takes two names for the same: {0}")]
     Collides(String),
+    /// See [`crate::moving`]. Callers of a [`crate::Registry`] are told that it is unavailable.
+    #[error("the registry is closed")]
+    Closed,
 }
 
 /// What a [`Rejection::CountQuota`] counts.

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// What a record is of. As text: `image/<id>`, `cluster`, ...
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Key {
     /// An image, or its id.
     Image(ImageId),

@@ -29,6 +29,7 @@ use crate::{
     home::Home,
     image::{Attributes, Image, ImageId, Member, MemberStatus, Timestamp, UploadId, Version},
     metadef::{Definition, MetadefCommand, Namespace},
+    moving,
     outcome::{Outcome, Rejection},
     replicated::Replicated,
     status::Status,
@@ -43,7 +44,7 @@ const SAY_EVERY: Duration = Duration::from_secs(3);
 /// A handle on the registry; cheap to clone.
 #[derive(Clone)]
 pub struct Registry {
-    home: Arc<dyn Home>,
+    pub(crate) home: Arc<dyn Home>,
     /// Where that is a group: for what only a group has.
     group: Option<Handle<Outcome>>,
     pub(crate) reader: Reader,
@@ -90,7 +91,7 @@ impl Registry {
         let disk = RealDisk::new(&log).map_err(|error| OpenError::Io { path: log, error })?;
         let syncs = disk.syncs();
         let store = Store::open(
-            &config.dir.join("tables.redb"),
+            &config.dir.join(crate::TABLES),
             config.table_cache_bytes,
             Remember::STANDARD,
         )?;
@@ -198,7 +199,9 @@ impl Registry {
 
     /// What its home says of itself.
     pub fn status(&self) -> glimpse_replication::Status {
-        self.home.status()
+        let mut status = self.home.status();
+        status.away = self.closed().or(status.away);
+        status
     }
 
     /// How long the disk of the log takes; nothing on a simulated one.
@@ -222,7 +225,10 @@ impl Registry {
         };
         let outcome = self.home.apply(envelope).await?;
         if let Outcome::Rejected(rejection) = outcome {
-            return Err(rejection.into());
+            return Err(match rejection == Rejection::Closed {
+                true => moving::refusal(self.closed()).into(),
+                false => rejection.into(),
+            });
         }
         Ok(outcome)
     }
@@ -623,6 +629,9 @@ impl Registry {
     pub async fn confirm(&self) -> Result<Confirmed> {
         let asked = Instant::now();
         let index = self.home.read_index().await?;
+        if let why @ Some(_) = self.closed() {
+            return Err(moving::refusal(why).into());
+        }
         let now = Confirmed { asked, index };
         let mut confirmed = self.confirmed.lock();
         if confirmed.is_none_or(|last| last.asked < asked) {

@@ -21,12 +21,14 @@ use crate::{
     cluster::Cluster,
     encoding::{decode, encode, fault},
     image::{Location, PendingDelete, Timestamp},
+    mirror::FLAW,
+    moving::CLOSED,
     query::Direction,
     state::State,
     store::{Remember, Store},
     tables::{
         ALL, CLUSTER_KEY, DELETES_BY_IMAGE, Definition, MARK_KEY, META, META_KEY, Meta,
-        PENDING_DELETES, TABLE_FORMAT,
+        PENDING_DELETES, TABLE_FORMAT, note_key,
     },
     view::View,
 };
@@ -283,7 +285,7 @@ pub(crate) fn import(
     Ok(())
 }
 
-/// Has a registry forget the nodes that it was of, whose ids stay taken, and the database.
+/// Has a registry forget the nodes that it was of, whose ids stay taken, the database, and that it was closed.
 pub(crate) fn leave_nodes(transaction: &WriteTransaction) -> Result<(), Fault> {
     let mut table = transaction
         .open_table(META.stored())
@@ -294,7 +296,12 @@ pub(crate) fn leave_nodes(transaction: &WriteTransaction) -> Result<(), Fault> {
             .map(|value| decode(IMPORT, value.value()))
             .transpose()?
     };
-    table.remove(MARK_KEY).map_err(fault(IMPORT))?;
+    for key in [MARK_KEY, &note_key(CLOSED)] {
+        table.remove(key).map_err(fault(IMPORT))?;
+    }
+    // No text has that byte.
+    let (first, last) = (note_key(FLAW), [note_key(FLAW), vec![0xff]].concat());
+    (table.retain_in(&*first..&*last, |_, _| false)).map_err(fault(IMPORT))?;
     let mut known = known.unwrap_or_default();
     known.duties.clear();
     for node in &mut known.nodes {
@@ -384,7 +391,7 @@ pub fn restore(
         path: dir.to_owned(),
         error,
     };
-    let path = dir.join("tables.redb");
+    let path = dir.join(crate::TABLES);
     if path.exists() {
         return Err(failed(io::ErrorKind::AlreadyExists.into()));
     }
@@ -421,7 +428,7 @@ pub fn salvage(dir: &Path, copy: &Path) -> Result<Salvaged, OpenError> {
     // Locations may hold secrets.
     let made = options.write(true).create_new(true).mode(0o600).open(copy);
     let copied = made.and_then(|mut made| {
-        let mut tables = std::fs::File::open(dir.join("tables.redb"))?;
+        let mut tables = std::fs::File::open(dir.join(crate::TABLES))?;
         io::copy(&mut tables, &mut made)
     });
     copied.map_err(failed)?;

@@ -29,6 +29,8 @@ pub(crate) struct State {
     changes: Arc<Changes>,
     meta: Meta,
     newest: Arc<Newest>,
+    /// The note [`crate::moving::CLOSED`], which every command and read asks for.
+    pub(crate) closed: Option<Arc<str>>,
 }
 
 impl State {
@@ -40,6 +42,7 @@ impl State {
             frozen: Arc::default(),
             changes: Arc::default(),
             newest: Arc::default(),
+            closed: None,
         }
     }
 
@@ -100,6 +103,7 @@ impl State {
     pub(crate) fn take_over(&mut self, mut copy: Self) -> Self {
         std::mem::swap(&mut self.changes, &mut copy.changes);
         self.meta = copy.meta;
+        self.closed = copy.closed.take();
         copy
     }
 

@@ -18,7 +18,7 @@ use std::{
 use glimpse_replication::{
     Committed, Fault, LogIndex, StateMachine, disk::Disk, planted::is_planted, transport::Snapshot,
 };
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use redb::{
     Database, ReadableDatabase as _, StorageBackend, WriteTransaction, backends::FileBackend,
 };
@@ -33,8 +33,9 @@ use crate::{
     image::PendingDelete,
     image::{Image, ImageId, Timestamp},
     layers::Value,
-    machine::decide,
+    machine::{Change, decide},
     memory::Memory,
+    moving::{CLOSED, Touched},
     outcome::Outcome,
     read_cache::ReadCache,
     snapshot,
@@ -76,6 +77,8 @@ pub struct Reader(Arc<Shared>);
 struct Shared {
     /// Before the database, so that its transactions end first.
     now: RwLock<State>,
+    /// While somebody follows. Locked only within `now`.
+    touched: Mutex<Option<Touched>>,
     cache: Arc<ReadCache>,
     database: Database,
 }
@@ -118,6 +121,17 @@ impl Reader {
     /// The last entry that is applied.
     pub fn applied_index(&self) -> LogIndex {
         self.0.now.read().meta().applied
+    }
+
+    /// See [`crate::Registry::closed`].
+    pub(crate) fn closed(&self) -> Option<Arc<str>> {
+        self.0.now.read().closed.clone()
+    }
+
+    /// What is applied now, and what `look` makes of the keys that were touched by then.
+    pub(crate) fn touched<T>(&self, look: impl FnOnce(&mut Option<Touched>) -> T) -> (View, T) {
+        let now = self.0.now.read();
+        (View::new(now.clone()), look(&mut self.0.touched.lock()))
     }
 
     /// Whether there is a note under that key; as cheap as [`Reader::image`].
@@ -252,6 +266,7 @@ impl Store {
             memory: Memory::load(&mut state, remember).map_err(unread)?,
             shared: Arc::new(Shared {
                 now: RwLock::new(state),
+                touched: Mutex::default(),
                 cache,
                 database,
             }),
@@ -301,7 +316,7 @@ impl Store {
     }
 
     /// Replaces all tables, durably and at once.
-    fn replace(
+    pub(crate) fn replace(
         &mut self,
         import: impl FnOnce(&WriteTransaction) -> Result<(), Fault>,
     ) -> Result<(), Fault> {
@@ -320,7 +335,12 @@ impl Store {
         checkpoint::commit(transaction)?;
         let mut state = open_state(database, &self.shared.cache)?;
         self.memory = Memory::load(&mut state, self.memory.bounds())?;
-        let gone = std::mem::replace(&mut *self.shared.now.write(), state);
+        let mut now = self.shared.now.write();
+        if let Some(touched) = &mut *self.shared.touched.lock() {
+            touched.keys = None;
+        }
+        let gone = std::mem::replace(&mut *now, state);
+        drop(now);
         drop(gone);
         Ok(())
     }
@@ -377,6 +397,9 @@ impl StateMachine for Store {
                 (changes, outcome) = decide(&present, index, &envelope)?;
             }
             now.with_upgraded(|now| {
+                if let Some(touched) = &mut *self.shared.touched.lock() {
+                    touched.note(changes.iter().filter_map(Change::key));
+                }
                 for change in changes {
                     writer::carry_out(now, &mut self.memory, index, change)?;
                 }
@@ -467,7 +490,10 @@ impl StateMachine for Store {
 fn open_state(database: &Database, cache: &Arc<ReadCache>) -> Result<State, Fault> {
     let base = Base::open(database, cache)?;
     cache.clear(base.applied());
-    Ok(State::new(Arc::new(base)))
+    let mut state = State::new(Arc::new(base));
+    let closed: Option<String> = state.get(META, &tables::note_key(CLOSED))?;
+    state.closed = closed.map(Into::into);
+    Ok(state)
 }
 
 fn unopened(error: redb::DatabaseError) -> OpenError {

@@ -61,7 +61,7 @@ impl Definition {
 pub const TABLE_FORMAT: u32 = 2;
 
 /// [`FORMAT_KEY`] → [`TABLE_FORMAT`], 4 bytes; [`META_KEY`] → [`Meta`]; [`CLUSTER_KEY`] → [`Cluster`];
-/// [`note_key`] → text. In a mirror also [`MARK_KEY`], and [`out_of_order_key`] → the row and its time of creation.
+/// [`note_key`] → text. In a mirror also [`MARK_KEY`] or [`HALFWAY_KEY`], and [`out_of_order_key`] → the row and its time of creation.
 pub(crate) const META: Definition = Definition::new(0, "meta", "reading the state");
 /// Image id → row, 4 bytes, and its checksum.
 pub(crate) const IDS: Definition = Definition::new(1, "ids", "reading an image id");
@@ -124,6 +124,9 @@ pub(crate) const CLUSTER_KEY: &[u8] = b"cluster";
 
 /// Key of the [`crate::mirror::Mark`].
 pub(crate) const MARK_KEY: &[u8] = b"mark";
+
+/// Key of the [`crate::mirror::Halfway`].
+pub(crate) const HALFWAY_KEY: &[u8] = b"halfway";
 
 /// Key that says of a row that it is [`crate::record::ImageRecord::out_of_order`].
 pub(crate) fn out_of_order_key(row: u32) -> Vec<u8> {

@@ -12,6 +12,7 @@ use crate::{
     machine::{Change, MetadefView, StateView},
     memory::Memory,
     mend,
+    moving::CLOSED,
     outcome::Remembered,
     postings::Posting,
     recount,
@@ -98,6 +99,9 @@ pub(crate) fn carry_out(
             state.put(tables::META, tables::CLUSTER_KEY, Some(encode(&cluster)?));
         }
         Change::PutNote(key, note) => {
+            if key == CLOSED {
+                state.closed = note.as_deref().map(Into::into);
+            }
             let note = note.as_ref().map(encode).transpose()?;
             state.put(tables::META, &tables::note_key(&key), note);
         }
@@ -150,6 +154,10 @@ pub(crate) struct Present<'s> {
 impl StateView for Present<'_> {
     fn counters(&self) -> Counters {
         self.state.meta().counters
+    }
+
+    fn is_closed(&self) -> bool {
+        self.state.closed.is_some()
     }
 
     fn remembered(&self, id: CommandId) -> Result<Option<Remembered>, Fault> {

@@ -285,6 +285,7 @@ impl From<Rejection> for ApiError {
                 StatusCode::PAYLOAD_TOO_LARGE
             }
             Rejection::UploadLost => StatusCode::GONE,
+            Rejection::Closed => StatusCode::SERVICE_UNAVAILABLE,
         };
         Self::new(status, rejection.to_string())
     }

@@ -78,7 +78,14 @@ pub(super) fn run(command: &SnapshotCommand) -> ExitCode {
         },
         SnapshotCommand::Restore { file, config } => match config.load() {
             Err(error) => return fail(USAGE, &error),
-            Ok(config) => restore(&config, file, now),
+            Ok(config) if config.registry.is_database() => {
+                Err("registry.type is a database: `glimpse registry restore` fills one".to_owned())
+            }
+            Ok(config) => {
+                let runtime = tokio::runtime::Builder::new_current_thread().build();
+                let runtime = runtime.map_err(|cause| cause.to_string());
+                runtime.and_then(|runtime| runtime.block_on(restore(&config, None, file)))
+            }
         },
     };
     match done {
@@ -128,16 +135,14 @@ fn save(config: &Config, file: &Path) -> Result<(), String> {
     moved.map_err(|cause| format!("{} to {}: {cause}", made.display(), file.display()))
 }
 
-fn restore(config: &Config, file: &Path, now: Duration) -> Result<(), String> {
-    if config.registry.is_database() {
-        // Before the stores are taken from those who use it.
-        return Err(
-            "a snapshot begins a replicated registry, and registry.type is a database".to_owned(),
-        );
-    }
+pub(super) async fn restore(
+    config: &Config,
+    database: Option<&glimpse_sql::Config>,
+    file: &Path,
+) -> Result<(), String> {
     let root = &config.node.data_dir;
     let root = std::path::absolute(root).unwrap_or_else(|_| root.clone());
-    let restored = backup::restore(config, file, now);
+    let restored = backup::restore(config, database, file, SystemClock::default().wall()).await;
     if let Ok(spared) = &restored {
         for pending in spared {
             let said = format!(

@@ -81,7 +81,7 @@ enum Command {
     /// Show the nodes of a cluster, and say who is to be one
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Make a database ready for nodes, check it, or count its rows; no node has to run
+    /// The metadata as a whole: check, back up, compare, and move it between a database and the replicated registry
     Registry(registry::RegistryCommand),
     /// Set up an edge before another Image API, show how it is, and have it fetch images ahead
     #[command(subcommand)]

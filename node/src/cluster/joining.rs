@@ -19,7 +19,7 @@ use super::{
 use crate::{
     clock::SystemClock,
     config::Config,
-    data_dir::{DataDir, Founder},
+    data_dir::{DataDir, Founder, new_raft_id},
 };
 
 /// Takes a node in that asked for it.
@@ -105,15 +105,18 @@ pub(crate) async fn join(config: &Config, through: &str, replaces: bool) -> Resu
     }
     let root = &config.node.data_dir;
     let there = DataDir::look(root).map_err(|error| error.to_string())?;
-    if there.is_some() {
+    let now = SystemClock::default().wall();
+    let there = there.map(|_| DataDir::open(root, now)).transpose();
+    let there = there.map_err(|error| error.to_string())?;
+    // One of a node on a database follows its registry, with its cache and all.
+    if there.as_ref().is_some_and(|it| !it.is_of_database()) {
         return Err(format!(
             "{} is a data directory already, and only a new node can join: if a start of before made it and it has no \
              images, remove it",
             root.display()
         ));
     }
-    // Below 2^53, so that it survives JSON readers that know doubles only.
-    let raft_id = rand::random_range(1..1 << 53);
+    let raft_id = new_raft_id();
     let own = Member {
         disk: Some(new_mark()),
         ..Member::new(raft_id, &config.node.name, config.cluster.advertised())
@@ -149,7 +152,19 @@ pub(crate) async fn join(config: &Config, through: &str, replaces: bool) -> Resu
         joins: true,
         members,
     };
-    let made = DataDir::make_member(root, SystemClock::default().wall(), founder, &kept);
+    let made = match there {
+        None => DataDir::make_member(root, now, founder, &kept),
+        Some(there) if there.identity().cluster_id == cluster_id => {
+            there.leave_database(raft_id, &kept)
+        }
+        Some(_) => {
+            return Err(format!(
+                "the cluster knows this node now, but has not come from the database of {}: remove the node there, or join \
+                 again with --replace and a new node.data_dir",
+                root.display()
+            ));
+        }
+    };
     made.map_err(|error| {
         format!("the cluster knows this node, but its data directory was not made: {error}; join again with --replace")
     })?;

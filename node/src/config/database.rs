@@ -1,13 +1,20 @@
 //! The keys of `[registry]` that are for a database: their checks, and the settings that they come to.
 
-use std::path::PathBuf;
+use std::{
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
-use glimpse_sql::{Cipher, Dialect, Target};
+use glimpse_sql::{Cipher, Dialect, Progress, Target};
+use parking_lot::Mutex;
 
 use super::{Config, Problem, RegistryConfig, values::Secret};
 
 /// `registry.page` at most: each id is a value of a statement, in SQLite up to three.
 const MOST_PAGE: usize = 10_000;
+
+const SAY_EVERY: Duration = Duration::from_secs(3);
 
 impl RegistryConfig {
     /// Whether the registry is kept in a database.
@@ -39,16 +46,38 @@ impl RegistryConfig {
                 _ => Err(Problem::new(key, format!("is none of {}", self.kind))),
             }
         };
-        let key = "registry.encryption_key_file";
-        let cipher = secret(key, self.encryption_key_file.as_ref())?.map(|text| {
-            Cipher::new(text.as_bytes())
-                .ok_or_else(|| Problem::new(key, "must hold 16, 24 or 32 bytes"))
-        });
         let replica =
             (!self.read_url.is_empty()).then(|| target("registry.read_url", &self.read_url));
         Ok(Some(glimpse_sql::Config {
-            target: target("registry.url", &self.url)?,
             replica: replica.transpose()?,
+            ..self.settings(target("registry.url", &self.url)?, None)?
+        }))
+    }
+
+    /// One that a command names. Without a `key` it has that of the configuration, whose password it never gets.
+    pub fn database_at(
+        &self,
+        url: &str,
+        password: Option<&PathBuf>,
+        key: Option<&PathBuf>,
+    ) -> Result<glimpse_sql::Config, Problem> {
+        let target = Target::parse(url, secret("--password-file", password)?.as_deref());
+        self.settings(target.map_err(|message| Problem::new("URL", message))?, key)
+    }
+
+    fn settings(
+        &self,
+        target: Target,
+        key: Option<&PathBuf>,
+    ) -> Result<glimpse_sql::Config, Problem> {
+        let name = key.map_or("registry.encryption_key_file", |_| "--encryption-key-file");
+        let cipher = secret(name, key.or(self.encryption_key_file.as_ref()))?.map(|text| {
+            Cipher::new(text.as_bytes())
+                .ok_or_else(|| Problem::new(name, "must hold 16, 24 or 32 bytes"))
+        });
+        Ok(glimpse_sql::Config {
+            target,
+            replica: None,
             cipher: cipher.transpose()?,
             causal_reads: self.causal_reads,
             timeout: self.timeout,
@@ -57,8 +86,21 @@ impl RegistryConfig {
             poll_interval: self.poll_interval,
             page: self.page,
             history: self.history,
-        }))
+            progress: now_and_then(|what, count| tracing::info!(count, "of the database: {what}")),
+        })
     }
+}
+
+/// Tells of long work every few seconds.
+pub(crate) fn now_and_then(tell: impl Fn(&str, u64) + Send + Sync + 'static) -> Progress {
+    let last = Mutex::new(Instant::now());
+    Arc::new(move |what, count| {
+        let mut last = last.lock();
+        if last.elapsed() >= SAY_EVERY {
+            *last = Instant::now();
+            tell(what, count);
+        }
+    })
 }
 
 fn secret(key: &'static str, file: Option<&PathBuf>) -> Result<Option<String>, Problem> {

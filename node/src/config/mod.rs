@@ -4,7 +4,7 @@
 //! say which keys exist (anything else is refused by name), of what type an environment variable
 //! is, and what `ops/glimpse.example.toml` must hold.
 
-mod database;
+pub(crate) mod database;
 mod environment;
 mod import;
 mod key_manager;

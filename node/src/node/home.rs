@@ -29,6 +29,11 @@ fn failed(database: &glimpse_sql::Config) -> impl FnOnce(glimpse_sql::Error) -> 
     move |cause| StartError::Database { url, cause }
 }
 
+async fn is_open(database: &glimpse_sql::Config) -> Result<bool, StartError> {
+    let closed = glimpse_sql::closed(database).await;
+    Ok(closed.map_err(failed(database))?.is_none())
+}
+
 impl Home {
     /// A database is asked whether it can be used.
     pub(super) async fn of(config: &Config) -> Result<Self, StartError> {
@@ -45,26 +50,34 @@ impl Home {
     pub(super) fn founder(&self, config: &Config) -> Result<Option<Founder>, StartError> {
         Ok(match self {
             Self::Replicated => cluster::founder(&config.cluster, &config.node)?,
-            Self::Database(_, cluster_id) => Some(Founder {
-                cluster_id: cluster_id.clone(),
-                // Below 2^53, so that it survives JSON readers that know doubles only.
-                raft_id: rand::random_range(1..1 << 53),
-            }),
+            Self::Database(_, cluster_id) => Some(Founder::in_cluster(cluster_id.clone())),
         })
     }
 
     /// Refuses the data directory of another registry: its images would seem gone, and its uploads nobody's.
-    pub(super) fn claim(&self, data_dir: &DataDir) -> Result<(), StartError> {
+    pub(super) async fn claim(&self, data_dir: &DataDir) -> Result<(), StartError> {
+        let mut advice = "set [registry] as it was, or take a new node.data_dir";
         let other = match self {
-            Self::Replicated if data_dir.is_of_database() => "a database",
+            Self::Replicated if data_dir.is_of_database() => {
+                advice = "set [registry] as it was; or, if that was imported, have this node join (`glimpse cluster join`)";
+                "a database"
+            }
             Self::Replicated => return Ok(()),
-            Self::Database(..) if data_dir.has_registry() => "a replicated registry",
-            Self::Database(_, id) if *id != data_dir.identity().cluster_id => "another database",
-            Self::Database(..) => return Ok(data_dir.keep_database()?),
+            Self::Database(database, id) => {
+                let is_same = *id == data_dir.identity().cluster_id;
+                if !data_dir.has_registry() && !is_same {
+                    "another database"
+                } else if data_dir.has_registry() && !(is_same && is_open(database).await?) {
+                    "a replicated registry"
+                } else {
+                    // That of a replicated one too, once that was exported to it.
+                    return Ok(data_dir.keep_database()?);
+                }
+            }
         };
+        let root = data_dir.root().display();
         Err(StartError::Home(format!(
-            "{} is the data directory of {other}: set [registry] as it was, or take a new node.data_dir",
-            data_dir.root().display()
+            "{root} is the data directory of {other}: {advice}"
         )))
     }
 

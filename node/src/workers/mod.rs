@@ -179,6 +179,7 @@ impl WorkersHandle {
         self.tasks.spawn(async move {
             let conditions = || Conditions {
                 is_paused: notes::is_paused(&app.registry, W::NAME),
+                is_closed: app.registry.closed().is_some(),
                 settings: notes::settings(&app.registry, W::NAME),
                 now: app.registry.clock(),
                 load: app.overload.load(),

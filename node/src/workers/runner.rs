@@ -19,6 +19,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 #[derive(Debug, Clone, Default)]
 pub(super) struct Conditions {
     pub(super) is_paused: bool,
+    /// The registry has moved: by what this node knows of it, nothing in a store may be touched.
+    pub(super) is_closed: bool,
     pub(super) settings: Settings,
     pub(super) now: Timestamp,
     /// How busy clients keep the node, from 0 to 1.
@@ -47,6 +49,7 @@ pub(super) async fn run<W: Worker>(
         }
         is_on_order |= *control.hurried.borrow();
         let hindrance = match W::CAN_PAUSE {
+            _ if found.is_closed => Some(Activity::Paused),
             true if found.is_paused => Some(Activity::Paused),
             true if !is_on_order && !pace.window.is_open(found.now) => {
                 Some(Activity::OutsideWindow)

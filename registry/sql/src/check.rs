@@ -1,121 +1,85 @@
 //! Looks at a whole database in one snapshot, and changes nothing.
 
-use std::{collections::BTreeSet, path::Path, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use glimpse_registry::{
     mirror::{FLAW, Mirror},
-    record::{Key, Record},
+    record::Key,
 };
-use glimpse_replication::{Clock, Fault};
+use glimpse_replication::Clock;
 
 use crate::{
-    Config,
+    Config, Finding,
+    compare::{MOST, survey},
     connection::Connection,
     error::Result,
-    glance::{Loaded, Subjects},
-    ledger::{self, Touch},
-    migrate::{connect, verify},
+    ledger,
+    migrate::{again, connect, identify, verify},
     schema::{GLANCE, IMAGE, METADEFS, OURS, TASK},
     session::Session,
-    walk::Walk,
 };
 
-/// Bytes of memory for the mirror of a check.
-const MEMORY: usize = 64 << 20;
-/// Findings of one sort that are told at most.
-const MOST: usize = 1000;
-
-/// Something that is wrong.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Finding {
-    /// The row or the record.
-    pub subject: String,
-    /// What.
-    pub wrong: String,
+/// What is wrong with a database.
+#[derive(Default)]
+pub(crate) struct Checked {
+    /// Records that are not what their rows say, though the inbox does not tell of it.
+    pub(crate) behind: Vec<Finding>,
+    /// Rows that break the rules.
+    pub(crate) flaws: Vec<Finding>,
 }
 
 /// Finds rows that break the rules, and records that are not what their rows say though the inbox does not tell of it.
-/// `scratch`: a file that it may make; `progress` is told how many images and tasks it has seen. Blocks on that file.
+/// `scratch`: an empty mirror. Blocks on its file.
 pub async fn check(
     config: &Config,
-    scratch: &Path,
+    scratch: Mirror,
     clock: Arc<dyn Clock>,
-    mut progress: impl FnMut(u64),
 ) -> Result<Vec<Finding>> {
-    let mut db = connect(config).await?;
-    let cluster_id = verify(&mut db, config).await?.cluster_id;
-    let mirror = Mirror::open(scratch, MEMORY).map_err(|cause| Fault {
-        what: "making a mirror",
-        cause: cause.to_string(),
-    })?;
-    db.close().await;
-    let mut session = Session::new(config, &cluster_id, mirror, clock)?;
-    session.db.begin_snapshot().await?;
-    let head = ledger::head(&mut session.db, false).await?;
-    session.follow(&head).await?;
-    let waiting = ledger::inbox(&mut session.db, usize::MAX >> 1)
-        .await?
-        .into_iter();
-    let waiting: BTreeSet<_> = waiting
-        .map(|it| (it.kind, it.subject.to_ascii_lowercase()))
-        .collect();
-    let (mut walk, mut seen) = (Walk::new(config.page), 0);
-    let mut findings = orphans(&mut session.db).await?;
-    let mut page = Some((METADEFS, vec![String::new()]));
-    while let Some((kind, subjects)) = page {
-        seen += subjects.len() as u64;
-        let found = compare(&mut session, kind, subjects, &waiting).await?;
-        findings.extend(found.into_iter().take(MOST.saturating_sub(findings.len())));
-        progress(seen);
-        page = walk.next(&mut session.db).await?;
-    }
-    for (subject, wrong) in session.mirror.reader().view().notes_under(FLAW, MOST)? {
-        findings.push(Finding { subject, wrong });
-    }
+    let mut session = Session::new(config, &identify(config).await?, scratch, clock)?;
+    let Checked { behind, flaws } = session.check().await?;
     session.db.close().await;
+    let mut findings = [behind, flaws].concat();
     findings.sort();
     Ok(findings)
 }
 
-/// Adopts rows into the mirror of the check, which notes their flaws.
-async fn compare(
-    session: &mut Session,
-    kind: &str,
-    subjects: Vec<String>,
-    waiting: &BTreeSet<(String, String)>,
-) -> Result<Vec<Finding>> {
-    let touch = |subject| Touch {
-        id: 0,
-        kind: kind.to_owned(),
-        subject,
-    };
-    let touches: Vec<Touch> = subjects.into_iter().map(touch).collect();
-    let (subjects, cipher) = (Subjects::of_inbox(&touches), session.config.cipher.as_ref());
-    let rows = Loaded::load(&mut session.db, cipher, subjects, false).await?;
-    let mut draft = session.mirror.draft()?;
-    let mut findings = Vec::new();
-    for key in rows.adopt(&mut draft, session.now())? {
-        let (kind, subject) = match &key {
-            Key::Image(id) => (IMAGE, id.to_string()),
-            Key::Task(id) => (TASK, id.to_string()),
-            Key::Namespace(_) | Key::ResourceType(_) => (METADEFS, String::new()),
-            Key::Delete(_) | Key::Cluster | Key::Note(_) => continue,
-        };
-        if !waiting.contains(&(kind.to_owned(), subject)) {
-            let record = draft.record(&key)?;
-            let namespace = record.as_ref().and_then(Record::namespace);
-            findings.push(Finding {
-                subject: namespace.map_or(key.to_string(), |(it, _)| format!("namespace/{}", it.attributes.name)),
-                wrong: "its rows were changed past the triggers: run `glimpse registry migrate --again`".to_owned(),
-            });
-        }
+impl Session {
+    /// Brings the mirror up to date, and compares it with all rows of that moment.
+    pub(crate) async fn check(&mut self) -> Result<Checked> {
+        self.db.begin_snapshot().await?;
+        let head = ledger::head(&mut self.db, false).await?;
+        self.follow(&head).await?;
+        let waiting = ledger::inbox(&mut self.db, usize::MAX >> 1).await?;
+        let waiting = (waiting.into_iter()).map(|it| (it.kind, it.subject.to_ascii_lowercase()));
+        let (waiting, view) = (BTreeSet::from_iter(waiting), self.mirror.view());
+        let mut flaws = BTreeMap::from_iter(view.notes_under(FLAW, MOST)?);
+        let (mut checked, now) = (Checked::default(), self.now());
+        survey(&mut self.db, &self.config, &view, now, |change| {
+            let (kind, subject) = match &change.key {
+                Key::Image(id) => (IMAGE, id.to_string()),
+                Key::Task(id) => (TASK, id.to_string()),
+                Key::Namespace(_) | Key::ResourceType(_) => (METADEFS, String::new()),
+                Key::Delete(_) | Key::Cluster | Key::Note(_) => return change.note_flaw(&mut flaws),
+            };
+            if !waiting.contains(&(kind.to_owned(), subject)) && checked.behind.len() < MOST {
+                let wrong = "its rows were changed past the triggers: run `glimpse registry migrate --again`";
+                checked.behind.push(Finding::new(change.subject(), wrong));
+            }
+        })
+        .await?;
+        checked.flaws = orphans(&mut self.db).await?;
+        let flaws = flaws.into_iter();
+        (checked.flaws).extend(flaws.map(|(subject, wrong)| Finding::new(subject, wrong)));
+        self.db.commit().await?;
+        Ok(checked)
     }
-    session.mirror.publish(draft)?;
-    Ok(findings)
 }
 
 /// Rows of images that are not there, which foreign keys prevent only where they are checked.
-async fn orphans(db: &mut Connection) -> Result<Vec<Finding>> {
+pub(crate) async fn orphans(db: &mut Connection) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     for table in GLANCE
         .iter()
@@ -141,7 +105,8 @@ async fn orphans(db: &mut Connection) -> Result<Vec<Finding>> {
 /// How many rows each table has, and the version of the records as `changes`.
 pub async fn stats(config: &Config) -> Result<Vec<(&'static str, u64)>> {
     let mut db = connect(config).await?;
-    let mut counts = vec![("changes", verify(&mut db, config).await?.mark.version)];
+    let head = again(&mut db, config, async |db| verify(db, config).await).await?;
+    let mut counts = vec![("changes", head.mark.version)];
     db.begin_snapshot().await?;
     for table in GLANCE.iter().chain(OURS) {
         let row = db

@@ -46,6 +46,9 @@ pub enum Error {
         "this node has missed more changes than the database remembers: its next start makes its mirror anew"
     )]
     Forgotten,
+    /// An import or an export would lose or double something; says what to do.
+    #[error("{0}")]
+    InTheWay(String),
     /// The inbox is long.
     #[error("what others have written to the database is still being taken over")]
     Busy,
@@ -151,6 +154,7 @@ impl Error {
             | Self::WentBack { .. }
             | Self::Forgotten
             | Self::Busy
+            | Self::InTheWay(_)
             | Self::Refused(_) => self.unavailable().into(),
         }
     }

@@ -29,7 +29,7 @@ use crate::{
     error::{Error, Result},
     reads::{self, Read},
     session::Session,
-    writes::{self, Errand, Write, insist},
+    writes::{self, Errand, Write},
 };
 
 /// The file of the mirror, in the directory of the registry.
@@ -127,7 +127,8 @@ pub fn open(
     let (config, cluster_id, own_clock) =
         (config.clone(), cluster_id.to_owned(), Arc::clone(&clock));
     let work = async move |shared: &Shared| {
-        let mut session = match begin(config.clone(), cluster_id, &settings, own_clock).await {
+        let (path, memory) = (settings.dir.join(MIRROR), settings.table_cache_bytes);
+        let mut session = match begin(&config, &cluster_id, &path, memory, own_clock).await {
             Ok(session) => session,
             Err(error) => return opened.send(Err(error)).or(Ok(())),
         };
@@ -165,19 +166,19 @@ pub fn open(
 }
 
 /// A session whose mirror is up to date. One that cannot be brought there is made anew.
-async fn begin(
-    config: Config,
-    cluster_id: String,
-    registry: &glimpse_registry::Config,
+pub(crate) async fn begin(
+    config: &Config,
+    cluster_id: &str,
+    path: &Path,
+    memory: usize,
     clock: Arc<dyn Clock>,
 ) -> Result<Session> {
-    let (path, memory) = (registry.dir.join(MIRROR), registry.table_cache_bytes);
     let start = async |mirror: Mirror| {
-        let mut session = Session::new(&config, &cluster_id, mirror, Arc::clone(&clock))?;
-        insist(&mut session, None, async |it| it.refresh(None).await).await?;
+        let mut session = Session::new(config, cluster_id, mirror, Arc::clone(&clock))?;
+        session.catch_up().await?;
         Ok(session)
     };
-    let cause = match Mirror::open(&path, memory) {
+    let cause = match Mirror::open(path, memory) {
         Ok(mirror) => match start(mirror).await {
             Err(Error::Forgotten) => "it is too far behind".to_owned(),
             Err(Error::Fault(fault)) => fault.to_string(),
@@ -186,12 +187,16 @@ async fn begin(
         Err(error) => error.to_string(),
     };
     tracing::warn!(cause, "the mirror of the database is made anew");
-    start(anew(&path, memory)?).await
+    start(anew(path, memory)?).await
 }
 
-fn anew(path: &Path, memory: usize) -> Result<Mirror, Fault> {
-    const WHAT: &str = "making the mirror anew";
-    fs::remove_file(path).map_err(|cause| fault(WHAT, format!("{}: {cause}", path.display())))?;
+/// An empty mirror, whatever was there.
+pub(crate) fn anew(path: &Path, memory: usize) -> Result<Mirror, Fault> {
+    const WHAT: &str = "making a mirror";
+    if path.exists() {
+        fs::remove_file(path)
+            .map_err(|cause| fault(WHAT, format!("{}: {cause}", path.display())))?;
+    }
     Mirror::open(path, memory).map_err(|cause| fault(WHAT, cause))
 }
 

@@ -9,7 +9,7 @@
 
 use glimpse_registry::{
     image::Timestamp,
-    mirror::Mark,
+    mirror::{Draft, Mark},
     record::{Key, Record},
 };
 
@@ -42,10 +42,10 @@ pub(crate) struct Touch {
 }
 
 /// A row of `glimpse_records`.
-pub(crate) struct Entry {
-    pub(crate) key: Key,
-    pub(crate) version: u64,
-    pub(crate) record: Option<Record>,
+struct Entry {
+    key: Key,
+    version: u64,
+    record: Option<Record>,
 }
 
 fn headless() -> Error {
@@ -155,18 +155,43 @@ pub(crate) async fn strike_own(db: &mut Connection, last: Option<i64>) -> Result
     Ok(())
 }
 
-/// Records in the order of their versions and names, those behind `after`.
-pub(crate) async fn records_after(
+/// Version and name of a record: their order.
+pub(crate) type Place = (u64, String);
+
+/// Puts the records behind a place into a draft, and moves that; whether there may be more.
+pub(crate) async fn read_page(
     db: &mut Connection,
     cipher: Option<&Cipher>,
-    (version, name): (u64, &str),
+    draft: &mut Draft,
+    place: &mut Place,
     most: usize,
-) -> Result<Vec<Entry>> {
+) -> Result<bool> {
     let sql = "SELECT name, version, record FROM glimpse_records WHERE version >= ? AND (version > ? OR name > ?) \
                ORDER BY version, name LIMIT ?";
-    let values = cells![version, version, name, most as u64];
+    let values = cells![place.0, place.0, &*place.1, most as u64];
     let rows = db.query(sql, &values).await?;
-    rows.into_iter().map(|row| entry(row, cipher)).collect()
+    let is_full = rows.len() == most;
+    for row in rows {
+        let entry = entry(row, cipher)?;
+        *place = (entry.version, entry.key.to_string());
+        draft.put(&entry.key, entry.record, entry.version)?;
+    }
+    Ok(is_full)
+}
+
+/// The note under a key.
+pub(crate) async fn note(
+    db: &mut Connection,
+    cipher: Option<&Cipher>,
+    key: &str,
+) -> Result<Option<String>> {
+    let sql = "SELECT name, version, record FROM glimpse_records WHERE name = ?";
+    let name = cells![Key::Note(key.to_owned()).to_string()];
+    let found = db.row(sql, &name).await?.map(|row| entry(row, cipher));
+    let Some(Record::Note(note)) = found.transpose()?.and_then(|entry| entry.record) else {
+        return Ok(None);
+    };
+    Ok(Some(note))
 }
 
 fn entry(mut row: Row, cipher: Option<&Cipher>) -> Result<Entry> {

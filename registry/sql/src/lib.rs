@@ -9,16 +9,24 @@
 //! A read asks in one statement whether there is anything new (`reads`),
 //! and is answered by the mirror.
 //!
+//! A mirror that has all is a whole registry, so the way out (`import`) is to follow as a node does, close the database, and keep
+//! the mirror. The way in (`export`) stores the records of another registry in a database that is closed meanwhile (`put`).
+//!
 //! [`Mirror`]: glimpse_registry::mirror::Mirror
 
 mod check;
 mod cipher;
+mod compare;
 mod connection;
 mod error;
+mod export;
+mod fence;
 mod glance;
 mod home;
+mod import;
 mod ledger;
 mod migrate;
+mod put;
 mod reads;
 mod schema;
 mod session;
@@ -28,16 +36,22 @@ mod value;
 mod walk;
 mod writes;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 pub use crate::{
-    check::{Finding, check, stats},
+    check::{check, stats},
     cipher::Cipher,
+    compare::{Finding, compare, differences, read},
     error::Error,
+    export::{Export, Readiness},
     home::{MIRROR, open},
-    migrate::{Migrated, identify, migrate, remove},
+    import::{Import, reopen},
+    migrate::{Migrated, closed, identify, migrate, remove, require_glance},
     target::{Dialect, Target},
 };
+
+/// Is told what is being done, and how much of it is.
+pub type Progress = Arc<dyn Fn(&str, u64) + Send + Sync>;
 
 /// Settings of the database. Queues, batches and timeouts of calls are those of [`glimpse_registry::Config`].
 #[derive(Clone)]
@@ -62,4 +76,6 @@ pub struct Config {
     pub page: usize,
     /// Changes that a node may be behind without having to make its mirror anew.
     pub history: u64,
+    /// Told of long work, often.
+    pub progress: Progress,
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs::OpenOptions, os::unix::fs::OpenOptionsExt as _};
 
-use glimpse_registry::image::ImageId;
+use glimpse_registry::{image::ImageId, moving::CLOSED};
 
 use crate::{
     Config,
@@ -34,17 +34,42 @@ pub struct Migrated {
 /// Proves that a database is one that a node can use, and says which cluster it is of.
 pub async fn identify(config: &Config) -> Result<String> {
     let mut db = connect(config).await?;
-    let mut head = verify(&mut db, config).await;
-    // Galera gives a look at the schema up while any other is changed.
-    for _ in 0..config.retries {
-        if !matches!(head, Err(Error::Conflict(_))) {
-            break;
-        }
-        tokio::time::sleep(config.retry_interval).await;
-        head = verify(&mut db, config).await;
-    }
+    let head = again(&mut db, config, async |db| verify(db, config).await).await;
     db.close().await;
     Ok(head?.cluster_id)
+}
+
+/// Proves that a database has Glance's schema, with or without our tables.
+pub async fn require_glance(config: &Config) -> Result<()> {
+    let mut db = connect(config).await?;
+    let tables = names(&mut db, "table").await?;
+    let verified = again(&mut db, config, async |db| verify_glance(db, &tables).await).await;
+    db.close().await;
+    verified
+}
+
+/// Why the registry in a database is closed, if it is.
+pub async fn closed(config: &Config) -> Result<Option<String>> {
+    let mut db = connect(config).await?;
+    let why = ledger::note(&mut db, config.cipher.as_ref(), CLOSED).await;
+    db.close().await;
+    why
+}
+
+/// Does something with the schema in short tries: between them the users of a table go on, and Galera gives statements up
+/// while any schema is changed.
+pub(crate) async fn again<T>(
+    db: &mut Connection,
+    config: &Config,
+    mut work: impl AsyncFnMut(&mut Connection) -> Result<T>,
+) -> Result<T> {
+    for _ in 0..config.retries {
+        match work(db).await {
+            Err(Error::Conflict(_)) => tokio::time::sleep(config.retry_interval).await,
+            done => return done,
+        }
+    }
+    work(db).await
 }
 
 pub(crate) async fn connect(config: &Config) -> Result<Connection> {
@@ -111,12 +136,12 @@ fn check_ours(head: &Head, config: &Config) -> Result<()> {
     Err(Error::Schema(cause))
 }
 
-fn key_print(config: &Config, cluster_id: &str) -> String {
+pub(crate) fn key_print(config: &Config, cluster_id: &str) -> String {
     let print = config.cipher.as_ref().map(|it| it.fingerprint(cluster_id));
     print.unwrap_or_default()
 }
 
-async fn verify_glance(db: &mut Connection, tables: &BTreeSet<String>) -> Result<()> {
+pub(crate) async fn verify_glance(db: &mut Connection, tables: &BTreeSet<String>) -> Result<()> {
     let mut found = Vec::new();
     if tables.contains("alembic_version") {
         let rows = db
@@ -145,7 +170,7 @@ async fn verify_glance(db: &mut Connection, tables: &BTreeSet<String>) -> Result
 }
 
 /// Those of each `table` or `trigger`.
-async fn names(db: &mut Connection, kind: &str) -> Result<BTreeSet<String>> {
+pub(crate) async fn names(db: &mut Connection, kind: &str) -> Result<BTreeSet<String>> {
     let sql = match db.dialect() {
         Dialect::Sqlite => format!("SELECT name FROM sqlite_master WHERE type = '{kind}'"),
         Dialect::MySql => format!(
@@ -163,13 +188,8 @@ async fn missing_triggers(db: &mut Connection) -> Result<Vec<(String, String)>> 
 }
 
 /// Adds our tables and triggers to a database of Glance's, which may be in use, or makes all in an empty one. What is
-/// there stays, so it can be broken off and run again. `again`: the nodes look at all rows once more. `progress` is told
-/// how many they will.
-pub async fn migrate(
-    config: &Config,
-    again: bool,
-    mut progress: impl FnMut(u64),
-) -> Result<Migrated> {
+/// there stays, so it can be broken off and run again. `all`: the nodes look at all rows once more.
+pub async fn migrate(config: &Config, all: bool) -> Result<Migrated> {
     if let Place::File(path) = &config.target.0 {
         // Locations may hold secrets. To close a file ends the process' locks on it, so one that is there is not opened.
         let made = OpenOptions::new()
@@ -182,25 +202,15 @@ pub async fn migrate(
         }
     }
     let mut db = connect(config).await?;
-    let mut done = migrate_on(&mut db, config, again, &mut progress).await;
-    // A table that is in use is waited for in short tries; and Galera gives statements up for changes of any schema.
-    for _ in 0..config.retries {
-        if !matches!(done, Err(Error::Conflict(_))) {
-            break;
-        }
-        tokio::time::sleep(config.retry_interval).await;
-        done = migrate_on(&mut db, config, again, &mut progress).await;
-    }
+    let done = again(&mut db, config, async |db| {
+        migrate_on(db, config, all).await
+    })
+    .await;
     db.close().await;
     done
 }
 
-async fn migrate_on(
-    db: &mut Connection,
-    config: &Config,
-    again: bool,
-    progress: impl FnMut(u64),
-) -> Result<Migrated> {
+async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<Migrated> {
     let (tables, dialect) = (names(db, "table").await?, db.dialect());
     let mut head = None;
     if tables.contains("glimpse_head") && db.row("SELECT 1 FROM glimpse_head", &[]).await?.is_some()
@@ -262,8 +272,8 @@ async fn migrate_on(
         db.script(trigger).await?;
     }
     let mut to_adopt = None;
-    if again || is_unfinished || !missing.is_empty() {
-        to_adopt = Some(touch_all(db, config.page, progress).await?);
+    if all || is_unfinished || !missing.is_empty() {
+        to_adopt = Some(touch_all(db, config).await?);
     }
     db.execute(revision, &cells![REVISION]).await?;
     Ok(Migrated {
@@ -273,19 +283,8 @@ async fn migrate_on(
     })
 }
 
-/// Changes a table that is in use: in short tries, between which its users go on.
-async fn alter(db: &mut Connection, config: &Config, sql: &str) -> Result<()> {
-    for _ in 0..config.retries {
-        match db.script(sql).await {
-            Err(Error::Conflict(_)) => tokio::time::sleep(config.retry_interval).await,
-            done => return done,
-        }
-    }
-    db.script(sql).await
-}
-
 /// Whether the newest location can be read with the key, or without one.
-async fn check_key(db: &mut Connection, config: &Config) -> Result<()> {
+pub(crate) async fn check_key(db: &mut Connection, config: &Config) -> Result<()> {
     let sql = "SELECT id, value FROM image_locations WHERE deleted = 0 AND status = 'active' ORDER BY id DESC LIMIT 1";
     let Some(mut row) = db.row(sql, &[]).await? else {
         return Ok(());
@@ -305,14 +304,14 @@ async fn check_key(db: &mut Connection, config: &Config) -> Result<()> {
 }
 
 /// Puts all that there is into the inbox, oldest first, and all that there was. Keeps nobody waiting.
-async fn touch_all(db: &mut Connection, page: usize, mut progress: impl FnMut(u64)) -> Result<u64> {
+async fn touch_all(db: &mut Connection, config: &Config) -> Result<u64> {
     const HEAD: &str = "INSERT INTO glimpse_inbox (id, kind, subject)";
     let last = db
         .row("SELECT MAX(id) FROM glimpse_inbox WHERE id < 0", &[])
         .await?;
     let mut id = last.and_then(|mut row| row.int()).unwrap_or(FIRST) + 1;
     db.insert(HEAD, [cells![id, METADEFS, ""]], "").await?;
-    let (mut walk, mut count) = (Walk::new(page), 0);
+    let (mut walk, mut count) = (Walk::with_records(config.page), 0);
     while let Some((kind, subjects)) = walk.next(db).await? {
         count += subjects.len() as u64;
         let touch = |subject: String| {
@@ -320,7 +319,7 @@ async fn touch_all(db: &mut Connection, page: usize, mut progress: impl FnMut(u6
             cells![id, kind, subject]
         };
         db.insert(HEAD, subjects.into_iter().map(touch), "").await?;
-        progress(count);
+        (config.progress)("images and tasks found", count);
     }
     Ok(count)
 }
@@ -331,7 +330,8 @@ pub async fn remove(config: &Config) -> Result<()> {
     let dialect = db.dialect();
     // First: without the inbox they would fail Glance's writes.
     for (name, _) in GLANCE.iter().flat_map(|table| table.triggers(dialect)) {
-        alter(&mut db, config, &format!("DROP TRIGGER IF EXISTS {name}")).await?;
+        let sql = format!("DROP TRIGGER IF EXISTS {name}");
+        again(&mut db, config, async |db| db.script(&sql).await).await?;
     }
     for table in OURS {
         db.script(&format!("DROP TABLE IF EXISTS {}", table.name))

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use glimpse_registry::{
     command::Envelope,
     image::Timestamp,
-    mirror::{Draft, Mark, Mirror},
+    mirror::{Draft, Halfway, Mark, Mirror},
     outcome::Outcome,
     record::Key,
 };
@@ -18,7 +18,7 @@ use crate::{
     connection::{Connection, Sees},
     error::{Error, Result},
     glance::{Changed, Loaded, Subjects},
-    ledger::{self, Head},
+    ledger::{self, Head, Place},
 };
 
 /// How often commands are decided anew because rows were not as the mirror had them. Each time more of those are locked.
@@ -34,22 +34,8 @@ pub(crate) struct Session {
     cluster_id: String,
     /// That of the mirror, for those who read.
     pub(crate) mark: Arc<Mutex<Mark>>,
-    halfway: Option<Halfway>,
     /// Records that are asked for at once: fewer after a connection was lost, since they may be too large to come in time.
     page: usize,
-}
-
-/// Version and name of a record.
-type Place = (u64, String);
-
-/// How far a new mirror is filled.
-#[derive(Clone)]
-struct Halfway {
-    /// The version of the head when that began: what was removed before, it never had.
-    began: u64,
-    /// The head of which it has the last page.
-    last: Mark,
-    place: Place,
 }
 
 /// Commands on their way, over all tries.
@@ -91,7 +77,6 @@ impl Session {
             mirror,
             clock,
             cluster_id: cluster_id.to_owned(),
-            halfway: None,
             page: config.page,
         })
     }
@@ -121,7 +106,7 @@ impl Session {
     ///
     /// No row of Glance's is locked for it: Glance answers most deadlocks with 500.
     async fn adopt(&mut self, until: Option<Instant>) -> Result<()> {
-        for page in 1_u64.. {
+        loop {
             self.db.begin(Sees::OneMoment).await?;
             // The moment is that of the first read behind this lock.
             let head = ledger::head(&mut self.db, true).await?;
@@ -136,20 +121,13 @@ impl Session {
             self.db.commit().await?;
             self.publish(draft, mark)?;
             if is_last {
-                break;
+                return Ok(());
             }
             if until.is_some_and(|until| until < Instant::now()) {
                 return Err(Error::Busy);
             }
-            if page % 100 == 0 {
-                let images = self.mirror.reader().view().image_count();
-                tracing::info!(
-                    images,
-                    "taking over what others have written to the database"
-                );
-            }
+            (self.config.progress)("images taken over", self.mirror.view().image_count());
         }
-        Ok(())
     }
 
     /// Applies commands behind all that was committed before this call, and gives their outcomes.
@@ -190,7 +168,7 @@ impl Session {
     }
 
     /// Begins a transaction in which this node is the one that writes, and has all that the others have.
-    async fn lock(&mut self) -> Result<Head> {
+    pub(crate) async fn lock(&mut self) -> Result<Head> {
         self.db.begin(Sees::EachCommit).await?;
         let head = ledger::head(&mut self.db, true).await?;
         self.follow(&head).await?;
@@ -257,7 +235,7 @@ impl Session {
         Err(Error::Conflict("the rows keep changing".to_owned()))
     }
 
-    async fn load(&mut self, subjects: Subjects, locked: bool) -> Result<Loaded> {
+    pub(crate) async fn load(&mut self, subjects: Subjects, locked: bool) -> Result<Loaded> {
         Loaded::load(&mut self.db, self.config.cipher.as_ref(), subjects, locked).await
     }
 
@@ -270,7 +248,7 @@ impl Session {
         }
         crate::migrate::check_head(head, &self.config)?;
         let own = *self.mark.lock();
-        if own.version == 0 && (self.halfway.is_some() || head.mark.version > 0) {
+        if own.version == 0 && (self.mirror.applied() > 0 || head.mark.version > 0) {
             return self.fill(head).await;
         }
         if (own.version, own.stamp) == (head.mark.version, head.mark.stamp) {
@@ -284,31 +262,26 @@ impl Session {
 
     /// Reads all records into a mirror that had none, page by page, and goes on from there if it was broken off.
     async fn fill(&mut self, head: &Head) -> Result<()> {
-        let (began, mut place) = match self.halfway.clone() {
+        let (began, mut place) = match self.mirror.halfway()? {
             Some(Halfway { began, last, place }) => {
                 self.may_go_on(head, began, last).await?;
                 (began, place)
             }
-            // By a process that has ended.
-            None if self.mirror.applied() > 0 => return Err(Error::Forgotten),
             None => (head.mark.version, (0, String::new())),
         };
-        for page in 1_u64.. {
+        loop {
             let mut draft = self.mirror.draft()?;
             if !self.read_page(&mut draft, &mut place).await? {
                 return self.publish(draft, head.mark);
             }
-            self.mirror.publish(draft)?;
-            self.halfway = Some(Halfway {
+            draft.pause(&Halfway {
                 began,
                 last: head.mark,
                 place: place.clone(),
-            });
-            if page % 100 == 0 {
-                tracing::info!(at = place.0, of = head.mark.version, "reading the database");
-            }
+            })?;
+            self.mirror.publish(draft)?;
+            (self.config.progress)("images read", self.mirror.view().image_count());
         }
-        Ok(())
     }
 
     /// Whether the database still tells all that has happened `since` that version, and has the commit `seen`.
@@ -325,25 +298,17 @@ impl Session {
         Ok(())
     }
 
-    /// Puts the records behind a place into a draft, and moves that; whether there may be more.
     async fn read_page(&mut self, draft: &mut Draft, place: &mut Place) -> Result<bool> {
-        let (cipher, most) = (self.config.cipher.as_ref(), self.page);
-        let entries =
-            ledger::records_after(&mut self.db, cipher, (place.0, &place.1), most).await?;
-        let is_full = entries.len() == most;
-        for entry in entries {
-            *place = (entry.version, entry.key.to_string());
-            draft.put(&entry.key, entry.record, entry.version)?;
-        }
+        let cipher = self.config.cipher.as_ref();
+        let is_full = ledger::read_page(&mut self.db, cipher, draft, place, self.page).await?;
         self.widen();
         Ok(is_full)
     }
 
-    fn publish(&mut self, mut draft: Draft, mark: Mark) -> Result<()> {
+    pub(crate) fn publish(&mut self, mut draft: Draft, mark: Mark) -> Result<()> {
         draft.reach(mark)?;
         self.mirror.publish(draft)?;
         *self.mark.lock() = mark;
-        self.halfway = None;
         self.widen();
         Ok(())
     }

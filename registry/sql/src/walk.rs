@@ -1,4 +1,6 @@
-//! The ids of all images and tasks, page by page: those that have rows, oldest first, then those that have only records.
+//! The ids of all images and tasks, page by page: those that have rows, oldest first, and on wish those that have only records.
+
+use std::collections::BTreeSet;
 
 use crate::{
     connection::Connection,
@@ -21,15 +23,25 @@ const NEVER: &str = "0000-00-00 00:00:00";
 
 pub(crate) struct Walk {
     page: usize,
+    with_records: bool,
     leg: usize,
     /// Time and id of the last one.
     after: (String, String),
 }
 
 impl Walk {
+    /// Needs our tables.
+    pub(crate) fn with_records(page: usize) -> Self {
+        Self {
+            with_records: true,
+            ..Self::new(page)
+        }
+    }
+
     pub(crate) fn new(page: usize) -> Self {
         Self {
             page,
+            with_records: false,
             leg: 0,
             after: (NEVER.to_owned(), String::new()),
         }
@@ -43,13 +55,15 @@ impl Walk {
         while let Some((kind, table, of_records)) = LEGS.get(self.leg) {
             let ids = match of_records {
                 false => self.rows(db, table).await?,
-                true => self.records(db, kind, table).await?,
+                true if self.with_records => self.records(db, kind, table).await?,
+                true => None,
             };
             if let Some(ids) = ids {
                 return Ok(Some((kind, ids)));
             }
             *self = Self {
                 leg: self.leg + 1,
+                with_records: self.with_records,
                 ..Self::new(self.page)
             };
         }
@@ -86,21 +100,29 @@ impl Walk {
             self.page as u64
         ];
         let names = db.query(sql, &values).await?.into_iter();
-        let mut ids: Vec<_> = names
+        let ids: Vec<_> = names
             .filter_map(|mut row| Some(row.word().split_once('/')?.1.to_owned()))
             .collect();
         let Some(last) = ids.last() else {
             return Ok(None);
         };
         self.after.1.clone_from(last);
-        let (list, values) = among(db, &ids);
-        for mut row in db
-            .query(&format!("SELECT id FROM {table} WHERE id {list}"), &values)
-            .await?
-        {
-            let has_row = row.word();
-            ids.retain(|id| !id.eq_ignore_ascii_case(&has_row));
-        }
-        Ok(Some(ids))
+        without_rows(db, table, ids).await.map(Some)
     }
+}
+
+/// Those of some ids that have no row in a table.
+pub(crate) async fn without_rows(
+    db: &mut Connection,
+    table: &str,
+    mut ids: Vec<String>,
+) -> Result<Vec<String>> {
+    if !ids.is_empty() {
+        let (list, values) = among(db, &ids);
+        let sql = format!("SELECT id FROM {table} WHERE id {list}");
+        let rows = db.query(&sql, &values).await?.into_iter();
+        let there = BTreeSet::from_iter(rows.map(|mut row| row.word().to_ascii_lowercase()));
+        ids.retain(|id| !there.contains(id));
+    }
+    Ok(ids)
 }

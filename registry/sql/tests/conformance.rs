@@ -120,9 +120,10 @@ impl Place {
             poll_interval: Duration::from_secs(1),
             page: 5,
             history: 1 << 20,
+            progress: Arc::new(|_, _| ()),
         });
         if let Some(database) = &database {
-            glimpse_sql::migrate(database, false, drop).await.unwrap();
+            glimpse_sql::migrate(database, false).await.unwrap();
         }
         Self {
             folder,
@@ -312,8 +313,8 @@ async fn it_answers_and_keeps_what_the_machine_decides_over_restarts(place: Plac
         if let (Some(follower), Some(database)) = (&follower, &place.database) {
             assert_eq!(everything(&follower.read().await.unwrap()), kept);
             let scratch = tempfile::tempdir().unwrap();
-            let scratch = scratch.path().join("mirror");
-            let findings = glimpse_sql::check(database, &scratch, place.clock.clone(), drop);
+            let scratch = Mirror::open(&scratch.path().join("mirror"), 1 << 20).unwrap();
+            let findings = glimpse_sql::check(database, scratch, place.clock.clone());
             assert_eq!(findings.await.unwrap(), []);
         }
         registry.stop().await.unwrap();

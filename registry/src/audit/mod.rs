@@ -80,6 +80,16 @@ pub enum Remedy {
     ByHand(Cow<'static, str>),
 }
 
+impl Remedy {
+    /// Whether it only clears up after a node that has gone, which is nobody's fault.
+    pub const fn is_routine(&self) -> bool {
+        matches!(
+            self,
+            Self::DropNote(_) | Self::Command(UpkeepCommand::DropDuty(_))
+        )
+    }
+}
+
 const fn by_hand(words: &'static str) -> Remedy {
     Remedy::ByHand(Cow::Borrowed(words))
 }

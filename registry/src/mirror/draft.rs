@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use glimpse_replication::{Fault, LogIndex};
 
-use super::Mark;
+use super::{Halfway, Mark};
 use crate::{
     View,
     command::Envelope,
     encoding::{encode, fault},
     image::Timestamp,
     machine::{Change, decide},
-    memory::{Memory, Remember},
+    memory::Memory,
     outcome::Outcome,
     postings::seconds,
     record::{ImageRecord, Key, Record},
     state::State,
-    tables::{Counters, MARK_KEY, META},
+    tables::{Counters, HALFWAY_KEY, MARK_KEY, META},
     writer::{self, Present},
 };
 
@@ -34,9 +34,11 @@ pub struct Draft {
 }
 
 impl Draft {
-    pub(super) fn of(mut state: State) -> Result<Self, Fault> {
+    /// One over any tables. Only that of a mirror can be published.
+    pub fn over(view: &View) -> Result<Self, Fault> {
+        let state = view.state().clone();
         Ok(Self {
-            memory: Memory::load(&mut state, Remember::STANDARD)?,
+            memory: Memory::empty(),
             newest: state.mark()?.unwrap_or_default().newest,
             state,
         })
@@ -154,15 +156,17 @@ impl Draft {
 
     /// The state that it is, under that stamp.
     pub fn mark(&self, stamp: i64) -> Mark {
-        let meta = self.state.meta();
         Mark {
-            version: meta.applied,
             stamp,
-            time: meta.counters.time,
             newest: self.newest,
-            next_row: meta.counters.next_row,
-            last_sequence: meta.counters.last_sequence,
+            ..self.view().mark()
         }
+    }
+
+    /// Notes how far it is filled.
+    pub fn pause(&mut self, halfway: &Halfway) -> Result<(), Fault> {
+        self.state.put(META, HALFWAY_KEY, Some(encode(halfway)?));
+        Ok(())
     }
 
     /// Notes that it has all records of that state.
@@ -176,6 +180,9 @@ impl Draft {
             ..meta.counters
         };
         self.newest = mark.newest;
+        if self.state.row(META, MARK_KEY)?.is_none() {
+            self.state.put(META, HALFWAY_KEY, None);
+        }
         self.state.put(META, MARK_KEY, Some(encode(&mark)?));
         Ok(())
     }

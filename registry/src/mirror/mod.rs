@@ -6,18 +6,19 @@
 mod draft;
 mod put;
 
-use std::path::Path;
+use std::{fs, io, path::Path, sync::Arc};
 
-use glimpse_replication::{Fault, LogIndex, StateMachine as _};
+use glimpse_replication::{Fault, LogIndex, StateMachine as _, disk::RealDisk};
 use serde::{Deserialize, Serialize};
 
 pub use self::draft::Draft;
 use crate::{
-    OpenError,
+    OpenError, View,
     image::Timestamp,
+    snapshot,
     state::State,
     store::{Reader, Remember, Store},
-    tables::{MARK_KEY, META},
+    tables::{HALFWAY_KEY, MARK_KEY, META},
 };
 
 /// What the keys of notes begin with that say what is wrong with rows of the database. The rest names those.
@@ -40,6 +41,17 @@ pub struct Mark {
     pub last_sequence: u64,
 }
 
+/// How far a new mirror is filled.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Halfway {
+    /// The version of the database when that began: what was removed before, it never had.
+    pub began: LogIndex,
+    /// The state of which it has the last page.
+    pub last: Mark,
+    /// Version and name of the last record.
+    pub place: (LogIndex, String),
+}
+
 /// The tables. Whoever has it is the only one to change them.
 pub struct Mirror(Store);
 
@@ -49,14 +61,56 @@ impl Mirror {
         Store::open(path, memory_bytes, Remember::STANDARD).map(Self)
     }
 
-    /// A door to what is published.
+    /// Makes it a copy of the tables in a snapshot, of whichever home. Blocks.
+    pub fn load(&mut self, from: &mut dyn io::Read) -> Result<(), Fault> {
+        (self.0).replace(|transaction| snapshot::import(transaction, None, from))
+    }
+
+    /// Makes it the registry of a new group, of which `raft_id` is the only node so far; `id`: any random number. Its
+    /// file is `from`, beside which the log is made. Where that is broken off, it can be done again with [`crate::TABLES`]. Blocks.
+    pub fn stand_alone(mut self, from: &Path, raft_id: u64, id: u64) -> Result<(), OpenError> {
+        let tables = |fault: Fault| OpenError::Tables(fault.to_string());
+        let failed = |error| OpenError::Io {
+            path: from.to_owned(),
+            error,
+        };
+        self.checkpoint().map_err(tables)?;
+        // Before it is changed: it is no mirror then.
+        fs::rename(from, from.with_file_name(crate::TABLES)).map_err(failed)?;
+        let dir = from.parent().unwrap_or(from);
+        (fs::File::open(dir).and_then(|dir| dir.sync_all())).map_err(failed)?;
+        self.0.replace(snapshot::leave_nodes).map_err(tables)?;
+        let log = dir.join("log");
+        if log.exists() {
+            fs::remove_dir_all(&log).map_err(failed)?;
+        }
+        let log = Arc::new(RealDisk::new(log).map_err(failed)?);
+        Ok(glimpse_replication::begin_at(
+            log,
+            raft_id,
+            self.durable(),
+            id,
+        )?)
+    }
+
+    /// What is published.
+    pub fn view(&self) -> View {
+        self.reader().view()
+    }
+
+    /// A door to that.
     pub fn reader(&self) -> Reader {
         self.0.reader()
     }
 
     /// The last state that it has all of.
     pub fn mark(&self) -> Result<Mark, Fault> {
-        Ok(self.reader().view().state().mark()?.unwrap_or_default())
+        Ok(self.view().state().mark()?.unwrap_or_default())
+    }
+
+    /// How far it is filled, if that was begun and has not ended.
+    pub fn halfway(&self) -> Result<Option<Halfway>, Fault> {
+        self.view().state().get(META, HALFWAY_KEY)
     }
 
     /// The last change that it has anything of: behind [`Mirror::mark`] while a new one is being filled.
@@ -66,7 +120,7 @@ impl Mirror {
 
     /// What is published, to be changed.
     pub fn draft(&self) -> Result<Draft, Fault> {
-        Draft::of(self.reader().view().state().clone())
+        Draft::over(&self.view())
     }
 
     /// Lets readers see a draft, which has to be one of what was published last. Blocks while the disk is far behind.

@@ -262,15 +262,27 @@ pub(super) async fn store(
     before: Option<&Record>,
     after: Option<&Record>,
 ) -> Result<()> {
-    if let (None, Some(Record::ResourceType(it))) = (before, after) {
-        let head = "INSERT INTO metadef_resource_types (name, protected, created_at, updated_at)";
+    if let Some(Record::ResourceType(it)) = after.or(before) {
         let row = cells![
-            &*it.name,
-            false,
             db.time(it.created_at),
-            db.time(it.updated_at)
+            if_ever(db, it.updated_at),
+            &*it.name
         ];
-        return db.insert(head, [row], "").await;
+        let (sql, values) = match (before, after) {
+            (None, _) => (
+                "INSERT INTO metadef_resource_types (created_at, updated_at, name, protected) VALUES (?, ?, ?, 0)",
+                row,
+            ),
+            (_, None) => (
+                "DELETE FROM metadef_resource_types WHERE name = ?",
+                cells![&*it.name],
+            ),
+            _ => (
+                "UPDATE metadef_resource_types SET created_at = ?, updated_at = ? WHERE name = ?",
+                row,
+            ),
+        };
+        return db.execute(sql, &values).await.map(drop);
     }
     let [before, after] = [before, after].map(|record| record.and_then(Record::namespace));
     if let Some((namespace, _)) = after {
@@ -299,6 +311,11 @@ pub(super) async fn store(
     Ok(())
 }
 
+/// An `updated_at`.
+fn if_ever(db: &Connection, at: Timestamp) -> Option<Cell> {
+    (at != Timestamp::NEVER).then(|| db.time(at))
+}
+
 async fn store_namespace(
     db: &mut Connection,
     before: Option<&Namespace>,
@@ -312,7 +329,7 @@ async fn store_namespace(
         it.visibility(),
         it.protected,
         it.owner.clone().unwrap_or_default(),
-        (after.updated_at != Timestamp::NEVER).then(|| db.time(after.updated_at)),
+        if_ever(db, after.updated_at),
     ];
     let Some(before) = before else {
         values.push(db.time(after.created_at));
@@ -360,7 +377,7 @@ async fn store_definitions(
             .collect();
         values.extend(cells![
             db.time(it.created_at),
-            db.time(it.updated_at),
+            if_ever(db, it.updated_at),
             namespace,
             &*it.name
         ]);

@@ -4,13 +4,15 @@
 //! before, and gives the same again if nobody else has changed them; and `store`, which writes only what differs. So a row
 //! that breaks the rules is served as well as it can be, and stays as it is.
 
+pub(crate) mod cache;
 mod images;
 mod metadefs;
 mod tasks;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use glimpse_registry::{
+    View,
     image::Timestamp,
     mirror::{Draft, FLAW},
     record::{Key, Record},
@@ -44,12 +46,17 @@ pub(crate) struct Subjects {
 
 impl Subjects {
     /// Those that were touched.
-    pub(crate) fn of_inbox<'t>(touches: impl IntoIterator<Item = &'t Touch>) -> Self {
-        let mut subjects = Self::default();
-        for Touch { kind, subject, .. } in touches {
-            match kind.as_str() {
-                schema::IMAGE => once(&mut subjects.images, subject.clone()),
-                schema::TASK => once(&mut subjects.tasks, subject.clone()),
+    pub(crate) fn of_inbox(touches: &[Touch]) -> Self {
+        Self::named(touches.iter().map(|it| (&*it.kind, &*it.subject)))
+    }
+
+    /// By their kinds and ids.
+    pub(crate) fn named<'n>(names: impl IntoIterator<Item = (&'n str, &'n str)>) -> Self {
+        let (mut subjects, mut seen) = (Self::default(), HashSet::new());
+        for (kind, id) in names.into_iter().filter(|name| seen.insert(*name)) {
+            match kind {
+                schema::IMAGE => subjects.images.push(id.to_owned()),
+                schema::TASK => subjects.tasks.push(id.to_owned()),
                 _ => subjects.metadefs = true,
             }
         }
@@ -72,12 +79,6 @@ impl Subjects {
             }
         }
         subjects
-    }
-}
-
-fn once(all: &mut Vec<String>, one: String) {
-    if !all.contains(&one) {
-        all.push(one);
     }
 }
 
@@ -159,6 +160,18 @@ impl Loaded {
             adopter.note("the metadef tables".to_owned(), flaws)?;
         }
         Ok(adopter.changed)
+    }
+
+    /// Tasks whose rows are not at the status of their records. [`Loaded::adopt`] passes that over for a node's own.
+    pub(crate) fn astray(&self, view: &View) -> Result<Vec<Key>> {
+        let mut astray = Vec::new();
+        for (id, row) in &self.tasks {
+            let Ok(id) = id.parse() else { continue };
+            let own = view.task(id)?.filter(|task| !task.is_foreign());
+            let differs = own.is_some_and(|task| task.status.as_str() != row.status);
+            astray.extend(differs.then_some(Key::Task(id)));
+        }
+        Ok(astray)
     }
 
     /// Writes changes of records that are as these rows say.

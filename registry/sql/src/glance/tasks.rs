@@ -15,10 +15,13 @@ const KEEP: Duration = Duration::from_secs(48 * 3600);
 /// Characters of a message that fit into its column, whichever they are.
 const MESSAGE: usize = 20_000;
 
+/// Of one of Glance's that names none.
+const NO_IMAGE: ImageId = ImageId([0; 16]);
+
 pub(super) struct Row {
     id: String,
     kind: String,
-    status: String,
+    pub(super) status: String,
     owner: String,
     deleted: bool,
     created_at: Option<Timestamp>,
@@ -91,7 +94,7 @@ pub(super) fn record(row: &Row, known: Option<&Task>, flaws: &mut Flaws) -> Opti
     Some(Task {
         id: row.id.parse().ok()?,
         sequence: known.map_or(0, |known| known.sequence),
-        image: image(row).unwrap_or(ImageId([0; 16])),
+        image: image(row).unwrap_or(NO_IMAGE),
         made: ours.map_or_else(|| made(row, flaws), |ours| ours.made.clone()),
         status,
         message: row.message.clone(),
@@ -174,8 +177,10 @@ pub(super) async fn store(
         }
     };
     let message: String = task.message.chars().take(MESSAGE).map(narrow).collect();
-    let result = (task.status == TaskStatus::Success && !task.is_foreign())
-        .then(|| format!("{{\"image_id\": \"{}\"}}", task.image));
+    let image = Some(task.image).filter(|image| *image != NO_IMAGE);
+    let is_ours_to_say = !task.is_foreign() || row.is_none();
+    let result = image.filter(|_| task.status == TaskStatus::Success && is_ours_to_say);
+    let result = result.map(|image| format!("{{\"image_id\": \"{image}\"}}"));
     let info = cells![message, result, id];
     if row.is_some() {
         let sql = "UPDATE tasks SET status = ?, updated_at = ?, expires_at = ? WHERE id = ?";
@@ -190,7 +195,7 @@ pub(super) async fn store(
         made.owner.clone().unwrap_or_default(),
         db.time(task.created_at),
         false,
-        task.image.to_string(),
+        image.map(|image| image.to_string()),
         made.request.clone(),
         made.user.clone(),
     ];

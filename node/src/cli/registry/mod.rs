@@ -1,0 +1,266 @@
+//! `glimpse registry`: the metadata as a whole, in whichever home.
+
+mod looks;
+mod moves;
+
+use std::{io::IsTerminal as _, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
+
+use clap::{Args, Subcommand};
+use glimpse_sql::{Config as Database, Finding, Migrated};
+use indicatif::ProgressBar;
+use serde_json::{Map, Value, json};
+
+use super::{
+    ConfigFile, OutputFormat, USAGE, backup,
+    output::{Output, fail, plain, print, print_json, say, show},
+    progress,
+};
+use crate::{
+    config::{Config, database::now_and_then, values::parse_duration},
+    moving::{Error, Result, socket::Client},
+};
+
+#[derive(Debug, Args)]
+pub(super) struct RegistryCommand {
+    #[command(subcommand)]
+    action: Action,
+    /// How long one statement may take, or one answer of the node
+    #[arg(long, global = true, default_value = "2m", value_parser = parse_duration)]
+    timeout: Duration,
+    #[command(flatten)]
+    config: ConfigFile,
+    #[command(flatten)]
+    output: OutputFormat,
+}
+
+/// What a database that is named by its URL needs besides.
+#[derive(Debug, Args)]
+struct Secrets {
+    /// Holds the password, which others could read in the URL
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+    /// Holds Glance's metadata_encryption_key [default: registry.encryption_key_file]
+    #[arg(long, value_name = "FILE")]
+    encryption_key_file: Option<PathBuf>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Add the tables glimpse_* and their triggers to Glance's database, or make all tables in an empty one
+    ///
+    /// Glance may go on meanwhile, and none of its rows is changed. It can be broken off and run again.
+    Migrate {
+        /// Have the nodes look at all rows once more: after changes that went past the triggers
+        #[arg(long)]
+        again: bool,
+    },
+    /// Drop those tables and triggers, with all that only nodes know: manifests, queued deletes, running uploads
+    ///
+    /// Stop the nodes first. Glance's tables stay as they are.
+    Unmigrate {
+        /// It is meant
+        #[arg(long, required = true)]
+        yes: bool,
+    },
+    /// Move from a database to a replicated registry that begins with this node, while Glance and nodes go on
+    ///
+    /// It migrates the database, copies all into this node's data directory, compares it with every row, and says when to stop
+    /// Glance. Each run goes on from the one before. A node that is started meanwhile waits for the cut-over.
+    Import(moves::ImportArgs),
+    /// Move from the replicated registry of this running node to an empty database, or to the one that it came from
+    ///
+    /// The database is closed to nodes and to Glance until the cut-over. Each run writes only what differs.
+    Export(moves::ExportArgs),
+    /// Open the registry of this configuration again, which an import or an export has closed
+    ///
+    /// It is as it was then: what was written to the other home since is not in it. Stop all that use the other home first, since
+    /// both have the same stores. To keep those writes, move back instead.
+    Reopen {
+        /// It is meant
+        #[arg(long, required = true)]
+        yes: bool,
+    },
+    /// Show in what two registries differ, each at one moment; exit code 1 if they do
+    Compare {
+        /// The URL of a database, the file of a backup, or `this`: the registry of this configuration
+        a: String,
+        /// The same
+        b: String,
+        #[command(flatten)]
+        secrets: Secrets,
+    },
+    /// Write all metadata to a file, while it is in use
+    Backup {
+        /// Must not exist yet
+        file: PathBuf,
+    },
+    /// Begin a new cluster with the metadata of a backup of either home: replicated, or in an empty database
+    ///
+    /// The node must have no data directory. The stores that it is configured with are taken from the cluster that the file is of.
+    Restore {
+        /// Made by `backup`
+        file: PathBuf,
+    },
+    /// Find what is not as it should be; changes nothing; exit code 1 if there is anything
+    Check,
+    /// Count what it has
+    Stats,
+}
+
+/// What the actions have in common.
+struct Scene {
+    config: Config,
+    timeout: Duration,
+    bar: ProgressBar,
+}
+
+/// What an action has to say.
+enum Said {
+    Thing(Value),
+    /// And what they are called.
+    Findings(Vec<Finding>, &'static str),
+    Nothing,
+}
+
+impl Scene {
+    fn fitted(&self, database: Database) -> Database {
+        let bar = self.bar.clone();
+        Database {
+            timeout: self.timeout,
+            progress: match std::io::stderr().is_terminal() {
+                true => Arc::new(move |what, count| bar.set_message(format!("{count} {what}"))),
+                false => now_and_then(|what, count| say(&format!("{count} {what}"))),
+            },
+            ..database
+        }
+    }
+
+    /// That of the configuration; `None`: the registry is replicated.
+    fn own(&self) -> Result<Option<Database>> {
+        let own = self.config.registry.database();
+        let own = own.map_err(|problem| Error::Refused(problem.to_string()))?;
+        Ok(own.map(|it| self.fitted(it)))
+    }
+
+    /// Another one.
+    fn at(&self, url: &str, secrets: &Secrets) -> Result<Database> {
+        let (password, key) = (
+            secrets.password_file.as_ref(),
+            secrets.encryption_key_file.as_ref(),
+        );
+        let database = self.config.registry.database_at(url, password, key);
+        Ok(self.fitted(database.map_err(|problem| Error::Refused(problem.to_string()))?))
+    }
+
+    fn node(&self) -> Result<Client> {
+        Client::connect(&self.config.node.data_dir, self.timeout)
+    }
+}
+
+pub(super) fn run(command: &RegistryCommand) -> ExitCode {
+    let config = match command.config.load() {
+        Ok(config) => config,
+        Err(error) => return fail(USAGE, &error),
+    };
+    let misfit = match (&command.action, config.registry.is_database()) {
+        (Action::Migrate { .. } | Action::Unmigrate { .. }, false) => {
+            "\"replicated\", which has no database"
+        }
+        (Action::Import(_) | Action::Export(_), true) => {
+            "a database, and this needs the configuration of a replicated node"
+        }
+        _ => "",
+    };
+    if !misfit.is_empty() {
+        return fail(USAGE, &format!("registry.type is {misfit}"));
+    }
+    let (timeout, bar) = (command.timeout, progress::spinner());
+    let scene = Scene {
+        config,
+        timeout,
+        bar,
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let said =
+        (runtime.map_err(Error::from)).and_then(|it| it.block_on(act(&command.action, &scene)));
+    scene.bar.finish_and_clear();
+    let output = command.output.output;
+    match said {
+        Ok(Said::Thing(thing)) => show(&thing, output),
+        Ok(Said::Findings(findings, called)) => tell(&findings, called, output),
+        Ok(Said::Nothing) => ExitCode::SUCCESS,
+        Err(Error::Findings(findings, advice)) => {
+            tell(&findings, "findings", output);
+            fail(1, &advice)
+        }
+        Err(Error::Database(cause)) => match (&command.action, scene.own()) {
+            (Action::Compare { .. }, _) | (_, Ok(None) | Err(_)) => {
+                fail(1, &format!("the database: {cause}"))
+            }
+            (_, Ok(Some(own))) => fail(1, &format!("{}: {cause}", own.target)),
+        },
+        Err(error) => fail(1, &error),
+    }
+}
+
+async fn act(action: &Action, scene: &Scene) -> Result<Said> {
+    let database = || {
+        scene
+            .own()?
+            .ok_or_else(|| Error::Refused("there is no database".to_owned()))
+    };
+    match action {
+        Action::Migrate { again } => {
+            let Migrated {
+                made_schema,
+                triggers,
+                to_adopt,
+            } = glimpse_sql::migrate(&database()?, *again).await?;
+            let done = json!({"made_glance_schema": made_schema, "triggers_made": triggers, "to_take_over": to_adopt.unwrap_or(0)});
+            Ok(Said::Thing(done))
+        }
+        Action::Unmigrate { .. } => {
+            glimpse_sql::remove(&database()?).await?;
+            Ok(Said::Thing(json!({"removed": true})))
+        }
+        Action::Import(args) => moves::import(scene, args).await,
+        Action::Export(args) => moves::export(scene, args).await,
+        Action::Reopen { .. } => moves::reopen(scene).await,
+        Action::Compare { a, b, secrets } => looks::compare(scene, [a, b], secrets).await,
+        Action::Backup { file } => looks::backup(scene, file).await,
+        Action::Restore { file } => {
+            let restored = backup::restore(&scene.config, scene.own()?.as_ref(), file).await;
+            restored.map(|()| Said::Nothing).map_err(Error::Refused)
+        }
+        Action::Check => looks::check(scene).await,
+        Action::Stats => looks::stats(scene).await,
+    }
+}
+
+fn object<T: Into<Value>>(members: impl IntoIterator<Item = (&'static str, T)>) -> Value {
+    let members = members
+        .into_iter()
+        .map(|(name, it)| (name.to_owned(), it.into()));
+    Value::Object(Map::from_iter(members))
+}
+
+fn tell(findings: &[Finding], called: &str, output: Output) -> ExitCode {
+    let code = u8::from(!findings.is_empty());
+    if output == Output::Json {
+        let each = findings
+            .iter()
+            .map(|it| json!({"subject": it.subject, "wrong": it.wrong}));
+        return print_json(&json!({called: Vec::from_iter(each)}), code);
+    }
+    let lines: String = findings.iter().map(|it| line(it) + "\n").collect();
+    print(
+        format!("{lines}{} {called}\n", findings.len()).as_bytes(),
+        code,
+    )
+}
+
+fn line(finding: &Finding) -> String {
+    format!("{}: {}", plain(&finding.subject), plain(&finding.wrong))
+}

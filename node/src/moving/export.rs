@@ -1,0 +1,141 @@
+//! From a replicated registry that runs to a database.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use glimpse_registry::{View, moving::CLOSED};
+use glimpse_sql::{Export, Readiness};
+
+use super::{Error, Result, Scratch, socket::Client, unless};
+use crate::clock::SystemClock;
+
+/// Who catches up in so little time is as near as it gets. No key: writers wait for one more such round.
+const NEAR: Duration = Duration::from_millis(100);
+/// Rounds after which it is given up to get nearer.
+const MOST_ROUNDS: usize = 20;
+
+const REFUSED: &str = "the database does not take these: change them, and run this again; the registry goes on as it was";
+
+/// How far it is to go.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Until {
+    Looked,
+    Copied,
+    CutOver,
+}
+
+/// What a run has done.
+#[derive(Default)]
+pub(crate) struct Exported {
+    /// How many there were of what, at its beginning.
+    pub(crate) counts: Vec<(&'static str, u64)>,
+    /// Records that the database had not, or had otherwise.
+    pub(crate) written: u64,
+    /// How long its steps took.
+    pub(crate) times: Vec<(&'static str, Duration)>,
+    /// The database is the registry now.
+    pub(crate) is_over: bool,
+}
+
+/// Exports the registry of a node. Blocks on that, and on the disk.
+pub(crate) async fn run(
+    mut node: Client,
+    to: &glimpse_sql::Config,
+    scratch: &Scratch,
+    until: Until,
+) -> Result<Exported> {
+    let begun = Instant::now();
+    node.follow()?;
+    let (cluster_id, copy) = node.snapshot(scratch)?;
+    let source = copy.view();
+    let why = format!(
+        "the registry has moved to {}: start this node on that (ops/DATABASE.md)",
+        to.target
+    );
+    let closed = source.note(CLOSED)?;
+    if let Some(other) = closed.as_ref().filter(|it| **it != why) {
+        return Err(Error::Refused(format!(
+            "{other}; see `glimpse registry reopen --help`"
+        )));
+    }
+    let readiness = Export::look(to, &cluster_id, &source).await?;
+    let mut done = Exported {
+        counts: source.counts()?,
+        is_over: closed.is_some() && readiness == Readiness::Open,
+        ..Exported::default()
+    };
+    if done.is_over && until != Until::Looked {
+        Export::conclude(to).await?;
+    }
+    if done.is_over || (until == Until::Looked && readiness != Readiness::Open) {
+        return Ok(done);
+    }
+    let mut export = copied(to, &cluster_id, &source, scratch).await?;
+    done.times.push(("copying_and_comparing", begun.elapsed()));
+    for _ in 0..MOST_ROUNDS {
+        let begun = Instant::now();
+        catch_up(&mut node, &mut export).await?;
+        if begun.elapsed() < NEAR {
+            break;
+        }
+    }
+    done.is_over = until == Until::CutOver || closed.is_some();
+    done.written = export.written();
+    if done.is_over {
+        let begun = Instant::now();
+        cut_over(node, export, &why).await?;
+        done.times.push(("cutting_over", begun.elapsed()));
+    }
+    Ok(done)
+}
+
+async fn cut_over(mut node: Client, mut export: Export, why: &str) -> Result<()> {
+    let carried = async {
+        node.set_closed(Some(why))?;
+        catch_up(&mut node, &mut export).await
+    };
+    if let Err(error) = carried.await {
+        // The database is closed for sure.
+        return Err(match node.set_closed(None) {
+            Ok(()) => error,
+            Err(cause) => Error::Refused(format!(
+                "{error}\nthe registry may be closed ({cause}): run this again, or `glimpse registry reopen`"
+            )),
+        });
+    }
+    export.open().await.map_err(|error| {
+        Error::Refused(format!(
+            "{error}\nthe registry is closed, and the database may be too: run this again"
+        ))
+    })
+}
+
+/// An export that has stored all of a registry at one moment, and found each row to be as it.
+pub(crate) async fn copied(
+    to: &glimpse_sql::Config,
+    cluster_id: &str,
+    source: &View,
+    scratch: &Scratch,
+) -> Result<Export> {
+    let ((path, memory), clock) = (scratch.place(), Arc::new(SystemClock::default()));
+    let mut export = Export::begin(to, cluster_id, source, (&path, memory), clock).await?;
+    export.copy(source).await?;
+    unless(export.refused(), REFUSED)?;
+    let advice = "the rows are not as the registry; the database stays closed";
+    unless(export.compare(source).await?, advice)?;
+    Ok(export)
+}
+
+/// Carries what has changed, until nothing else has.
+async fn catch_up(node: &mut Client, export: &mut Export) -> Result<()> {
+    loop {
+        let records = node.changes()?;
+        let more = records.more;
+        export.carry(records).await?;
+        if !more {
+            return unless(export.refused(), REFUSED);
+        }
+    }
+}

@@ -1,0 +1,238 @@
+//! How a command on this host reads a running node's whole registry, follows it, and closes it.
+//!
+//! The admin listener asks nobody who he is, so this is a Unix socket: in the abstract namespace, named after the data directory.
+//! Each side talks only to root and to its own user or the owner of that directory.
+//!
+//! A question is a line of JSON. An answer is a byte that says whether it went well, a length (u32, little-endian) and that many
+//! bytes, or the cause. A snapshot follows its answer, and tells its own end.
+
+use std::{
+    fs,
+    io::{self, BufRead as _, BufReader, Read as _, Write as _},
+    os::{
+        linux::net::SocketAddrExt as _,
+        unix::{
+            fs::MetadataExt as _,
+            net::{SocketAddr, UnixListener, UnixStream},
+        },
+    },
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
+
+use glimpse_registry::{
+    View,
+    mirror::Mirror,
+    moving::{Follower, Records},
+};
+use glimpse_replication::transport::Snapshot as _;
+use serde::{Deserialize, Serialize};
+use tokio::{runtime::Handle, sync::Semaphore};
+
+use super::{Error, Result, Scratch};
+use crate::app::App;
+
+/// Commands that are answered at once, and bytes of a question. No keys: only the operator gets here.
+const MOST_CALLERS: usize = 4;
+const LINE: u64 = 64 << 10;
+
+#[derive(Serialize, Deserialize)]
+enum Question {
+    /// Answered with the id of the cluster.
+    Snapshot,
+    /// From now on changes are noted for this connection.
+    Follow,
+    /// Answered with [`Records`].
+    Changes,
+    SetClosed(Option<String>),
+}
+
+fn address(data_dir: &Path) -> io::Result<SocketAddr> {
+    let it = fs::metadata(data_dir)?;
+    SocketAddr::from_abstract_name(format!("glimpse/{}/{}", it.dev(), it.ino()))
+}
+
+fn trust(stream: &UnixStream, data_dir: &Path) -> io::Result<()> {
+    let user = rustix::net::sockopt::socket_peercred(stream)?.uid.as_raw();
+    let trusted = [
+        0,
+        rustix::process::geteuid().as_raw(),
+        fs::metadata(data_dir)?.uid(),
+    ];
+    match trusted.contains(&user) {
+        true => Ok(()),
+        false => Err(io::Error::other(format!("user {user} is at the other end"))),
+    }
+}
+
+/// Answers for as long as it is polled.
+pub(crate) async fn serve(app: Arc<App>, cluster_id: String) {
+    let listen = || {
+        let listener = UnixListener::bind_addr(&address(&app.config.node.data_dir)?)?;
+        listener.set_nonblocking(true)?;
+        tokio::net::UnixListener::from_std(listener)
+    };
+    let listener = match listen() {
+        Ok(listener) => listener,
+        Err(cause) => return tracing::warn!(%cause, "`glimpse registry` cannot reach this node"),
+    };
+    let places = Arc::new(Semaphore::new(MOST_CALLERS));
+    while let Ok(place) = Arc::clone(&places).acquire_owned().await {
+        let Ok(stream) = listener
+            .accept()
+            .await
+            .and_then(|(stream, _)| stream.into_std())
+        else {
+            tokio::time::sleep(app.config.registry.tick).await;
+            continue;
+        };
+        if trust(&stream, &app.config.node.data_dir).is_err() {
+            continue;
+        }
+        let mut caller = Caller {
+            app: Arc::clone(&app),
+            cluster_id: cluster_id.clone(),
+            runtime: Handle::current(),
+            follower: None,
+        };
+        // Not one of the runtime's threads, which its end would wait for.
+        let thread = std::thread::Builder::new().name("registry-socket".to_owned());
+        drop(thread.spawn(move || drop((caller.converse(&stream), place))));
+    }
+}
+
+struct Caller {
+    app: Arc<App>,
+    cluster_id: String,
+    runtime: Handle,
+    follower: Option<Follower>,
+}
+
+impl Caller {
+    fn converse(&mut self, mut stream: &UnixStream) -> io::Result<()> {
+        stream.set_nonblocking(false)?;
+        // Who takes no more of a snapshot holds the tables as they were.
+        stream.set_write_timeout(Some(self.app.config.workers.registry_auditor.max_hold))?;
+        let mut questions = BufReader::new(stream);
+        loop {
+            let mut line = String::new();
+            (&mut questions).take(LINE).read_line(&mut line)?;
+            let answer = self.answer(serde_json::from_str(&line)?);
+            let is_well = answer.is_ok();
+            let (bytes, view) = answer.unwrap_or_else(|error| (error.to_string().into(), None));
+            let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
+            stream
+                .write_all(&[&[u8::from(is_well)][..], &length.to_le_bytes(), &bytes].concat())?;
+            if let Some(view) = view {
+                io::copy(
+                    &mut BufReader::with_capacity(1 << 20, view.read()?),
+                    &mut stream,
+                )?;
+            }
+        }
+    }
+
+    fn answer(&mut self, question: Question) -> Result<(Vec<u8>, Option<View>)> {
+        let (registry, config) = (&self.app.registry, &self.app.config.registry);
+        let refused = |why: &str| Error::Refused(why.to_owned());
+        match question {
+            Question::Snapshot => {
+                let view = self.runtime.block_on(registry.read_last())?;
+                return Ok((self.cluster_id.clone().into(), Some(view)));
+            }
+            _ if config.is_database() => return Err(refused("its registry is in a database")),
+            Question::Follow => {
+                let follower = registry.follow(config.history.try_into().unwrap_or(usize::MAX));
+                self.follower =
+                    Some(follower.ok_or_else(|| refused("another export is under way"))?);
+            }
+            Question::Changes => {
+                let follower = self
+                    .follower
+                    .as_ref()
+                    .ok_or_else(|| refused("nobody follows"))?;
+                let records = follower.next(config.page).map_err(|cause| {
+                    refused(&format!(
+                        "{cause} (registry.history): run this again, which has less to do"
+                    ))
+                })?;
+                return Ok((records.encode()?, None));
+            }
+            Question::SetClosed(why) => {
+                tracing::warn!(closed = why, "an operator closes or opens the registry");
+                self.runtime.block_on(registry.set_closed(why))?;
+            }
+        }
+        Ok((Vec::new(), None))
+    }
+}
+
+/// A connection to the node. All its methods block.
+pub(crate) struct Client(BufReader<UnixStream>);
+
+impl Client {
+    /// To the one that runs on a data directory, which has `timeout` for each answer.
+    pub(crate) fn connect(data_dir: &Path, timeout: Duration) -> Result<Self> {
+        let connect = || {
+            let stream = UnixStream::connect_addr(&address(data_dir)?)?;
+            trust(&stream, data_dir)?;
+            stream.set_read_timeout(Some(timeout))?;
+            Ok(Self(BufReader::new(stream)))
+        };
+        connect().map_err(|cause: io::Error| {
+            Error::Refused(format!(
+                "no node runs on {} (node.data_dir) here: {cause}",
+                data_dir.display()
+            ))
+        })
+    }
+
+    fn ask(&mut self, question: &Question) -> Result<Vec<u8>> {
+        let mut ask = || {
+            self.0
+                .get_mut()
+                .write_all(format!("{}\n", serde_json::to_string(question)?).as_bytes())?;
+            let mut head = [0; 5];
+            self.0.read_exact(&mut head)?;
+            let [is_well, length @ ..] = head;
+            let mut bytes = vec![0; u32::from_le_bytes(length) as usize];
+            self.0.read_exact(&mut bytes)?;
+            io::Result::Ok((is_well == 1, bytes))
+        };
+        match ask() {
+            Ok((true, bytes)) => Ok(bytes),
+            Ok((false, why)) => Err(Error::Refused(format!(
+                "the node says: {}",
+                String::from_utf8_lossy(&why)
+            ))),
+            Err(cause) => Err(Error::Refused(format!(
+                "the node does not answer (only root and its own user may ask): {cause}"
+            ))),
+        }
+    }
+
+    /// The id of its cluster, and a copy of its registry with all that was acknowledged before this call.
+    pub(crate) fn snapshot(&mut self, scratch: &Scratch) -> Result<(String, Mirror)> {
+        let mut copy = scratch.mirror()?;
+        let cluster_id = String::from_utf8_lossy(&self.ask(&Question::Snapshot)?).into_owned();
+        copy.load(&mut self.0)?;
+        Ok((cluster_id, copy))
+    }
+
+    /// Has it note what changes from now on.
+    pub(super) fn follow(&mut self) -> Result<()> {
+        self.ask(&Question::Follow).map(drop)
+    }
+
+    /// Some of that.
+    pub(super) fn changes(&mut self) -> Result<Records> {
+        Ok(Records::decode(&self.ask(&Question::Changes)?)?)
+    }
+
+    /// See [`glimpse_registry::Registry::set_closed`].
+    pub(crate) fn set_closed(&mut self, why: Option<&str>) -> Result<()> {
+        self.ask(&Question::SetClosed(why.map(str::to_owned)))
+            .map(drop)
+    }
+}

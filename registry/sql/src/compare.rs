@@ -1,0 +1,285 @@
+//! Compares a registry with the rows of a database, which needs none of our tables for that, or with another registry.
+//!
+//! Rows are compared by adopting them on trial: what that would change is a difference. So what they cannot tell (versions,
+//! manifests, fractions of seconds) is none.
+
+use std::collections::BTreeMap;
+
+use glimpse_registry::{
+    View,
+    image::{Image, Timestamp},
+    mirror::{Draft, FLAW, Mirror},
+    record::{ImageRecord, Key, Record},
+};
+use glimpse_replication::Fault;
+
+use crate::{
+    Config,
+    check::orphans,
+    connection::Connection,
+    error::Result,
+    glance::{
+        Changed, Loaded, Subjects,
+        cache::{self, CACHED, Notes},
+    },
+    ledger,
+    migrate::{check_head, check_key, connect, names, verify_glance},
+    schema::{IMAGE, METADEFS, TASK},
+    walk::{Walk, without_rows},
+};
+
+/// Findings of one sort that are told at most.
+pub(crate) const MOST: usize = 1000;
+
+/// Something that is wrong, or differs.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Finding {
+    /// The row or the record.
+    pub subject: String,
+    /// What. Never with a value: locations may hold secrets.
+    pub wrong: String,
+}
+
+impl Finding {
+    /// Of those.
+    pub fn new(subject: impl Into<String>, wrong: impl Into<String>) -> Self {
+        Self {
+            subject: subject.into(),
+            wrong: wrong.into(),
+        }
+    }
+}
+
+/// Shows each record that the rows would change, in a snapshot that is begun already.
+pub(crate) async fn survey(
+    db: &mut Connection,
+    config: &Config,
+    view: &View,
+    now: Timestamp,
+    mut found: impl FnMut(Changed),
+) -> Result<()> {
+    let mut look = async |db: &mut Connection, kind: &str, ids: &[String]| -> Result<()> {
+        let rows = load(db, config, kind, ids).await?;
+        let mut draft = Draft::over(view)?;
+        let mut keys = rows.adopt(&mut draft, now)?;
+        keys.extend(rows.astray(&draft.view())?);
+        for key in keys {
+            found(Changed {
+                before: view.record_of(&key)?,
+                after: draft.record(&key)?,
+                key,
+            });
+        }
+        Ok(())
+    };
+    look(db, METADEFS, &[String::new()]).await?;
+    let (mut walk, mut seen) = (Walk::new(config.page), 0);
+    while let Some((kind, ids)) = walk.next(db).await? {
+        look(db, kind, &ids).await?;
+        seen += ids.len() as u64;
+        (config.progress)("images and tasks compared", seen);
+    }
+    let mut keys = view.keys().peekable();
+    while keys.peek().is_some() {
+        let (mut images, mut tasks) = (Vec::new(), Vec::new());
+        for key in keys.by_ref().take(config.page) {
+            match key? {
+                Key::Image(id) => images.push(id.to_string()),
+                Key::Task(id) => tasks.push(id.to_string()),
+                Key::Delete(_)
+                | Key::ResourceType(_)
+                | Key::Namespace(_)
+                | Key::Cluster
+                | Key::Note(_) => {}
+            }
+        }
+        for (kind, table, ids) in [(IMAGE, "images", images), (TASK, "tasks", tasks)] {
+            let ids = without_rows(db, table, ids).await?;
+            look(db, kind, &ids).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn load(db: &mut Connection, config: &Config, kind: &str, ids: &[String]) -> Result<Loaded> {
+    let subjects = Subjects::named(ids.iter().map(|id| (kind, id.as_str())));
+    Loaded::load(db, config.cipher.as_ref(), subjects, false).await
+}
+
+/// A snapshot of a database of Glance's; whether it has our tables.
+async fn snapshot(config: &Config) -> Result<(Connection, bool)> {
+    let mut db = connect(config).await?;
+    let tables = names(&mut db, "table").await?;
+    verify_glance(&mut db, &tables).await?;
+    db.begin_snapshot().await?;
+    let is_migrated = tables.contains("glimpse_head");
+    match is_migrated {
+        true => check_head(&ledger::head(&mut db, false).await?, config)?,
+        false => check_key(&mut db, config).await?,
+    }
+    Ok((db, is_migrated))
+}
+
+/// Fills an empty mirror with all that a database has at one moment, and changes nothing there. Gives the rows that break the
+/// rules. Blocks on the mirror's file.
+pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Result<Vec<Finding>> {
+    let (mut db, is_migrated) = snapshot(config).await?;
+    let (cipher, mut walk) = (config.cipher.as_ref(), Walk::new(config.page));
+    if is_migrated {
+        let (mut place, mut more) = ((0, String::new()), true);
+        while more {
+            let mut draft = mirror.draft()?;
+            more = ledger::read_page(&mut db, cipher, &mut draft, &mut place, config.page).await?;
+            if !more {
+                draft.reach(ledger::head(&mut db, false).await?.mark)?;
+            }
+            mirror.publish(draft)?;
+            (config.progress)("images read", mirror.view().image_count());
+        }
+        walk = Walk::with_records(config.page);
+    }
+    let (mut page, mut seen) = (Some((METADEFS, vec![String::new()])), 0);
+    while let Some((kind, ids)) = page {
+        let mut draft = mirror.draft()?;
+        load(&mut db, config, kind, &ids)
+            .await?
+            .adopt(&mut draft, now)?;
+        mirror.publish(draft)?;
+        seen += ids.len() as u64;
+        (config.progress)("images and tasks looked at", seen);
+        page = walk.next(&mut db).await?;
+    }
+    let mut draft = mirror.draft()?;
+    for (key, note) in cache_changes(&mirror.view(), &cache::load(&mut db).await?)? {
+        draft.adopt(&key, note, now)?;
+    }
+    mirror.publish(draft)?;
+    let mut findings = orphans(&mut db).await?;
+    findings.extend(flaws(&mirror.view())?);
+    db.close().await;
+    Ok(findings)
+}
+
+/// What a registry has noted of rows that break the rules.
+pub(crate) fn flaws(view: &View) -> Result<Vec<Finding>> {
+    let notes = view.notes_under(FLAW, MOST)?.into_iter();
+    Ok(Vec::from_iter(
+        notes.map(|(subject, wrong)| Finding::new(subject, wrong)),
+    ))
+}
+
+pub(crate) fn cache_notes(view: &View) -> Result<Notes> {
+    Ok(view.notes_under(CACHED, usize::MAX)?.into_iter().collect())
+}
+
+/// What makes the notes of a registry those of Glance's caches.
+pub(crate) fn cache_changes(view: &View, rows: &Notes) -> Result<Vec<(Key, Option<Record>)>> {
+    let known = cache_notes(view)?;
+    let gone = known.keys().filter(|key| !rows.contains_key(*key));
+    let changed = rows.keys().filter(|key| known.get(*key) != rows.get(*key));
+    let record = |key| {
+        (
+            Key::Note(format!("{CACHED}{key}")),
+            rows.get(key).cloned().map(Record::Note),
+        )
+    };
+    Ok(gone.chain(changed).map(record).collect())
+}
+
+/// In what the rows of a database differ from a registry, at one moment. `names`: of the registry and of the database.
+pub async fn compare(
+    view: &View,
+    config: &Config,
+    names: [&str; 2],
+    now: Timestamp,
+) -> Result<Vec<Finding>> {
+    let (mut db, _) = snapshot(config).await?;
+    let mut findings = Vec::new();
+    survey(&mut db, config, view, now, |change| {
+        change.tell(names, &mut findings)
+    })
+    .await?;
+    for (key, after) in cache_changes(view, &cache::load(&mut db).await?)? {
+        let before = view.record_of(&key)?;
+        Changed { key, before, after }.tell(names, &mut findings);
+    }
+    db.close().await;
+    Ok(findings)
+}
+
+/// In what two registries differ, by their names. Blocks.
+pub fn differences([one, other]: [&View; 2], names: [&str; 2]) -> Result<Vec<Finding>, Fault> {
+    let mut findings = Vec::new();
+    let all = one.keys().map(|key| (key, true));
+    for (key, is_of_one) in all.chain(other.keys().map(|key| (key, false))) {
+        let key = key?;
+        let (before, after) = (one.record_of(&key)?, other.record_of(&key)?);
+        if before != after && (is_of_one || before.is_none()) {
+            Changed { key, before, after }.tell(names, &mut findings);
+        }
+    }
+    findings.sort();
+    findings.dedup();
+    Ok(findings)
+}
+
+impl Changed {
+    /// As people know it.
+    pub(crate) fn subject(&self) -> String {
+        let record = self.after.as_ref().or(self.before.as_ref());
+        match record.and_then(Record::namespace) {
+            Some((it, _)) => format!("namespace/{}", it.attributes.name),
+            None => self.key.to_string(),
+        }
+    }
+
+    /// Follows it, if it is of a note on rows that break the rules.
+    pub(crate) fn note_flaw(self, flaws: &mut BTreeMap<String, String>) {
+        let Key::Note(key) = &self.key else { return };
+        let Some(subject) = key.strip_prefix(FLAW) else {
+            return;
+        };
+        flaws.remove(subject);
+        if let Some(Record::Note(wrong)) = self.after.filter(|_| flaws.len() < MOST) {
+            flaws.insert(subject.to_owned(), wrong);
+        }
+    }
+
+    /// Adds it to the differences, unless it is the business of each home's own nodes.
+    pub(crate) fn tell(&self, [one, other]: [&str; 2], findings: &mut Vec<Finding>) {
+        let is_own = match &self.key {
+            Key::Note(key) => !key.starts_with(CACHED),
+            key => *key == Key::Cluster,
+        };
+        let wrong = match (&self.before, &self.after) {
+            _ if is_own || findings.len() >= MOST => return,
+            (None, _) => format!("only in {other}"),
+            (_, None) => format!("only in {one}"),
+            (Some(Record::Image(a)), Some(Record::Image(b))) => match (&a.image, &b.image) {
+                (None, Some(_)) => format!("deleted in {one}"),
+                (Some(_), None) => format!("deleted in {other}"),
+                _ => format!("differs in {}", fields(a, b).join(", ")),
+            },
+            _ => "differs".to_owned(),
+        };
+        findings.push(Finding::new(self.subject(), wrong));
+    }
+}
+
+/// The names of what differs.
+fn fields(a: &ImageRecord, b: &ImageRecord) -> Vec<&'static str> {
+    let mut fields = Vec::new();
+    macro_rules! look {
+        ($a:expr, $b:expr; $($field:ident)*) => {
+            $(fields.extend(($a.$field != $b.$field).then_some(stringify!($field)));)*
+        };
+    }
+    look!(a, b; deleted_at upload members);
+    if let Some((a, b)) = Option::<&Image>::zip(a.image.as_ref(), b.image.as_ref()) {
+        look!(a, b; status size virtual_size checksum os_hash_algo os_hash_value created_at updated_at locations import);
+        look!(a.attributes, b.attributes;
+            name visibility protected os_hidden owner disk_format container_format min_disk min_ram tags properties);
+    }
+    fields.extend(fields.is_empty().then_some("version or manifest"));
+    fields
+}

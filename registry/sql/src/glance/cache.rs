@@ -1,0 +1,60 @@
+//! What Glance's workers have in their caches (image-api 5.1). That is about their own disks and of no use to a node: so it
+//! is only kept for the way back, a note for each row. No trigger watches these tables.
+
+use std::collections::BTreeMap;
+
+use crate::{connection::Connection, error::Result, times, value::cells};
+
+/// What the keys of those notes begin with. The rest is `<image id> <URL of the worker>`.
+pub(crate) const CACHED: &str = "glance-cache/";
+
+/// By the rest of their keys.
+pub(crate) type Notes = BTreeMap<String, String>;
+
+/// What a note says, as JSON: last access and last change in whole seconds, size, hits, checksum.
+type Entry = (String, String, i64, i64, Option<String>);
+
+pub(crate) async fn load(db: &mut Connection) -> Result<Notes> {
+    let sql = "SELECT image_id, node_reference_url, CAST(last_accessed AS CHAR), CAST(last_modified AS CHAR), size, hits, checksum \
+               FROM cached_images JOIN node_reference USING (node_reference_id)";
+    let mut notes = Notes::new();
+    for mut row in db.query(sql, &[]).await? {
+        let key = format!("{} {}", row.word(), row.word());
+        let mut time = || times::text(row.time().unwrap_or_default(), crate::Dialect::MySql);
+        let entry: Entry = (time(), time(), row.number(), row.number(), row.text());
+        notes.insert(key, serde_json::json!(entry).to_string());
+    }
+    Ok(notes)
+}
+
+/// Makes their rows in a database that has none: where it has, they are Glance's own, and no older.
+pub(crate) async fn store(db: &mut Connection, notes: &Notes) -> Result<()> {
+    if db
+        .row("SELECT 1 FROM cached_images LIMIT 1", &[])
+        .await?
+        .is_some()
+    {
+        return Ok(());
+    }
+    const WORKER: &str =
+        "SELECT node_reference_id FROM node_reference WHERE node_reference_url = ?";
+    for (key, note) in notes {
+        let entry = serde_json::from_str::<Entry>(note).ok();
+        let Some(((image, url), (accessed, modified, size, hits, checksum))) =
+            key.split_once(' ').zip(entry)
+        else {
+            continue;
+        };
+        if db.row(WORKER, &cells![url]).await?.is_none() {
+            let head = "INSERT INTO node_reference (node_reference_url)";
+            db.insert(head, [cells![url]], "").await?;
+        }
+        let sql = format!(
+            "INSERT INTO cached_images (image_id, last_accessed, last_modified, size, hits, checksum, node_reference_id) \
+             VALUES (?, ?, ?, ?, ?, ?, ({WORKER}))"
+        );
+        let values = cells![image, accessed, modified, size, hits, checksum, url];
+        db.execute(&sql, &values).await?;
+    }
+    Ok(())
+}

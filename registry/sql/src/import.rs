@@ -1,0 +1,135 @@
+//! The way out of a database: a mirror follows it as that of a node does, until the database is closed.
+
+use std::{path::Path, sync::Arc, time::Duration};
+
+use glimpse_registry::{
+    View,
+    mirror::{Mark, Mirror},
+    moving::CLOSED,
+};
+use glimpse_replication::Clock;
+use tokio::time::Instant;
+
+use crate::{
+    Config, Finding,
+    check::Checked,
+    compare::{cache_changes, flaws},
+    error::{Error, Result},
+    glance::cache,
+    home::begin,
+    ledger,
+    migrate::{connect, identify},
+    put::note,
+    session::Session,
+    writes::insist,
+};
+
+/// Key of the note that says which import has closed a database. It stays in the registry that came of it, which knows its
+/// database by it.
+pub(crate) const IMPORTED_BY: &str = "imported-by";
+
+/// Who catches up in so little time is as near as it gets. No key: writers wait for one more such round.
+const NEAR: Duration = Duration::from_millis(50);
+/// Rounds after which it gets no nearer.
+const MOST_ROUNDS: usize = 20;
+
+/// An import that is under way.
+pub struct Import {
+    session: Session,
+    name: String,
+}
+
+impl Import {
+    /// Brings the mirror at `path` up to date, from where it is. `name`: of this import, and of no other. Blocks on that file,
+    /// as all methods do.
+    pub async fn begin(
+        config: &Config,
+        name: &str,
+        (path, memory): (&Path, usize),
+        clock: Arc<dyn Clock>,
+    ) -> Result<Self> {
+        Self::has_closed(config, name).await?;
+        let session = begin(config, &identify(config).await?, path, memory, clock).await?;
+        let name = name.to_owned();
+        Ok(Self { session, name })
+    }
+
+    /// Whether the import of that name has closed the database.
+    ///
+    /// # Errors
+    /// [`Error::InTheWay`]: something else has.
+    pub async fn has_closed(config: &Config, name: &str) -> Result<bool> {
+        let (mut db, cipher) = (connect(config).await?, config.cipher.as_ref());
+        let why = ledger::note(&mut db, cipher, CLOSED).await?;
+        let by = ledger::note(&mut db, cipher, IMPORTED_BY).await?;
+        db.close().await;
+        is_own(why, by, name)
+    }
+
+    /// What it has.
+    pub fn view(&self) -> View {
+        self.session.mirror.view()
+    }
+
+    /// Compares it with every row, at one moment. Gives what differs, and the rows that break the rules.
+    pub async fn compare(&mut self) -> Result<[Vec<Finding>; 2]> {
+        let Checked { behind, flaws } = insist(&mut self.session, None, Session::check).await?;
+        Ok([behind, flaws])
+    }
+
+    /// The rows that it has not as they are, since they break the rules.
+    pub fn flaws(&self) -> Result<Vec<Finding>> {
+        flaws(&self.view())
+    }
+
+    /// Follows until next to nothing is left to fetch, or to write down.
+    pub async fn catch_up(&mut self) -> Result<()> {
+        let session = &mut self.session;
+        session.catch_up().await?;
+        let rows = cache::load(&mut session.db).await?;
+        let changes = cache_changes(&session.mirror.view(), &rows)?;
+        for page in changes.chunks(session.config.page) {
+            session.put(page, Mark::default()).await?;
+        }
+        for _ in 0..MOST_ROUNDS {
+            let begun = Instant::now();
+            session.catch_up().await?;
+            session.mirror.checkpoint()?;
+            if begun.elapsed() < NEAR {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Closes the database, whose nodes are told `why`, and gives the mirror with all that was ever committed there.
+    pub async fn close(mut self, why: &str) -> Result<Mirror> {
+        let view = self.view();
+        is_own(view.note(CLOSED)?, view.note(IMPORTED_BY)?, &self.name)?;
+        let by = note(IMPORTED_BY, Some(&self.name));
+        self.session.close(why, by, Mark::default()).await?;
+        self.session.db.close().await;
+        Ok(self.session.mirror)
+    }
+}
+
+fn is_own(closed: Option<String>, by: Option<String>, name: &str) -> Result<bool> {
+    match closed {
+        Some(why) if by.as_deref() != Some(name) => Err(Error::InTheWay(format!(
+            "it is closed, and not by this import: {why}"
+        ))),
+        closed => Ok(closed.is_some()),
+    }
+}
+
+/// Opens a database again that an import or an export has closed. `scratch`: a file that it may make, and its memory.
+pub async fn reopen(
+    config: &Config,
+    (scratch, memory): (&Path, usize),
+    clock: Arc<dyn Clock>,
+) -> Result<()> {
+    let mut session = begin(config, &identify(config).await?, scratch, memory, clock).await?;
+    session.open(Mark::default()).await?;
+    session.db.close().await;
+    Ok(())
+}
