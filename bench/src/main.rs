@@ -13,6 +13,7 @@ mod glimpse;
 mod harness;
 mod keystone;
 mod load;
+mod mariadb;
 mod process;
 mod reference;
 mod replay;

@@ -12,6 +12,7 @@ use anyhow::Result;
 use crate::{
     api::Api,
     harness::interrupted,
+    mariadb::MariaDb,
     process::{self, Process},
 };
 
@@ -33,8 +34,7 @@ pub(crate) const ALL_ADMINS: &str = "\"context_is_admin\": \"@\"\n";
 pub(crate) struct Reference {
     pub(crate) process: Process,
     pub(crate) api: Api,
-    database: Process,
-    database_port: u16,
+    pub(crate) database: MariaDb,
 }
 
 /// Has a shell run `command` while the reference runs; the exit code is the command's.
@@ -46,7 +46,7 @@ pub(crate) async fn beside(dir: &Path, command: &str) -> Result<ExitCode> {
         "--endpoint http://127.0.0.1:{} --pid {} --pid {}",
         reference.api.port,
         reference.process.pid(),
-        reference.database.pid()
+        reference.database.process.pid()
     );
     let mut shell = tokio::process::Command::new("sh");
     shell.args(["-c", command]).env("REFERENCE", options);
@@ -71,7 +71,8 @@ impl Reference {
         let dir = dir.join("reference");
         let _ = std::fs::remove_dir_all(&dir);
         std::fs::create_dir_all(dir.join("etc"))?;
-        let (database, database_port) = start_database(&dir)?;
+        let database = MariaDb::start(&dir, "128M")?;
+        let database_port = database.port;
         let port = process::free_port()?;
         let d = dir.display();
         std::fs::write(
@@ -145,76 +146,6 @@ impl Reference {
             process,
             api,
             database,
-            database_port,
         })
     }
-
-    /// Of its MariaDB.
-    pub(crate) fn database_url(&self) -> String {
-        format!(
-            "mysql://glance:glance@127.0.0.1:{}/glance",
-            self.database_port
-        )
-    }
-
-    /// Runs statements there; what they give.
-    pub(crate) fn sql(&self, statements: &str) -> Result<String> {
-        let mut client = Command::new("mariadb");
-        client.args([
-            "--no-defaults",
-            "-uglance",
-            "-pglance",
-            "-h127.0.0.1",
-            "-N",
-            "glance",
-        ]);
-        process::output(
-            client
-                .arg(format!("-P{}", self.database_port))
-                .args(["-e", statements]),
-        )
-    }
-}
-
-fn start_database(dir: &Path) -> Result<(Process, u16)> {
-    process::install("mariadbd", &["mariadb-server"])?;
-    let data = dir.join("database");
-    let socket = std::env::temp_dir().join(format!("glimpse-bench-{}.sock", std::process::id()));
-    process::run(
-        Command::new("mariadb-install-db")
-            .args([
-                "--no-defaults",
-                "--user=root",
-                "--auth-root-authentication-method=normal",
-                "--skip-test-db",
-            ])
-            .arg(format!("--datadir={}", data.display())),
-    )?;
-    let port = process::free_port()?;
-    let mut command = Command::new("mariadbd");
-    command
-        .args([
-            "--no-defaults",
-            "--user=root",
-            "--bind-address=127.0.0.1",
-            "--max-connections=300",
-        ])
-        .args([
-            "--innodb-flush-log-at-trx-commit=1",
-            "--innodb-buffer-pool-size=128M",
-        ])
-        .arg(format!("--port={port}"))
-        .arg(format!("--datadir={}", data.display()))
-        .arg(format!("--socket={}", socket.display()))
-        .arg(format!("--pid-file={}", dir.join("database.pid").display()));
-    let mut process = Process::start(command, &dir.join("database.log"))?;
-    process.wait_port(port, Duration::from_secs(30))?;
-    let sql = "create database glance character set utf8mb4; create user 'glance'@'%' identified by 'glance'; create user 'glance'@'localhost' identified by 'glance'; grant all on glance.* to 'glance'@'%'; grant all on glance.* to 'glance'@'localhost';";
-    process::run(
-        Command::new("mariadb")
-            .args(["--no-defaults", "-u", "root", "-S"])
-            .arg(&socket)
-            .args(["-e", sql]),
-    )?;
-    Ok((process, port))
 }

@@ -114,11 +114,24 @@ impl Database {
 
     /// Runs statements as somebody else, with all rights. Gives rows as lines, with `|` between their values.
     pub fn sql(&self, statements: &str) -> String {
-        let said = match &self.0 {
+        let said = run(&mut self.shell(), statements);
+        said.trim_end().replace('\t', "|")
+    }
+
+    /// The same of statements that have to fail; why they have.
+    pub fn refusal(&self, statements: &str) -> String {
+        let output = output(&mut self.shell(), statements);
+        assert!(!output.status.success(), "{statements}");
+        String::from_utf8_lossy(&output.stderr).into_owned()
+    }
+
+    fn shell(&self) -> Command {
+        match &self.0 {
             Place::Sqlite(_) => {
                 let mut sqlite = Command::new("sqlite3");
                 sqlite.args(["-bail", "-nullvalue", "NULL", "-cmd", ".timeout 60000"]);
-                run(sqlite.arg(self.file()), statements)
+                sqlite.arg(self.file());
+                sqlite
             }
             Place::MySql(name, ports) => {
                 let mut mariadb = client("mariadb", ports[0]);
@@ -129,10 +142,9 @@ impl Database {
                     "--init-command=SET wsrep_sync_wait = IF(@@wsrep_on, 1, 0)",
                     name,
                 ]);
-                run(&mut mariadb, statements).replace('\t', "|")
+                mariadb
             }
-        };
-        said.trim_end().to_owned()
+        }
     }
 
     /// Statements that make a database on a server what this one is now.
@@ -168,6 +180,13 @@ fn client(program: &str, port: u16) -> Command {
 
 /// What it prints, given that input.
 fn run(command: &mut Command, input: &str) -> String {
+    let output = output(command, input);
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?}: {said}");
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+fn output(command: &mut Command, input: &str) -> std::process::Output {
     let pipe = Stdio::piped;
     let started = command.stdin(pipe()).stdout(pipe()).stderr(pipe()).spawn();
     let mut child = started.unwrap_or_else(|error| panic!("{command:?}: {error}"));
@@ -178,10 +197,7 @@ fn run(command: &mut Command, input: &str) -> String {
         .expect("a pipe")
         .write_all(input.as_bytes()))
     .ok();
-    let output = child.wait_with_output().expect("its end");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command:?}: {said}");
-    String::from_utf8_lossy(&output.stdout).into_owned()
+    child.wait_with_output().expect("its end")
 }
 
 /// A MariaDB of one test's own, by `tests/servers/mariadb.sh`; gone when dropped, and with the test's process.

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{fresh, tell};
+use super::{fresh, moves, tell};
 use crate::{
     Options,
     api::Api,
@@ -31,6 +31,12 @@ pub(crate) fn database(options: &Options) -> Result<Vec<Row>> {
     }
     if options.wants("sqlite") {
         tell(&mut failed, "sqlite", on_sqlite(options, &mut rows));
+    }
+    if options.wants("import-1m") {
+        tell(&mut failed, "import-1m", moves::import(options, &mut rows));
+    }
+    if options.wants("cutover") {
+        tell(&mut failed, "cutover", moves::cutover(options, &mut rows));
     }
     rows.extend(failed.into_iter().map(Row::broken));
     Ok(rows)
@@ -115,13 +121,13 @@ fn fill(reference: &Reference, count: usize) -> Result<()> {
          INSERT INTO image_tags (image_id, value, created_at, deleted) SELECT id, 'golden', created_at, 0 FROM images; \
          ANALYZE TABLE images, image_properties, image_tags"
     );
-    reference.sql(&statements).map(drop)
+    reference.database.sql(&statements).map(drop)
 }
 
 fn on_mariadb(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     let (reference, count) = (Reference::start(&options.dir)?, options.many() / 10);
     fill(&reference, count)?;
-    let (ours, api) = node(options, "mysql", &reference.database_url())?;
+    let (ours, api) = node(options, "mysql", &reference.database.url())?;
     let page = api.get(PAGE)?;
     ensure!(
         page["images"] == reference.api.get(PAGE)?["images"],
@@ -162,7 +168,9 @@ fn on_mariadb(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
 fn statements(reference: &Reference, api: Api, path: &str) -> Result<f64> {
     const REQUESTS: u32 = 20;
     let count = || -> Result<f64> {
-        let said = reference.sql("SHOW GLOBAL STATUS LIKE 'Questions'")?;
+        let said = reference
+            .database
+            .sql("SHOW GLOBAL STATUS LIKE 'Questions'")?;
         Ok(said
             .split_whitespace()
             .nth(1)

@@ -10,6 +10,7 @@ mod failover;
 mod large;
 mod list_flat;
 mod memory;
+mod moves;
 mod nodes;
 mod restart;
 mod serve;

@@ -80,8 +80,13 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
         .arg("--ignored")
         .env("GLIMPSE_REFERENCE", reference)
         .env("GLIMPSE_KILL_ROUNDS", budget.of(("8", "200")))
+        .env("GLIMPSE_FIRE_IMAGES", budget.of(("2000", "100000")))
         .env("GLIMPSE_BESIDE_SECONDS", budget.of(("10", "600")));
-    command::run_tests(&mut nodes, 40, &["beside", "faults", "kills", "rows"])?;
+    command::run_tests(
+        &mut nodes,
+        40,
+        &["beside", "faults", "kills", "moves", "rows", "under_fire"],
+    )?;
     api(&single, "sqlite", AREAS)?;
     api(&single, "mysql", AREAS)?;
     drop(single);

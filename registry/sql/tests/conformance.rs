@@ -27,7 +27,7 @@ use glimpse_registry::{
     testing::{PROJECTS, SECOND, attributes, image_id, random_command, random_query},
 };
 use glimpse_replication::{Beginning, Clock, Unavailable};
-use glimpse_sql::{Cipher, Target};
+use glimpse_sql::{Cipher, Export, Target};
 use rand::{SeedableRng as _, rngs::StdRng};
 use tempfile::TempDir;
 
@@ -59,6 +59,7 @@ in_every_home!(
     it_answers_and_keeps_what_the_machine_decides_over_restarts,
     of_commands_at_once_each_is_applied_once_and_one_wins_a_version,
     it_refuses_a_command_that_is_too_large_and_all_after_its_stop,
+    while_it_is_closed_it_applies_nothing_and_confirms_no_read,
 );
 
 /// A time of day that is set.
@@ -253,12 +254,27 @@ fn everything(view: &View) -> Vec<String> {
     all
 }
 
-async fn it_answers_and_keeps_what_the_machine_decides_over_restarts(place: Place) {
+fn seeded() -> StdRng {
     let seed = std::env::var("GLIMPSE_MODEL_SEED")
         .map_or_else(|_| rand::random(), |it| it.parse().unwrap());
     println!("GLIMPSE_MODEL_SEED={seed}");
+    StdRng::seed_from_u64(seed)
+}
+
+/// One that is often lawful in that view, once it is [`fitted`].
+fn next_command(random: &mut StdRng, view: &View, now: u64) -> Command {
+    let known = |id| {
+        let upload = view.image(id).unwrap()?.upload.as_ref().map(|it| it.id);
+        Some((CURRENT, upload))
+    };
+    let pending = view.pending_deletes(0, 9).unwrap();
+    let pending = Vec::from_iter(pending.iter().map(|it| it.sequence));
+    random_command(random, IDS, now, known, &pending)
+}
+
+async fn it_answers_and_keeps_what_the_machine_decides_over_restarts(place: Place) {
     let machine = Mirror::open(&place.folder.path().join("machine"), 1 << 20).unwrap();
-    let (mut random, mut machine) = (StdRng::seed_from_u64(seed), machine.draft().unwrap());
+    let (mut random, mut machine) = (seeded(), machine.draft().unwrap());
     let mut follower = None;
     if place.database.is_some() {
         follower = Some(place.open("follower").await);
@@ -268,19 +284,7 @@ async fn it_answers_and_keeps_what_the_machine_decides_over_restarts(place: Plac
         for sequence in 0..250 {
             let now = place.clock.0.fetch_add(400_000, Ordering::Relaxed) + 400_000;
             let view = machine.view();
-            let known = |id| {
-                Some((
-                    CURRENT,
-                    view.image(id).unwrap()?.upload.as_ref().map(|it| it.id),
-                ))
-            };
-            let pending = Vec::from_iter(
-                view.pending_deletes(0, 9)
-                    .unwrap()
-                    .iter()
-                    .map(|it| it.sequence),
-            );
-            let command = random_command(&mut random, IDS, now, known, &pending);
+            let command = next_command(&mut random, &view, now);
             let envelope = Envelope {
                 id: CommandId {
                     client: 0,
@@ -357,9 +361,9 @@ async fn of_commands_at_once_each_is_applied_once_and_one_wins_a_version(place: 
     assert_eq!(view.image_count(), 1 + left.iter().sum::<u64>());
     assert_eq!(view.members(id).unwrap().len(), 64);
     if let Some(database) = &place.database {
-        let scratch = place.folder.path().join("check");
+        let scratch = Mirror::open(&place.folder.path().join("check"), 1 << 20).unwrap();
         assert_eq!(
-            glimpse_sql::check(database, &scratch, place.clock.clone(), drop)
+            glimpse_sql::check(database, scratch, place.clock.clone())
                 .await
                 .unwrap(),
             []
@@ -392,4 +396,87 @@ async fn it_refuses_a_command_that_is_too_large_and_all_after_its_stop(place: Pl
         (view.note("small").unwrap().as_deref(), view.image_count()),
         (Some("n"), 0)
     );
+}
+
+async fn while_it_is_closed_it_applies_nothing_and_confirms_no_read(place: Place) {
+    let mut registry = place.open("first").await;
+    registry.set_closed(Some("moved".to_owned())).await.unwrap();
+    for _ in 0..2 {
+        let made = registry
+            .create_image(image_id(1), attributes())
+            .await
+            .map(drop);
+        for refused in [made, registry.read().await.map(drop)] {
+            let is_told = matches!(&refused, Err(Error::Unavailable(Unavailable::Away(why))) if &**why == "moved");
+            assert!(is_told, "{refused:?}");
+        }
+        registry.stop().await.unwrap();
+        drop(registry);
+        registry = place.open("first").await;
+    }
+    registry.set_closed(None).await.unwrap();
+    registry
+        .create_image(image_id(1), attributes())
+        .await
+        .unwrap();
+    registry.stop().await.unwrap();
+}
+
+/// By turns a new export goes on from the one before, and follows.
+async fn whatever_a_replicated_one_comes_to_is_exported(place: Place) {
+    let (from, database) = (Place::new(None).await, place.database.as_ref().unwrap());
+    let (source, mut random) = (from.open("source").await, seeded());
+    let mut change = async |commands| {
+        for _ in 0..commands {
+            let now = from.clock.0.fetch_add(400_000, Ordering::Relaxed) + 400_000;
+            let view = source.read_local();
+            let done = source
+                .propose(fitted(next_command(&mut random, &view, now), &view))
+                .await;
+            assert!(matches!(done, Ok(_) | Err(Error::Rejected(_))));
+        }
+    };
+    for round in 0..3 {
+        change(150).await;
+        let (follower, view) = (source.follow(1000).unwrap(), source.read().await.unwrap());
+        let scratch = place.folder.path().join(format!("scratch-{round}"));
+        let begun = Export::begin(
+            database,
+            "cluster",
+            &view,
+            (&scratch, 1 << 20),
+            place.clock.clone(),
+        );
+        let mut export = begun.await.unwrap();
+        export.copy(&view).await.unwrap();
+        assert_eq!(export.compare(&view).await.unwrap(), []);
+        for _ in 0..4 {
+            change(40).await;
+            export.carry(follower.next(3).unwrap()).await.unwrap();
+        }
+        export.carry(follower.next(1000).unwrap()).await.unwrap();
+        assert_eq!(export.refused(), []);
+        assert_eq!(export.compare(&source.read_local()).await.unwrap(), []);
+        if round == 2 {
+            export.open().await.unwrap();
+        }
+    }
+    let there = place.open("there").await;
+    assert_eq!(
+        everything(&there.read().await.unwrap()),
+        everything(&source.read_local())
+    );
+    there.stop().await.unwrap();
+    source.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn whatever_a_replicated_one_comes_to_is_exported_to_sqlite() {
+    whatever_a_replicated_one_comes_to_is_exported(Place::sqlite().await).await;
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn whatever_a_replicated_one_comes_to_is_exported_to_mysql() {
+    whatever_a_replicated_one_comes_to_is_exported(Place::mysql().await).await;
 }

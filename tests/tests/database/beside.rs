@@ -18,9 +18,9 @@ on_both!(the_reference_takes_a_schema_that_was_made_here_for_its_own);
 
 const KEY: &str = "a key of 24 bytes, as is";
 
-struct Reference {
+pub(crate) struct Reference {
     _script: Script,
-    client: Client,
+    pub(crate) client: Client,
     folder: PathBuf,
 }
 
@@ -31,7 +31,7 @@ fn venv() -> PathBuf {
 }
 
 impl Reference {
-    async fn start(folder: &Path, database: &Database) -> Self {
+    pub(crate) async fn start(folder: &Path, database: &Database) -> Self {
         let more = format!(
             "[DEFAULT]\nmetadata_encryption_key = {}\n[database]\nconnection = {}\n",
             KEY,
@@ -48,7 +48,7 @@ impl Reference {
     }
 
     /// `glance-manage db ...`; what it prints.
-    async fn manage(&self, words: &[&str]) -> String {
+    pub(crate) async fn manage(&self, words: &[&str]) -> String {
         let mut manage = tokio::process::Command::new(venv().join("bin/glance-manage"));
         manage
             .arg("--config-file")
@@ -58,18 +58,24 @@ impl Reference {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// A node on its database and its first store.
-    async fn neighbour(&self, database: &Database) -> Node {
-        let key = self.folder.join("key");
-        let mut node = Setup::trusted()
-            .on(database)
+    /// Of a node with its first store and its key.
+    pub(crate) fn setup(&self) -> Setup {
+        Setup::trusted()
             .store("name", "store1")
             .store("path", self.folder.join("store1").to_str().unwrap())
             .set("api.show_image_direct_url", true)
             .set("api.show_multiple_locations", true)
             .set("registry.timeout", "60s")
-            .set("registry.encryption_key_file", key.to_str().unwrap())
-            .prepare();
+            .set(
+                "registry.encryption_key_file",
+                self.folder.join("key").to_str().unwrap(),
+            )
+    }
+
+    /// A node on its database and its first store.
+    pub(crate) async fn neighbour(&self, database: &Database) -> Node {
+        let key = self.folder.join("key");
+        let mut node = self.setup().on(database).prepare();
         std::fs::write(&key, "not the same key").unwrap();
         let refused = node.command(&["registry", "migrate"]).await;
         assert!(

@@ -5,9 +5,11 @@ mod beside;
 mod cutter;
 mod faults;
 mod kills;
+mod moves;
 mod nodes;
 mod rows;
 mod schema;
+mod under_fire;
 
 use glimpse_tests::{Database, Node, Setup};
 

@@ -1,0 +1,263 @@
+//! Rows of the table `database` on the move from MariaDB to the replicated registry, and back.
+
+use std::{
+    path::PathBuf,
+    process::Command,
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    time::{Duration, Instant},
+};
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+
+use super::fresh;
+use crate::{
+    Options,
+    api::Api,
+    glimpse,
+    mariadb::MariaDb,
+    process::{self, Process},
+    row::{Bar, Row},
+};
+
+const PROPERTIES: usize = 10;
+const WRITE_EVERY: Duration = Duration::from_millis(10);
+const PATIENCE: Duration = Duration::from_secs(1800);
+
+/// A node, which need not run.
+struct Site<'o> {
+    options: &'o Options,
+    config: PathBuf,
+    api: Api,
+    admin: Api,
+}
+
+impl<'o> Site<'o> {
+    fn new(options: &'o Options, name: &str, settings: &str) -> Result<Self> {
+        let ports = process::free_ports()?;
+        Ok(Self {
+            options,
+            config: glimpse::configure(&fresh(options, name)?, ports, settings)?,
+            api: Api::at(ports[0]),
+            admin: Api::at(ports[1]),
+        })
+    }
+
+    fn on(options: &'o Options, database: &MariaDb) -> Result<Self> {
+        let settings = format!("[registry]\ntype = \"mysql\"\nurl = {:?}\n", database.url());
+        Self::new(options, "move-sql", &settings)
+    }
+
+    fn command(&self, words: &[&str]) -> Command {
+        glimpse::command(self.options, words, &self.config)
+    }
+
+    /// `glimpse registry ...`; the seconds of its steps.
+    fn registry(&self, words: &[&str]) -> Result<Value> {
+        let said =
+            process::output(&mut self.command(&[&["registry", "-o", "json"], words].concat()))?;
+        Ok(serde_json::from_str::<Value>(&said)?["seconds"].take())
+    }
+
+    fn serve(&self) -> Result<Process> {
+        Process::start(self.command(&["serve"]), &self.config.with_extension("log"))
+    }
+
+    /// Waits until it is ready with so many images at least.
+    fn has(&self, images: usize) -> Result<()> {
+        let begun = Instant::now();
+        let is_there = |status: Value| {
+            status["not_ready"] == Value::Array(Vec::new())
+                && status["registry"]["images"].as_u64() >= Some(images as u64)
+        };
+        while !self.admin.get("/status").is_ok_and(is_there) {
+            ensure!(
+                begun.elapsed() < PATIENCE,
+                "{} is not ready",
+                self.config.display()
+            );
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        Ok(())
+    }
+}
+
+/// A database of Glance's that no node has seen: images with random ids, one a minute, and their properties.
+fn filled(options: &Options, count: usize) -> Result<MariaDb> {
+    let dir = fresh(options, "move-database")?;
+    std::fs::create_dir(&dir)?;
+    let database = MariaDb::start(&dir, "4G")?;
+    let site = Site::on(options, &database)?;
+    site.registry(&["migrate"])?;
+    site.registry(&["unmigrate", "--yes"])?;
+    let id =
+        "INSERT(INSERT(INSERT(INSERT(MD5(i.seq), 21, 0, '-'), 17, 0, '-'), 13, 0, '-'), 9, 0, '-')";
+    let time = "'2020-01-01' + INTERVAL i.seq MINUTE";
+    database.sql(&format!(
+        "SET foreign_key_checks = 0, unique_checks = 0; \
+         INSERT INTO images (id, name, status, created_at, updated_at, deleted, min_disk, min_ram, visibility, owner, disk_format, \
+         container_format) SELECT {id}, CONCAT('image-', seq), 'queued', {time}, {time}, 0, 0, 0, 'public', \
+         CONCAT('project-', seq % 100), 'qcow2', 'bare' FROM seq_1_to_{count} i; \
+         INSERT INTO image_properties (image_id, name, value, created_at, deleted) \
+         SELECT {id}, CONCAT('property-', p.seq), CONCAT('value-', (i.seq + p.seq) % 100), {time}, 0 \
+         FROM seq_1_to_{count} i STRAIGHT_JOIN seq_1_to_{PROPERTIES} p ORDER BY i.seq, p.seq; \
+         ANALYZE TABLE images, image_properties"
+    ))?;
+    Ok(database)
+}
+
+/// Does `work` while `beside` is called again and again.
+fn meanwhile<T>(mut beside: impl FnMut() + Send, work: impl FnOnce() -> T) -> T {
+    let is_done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                beside();
+            }
+        });
+        let done = work();
+        is_done.store(true, Ordering::Relaxed);
+        done
+    })
+}
+
+pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
+    let count = options.many();
+    let database = filled(options, count)?;
+    let begun = Instant::now();
+    database.dump()?;
+    let dump = begun.elapsed().as_secs_f64();
+    let idle = {
+        let site = Site::new(options, "move-idle", "")?;
+        let process = site.serve()?;
+        site.has(0)?;
+        process::rss_anon(process.pid()) as f64 / f64::from(1 << 20)
+    };
+    // The first time the database gets its records; the second time it is as one that nodes have served.
+    for what in ["that no node has seen", "that has its records"] {
+        let port = process::free_port()?;
+        let member = |name, port| {
+            Site::new(
+                options,
+                name,
+                &format!("[cluster]\nlisten = \"127.0.0.1:{port}\"\n"),
+            )
+        };
+        let first = member("move-0", port)?;
+        let others = [
+            member("move-1", process::free_port()?)?,
+            member("move-2", process::free_port()?)?,
+        ];
+        let (begun, most, own) = (Instant::now(), AtomicU64::new(0), std::process::id());
+        // Of all that this has started, only the import is new.
+        let sample = || {
+            let import =
+                process::rss_anon(own).saturating_sub(process::rss_anon(database.process.pid()));
+            most.fetch_max(import, Ordering::Relaxed);
+            std::thread::sleep(Duration::from_millis(100));
+        };
+        let steps = meanwhile(sample, || {
+            first.registry(&["import", "--from", &database.url(), "--cut-over"])
+        })?;
+        let (imported, mut running) = (begun.elapsed(), vec![first.serve()?]);
+        first.has(count)?;
+        for other in &others {
+            process::run(&mut other.command(&[
+                "cluster",
+                "join",
+                &format!("move-0@127.0.0.1:{port}"),
+            ]))?;
+            running.push(other.serve()?);
+        }
+        others.iter().try_for_each(|other| other.has(count))?;
+        let took = begun.elapsed();
+        println!("import: {steps}; two more nodes in {:.1?}", took - imported);
+        let text = format!(
+            "{count} images into three nodes, compared, from a MariaDB {what}; mariadb-dump"
+        );
+        rows.push(Row::new(
+            "import-1m",
+            text,
+            "s",
+            &[took.as_secs_f64()],
+            &[dump],
+            Bar::Below(180.0),
+        ));
+        let beyond = most.into_inner() as f64 / f64::from(1 << 20) - idle;
+        let text = "anonymous memory of that import beyond an idle node's; that";
+        rows.push(Row::new(
+            "import-1m",
+            text,
+            "MiB",
+            &[beyond],
+            &[idle],
+            Bar::Below(256.0),
+        ));
+        drop(running);
+        Site::on(options, &database)?.registry(&["reopen", "--yes"])?;
+    }
+    Ok(())
+}
+
+/// The longest time in seconds without an acknowledged write during `work`, of a client that asks whoever answers.
+fn longest_gap(sides: [Api; 2], work: impl FnOnce() -> Result<()>) -> Result<f64> {
+    let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
+    let write = || {
+        let begun = Instant::now();
+        if sides.iter().any(|api| api.create("meanwhile").is_ok()) {
+            longest = longest.max(std::mem::replace(&mut last, Instant::now()).elapsed());
+        }
+        std::thread::sleep(WRITE_EVERY.saturating_sub(begun.elapsed()));
+    };
+    meanwhile(write, || {
+        work()?;
+        std::thread::sleep(Duration::from_secs(1));
+        anyhow::Ok(())
+    })?;
+    Ok(longest.max(last.elapsed()).as_secs_f64())
+}
+
+pub(super) fn cutover(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
+    let count = options.many() / 10;
+    let database = filled(options, count)?;
+    let (old, url) = (Site::on(options, &database)?, database.url());
+    old.registry(&["migrate"])?;
+    let _old = old.serve()?;
+    let (mut calm, mut there, mut back) = (Vec::new(), Vec::new(), Vec::new());
+    for _ in 0..options.rounds {
+        old.has(count)?;
+        let new = Site::new(options, "move-0", "")?;
+        let sides = [old.api, new.api];
+        calm.push(longest_gap(sides, || Ok(()))?);
+        new.registry(&["import", "--from", &url])?;
+        let _new = new.serve()?;
+        there.push(longest_gap(sides, || {
+            println!(
+                "import: {}",
+                new.registry(&["import", "--from", &url, "--cut-over"])?
+            );
+            new.has(count)
+        })?);
+        back.push(longest_gap(sides, || {
+            println!(
+                "export: {}",
+                new.registry(&["export", "--to", &url, "--cut-over"])?
+            );
+            old.has(count)
+        })?);
+    }
+    for (what, gaps) in [("import", there), ("export", back)] {
+        let text = format!(
+            "longest time without a write at 100/s, {what} of {count} images; with no move"
+        );
+        rows.push(Row::new(
+            "cutover",
+            text,
+            "s",
+            &gaps,
+            &calm,
+            Bar::Below(1.0),
+        ));
+    }
+    Ok(())
+}

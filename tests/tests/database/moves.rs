@@ -1,0 +1,480 @@
+//! From a database to the replicated registry and back, and what else is done to a registry as a whole.
+
+use glimpse_tests::{Client, Database, Node, Output, Setup, eventually, free_port};
+use serde_json::{Value, json};
+
+use crate::{assert_sound, id, new_image, on_both, started};
+
+on_both!(
+    all_comes_along_there_and_back_and_only_one_home_answers,
+    a_database_that_was_closed_can_be_opened_again_as_it_was,
+    a_backup_of_either_home_begins_either,
+    compare_names_what_differs_and_no_value,
+    rows_that_break_the_rules_stop_the_cut_over_until_they_are_accepted,
+    an_export_touches_no_database_that_has_another_registry,
+);
+
+const NAMESPACES: &str = "/v2/metadefs/namespaces";
+
+/// `glimpse registry ...`, which has to go well; what it says.
+pub(crate) async fn registry(node: &Node, words: &[&str]) -> Value {
+    let output = node
+        .command(&[&["registry", "-o", "json"], words].concat())
+        .await;
+    assert_eq!(output.code, Some(0), "{words:?}: {output:?}");
+    serde_json::from_str(&output.stdout).unwrap_or_default()
+}
+
+/// The same, which has to fail with these words.
+async fn refused(node: &Node, words: &[&str], said: &str) -> Output {
+    let output = node.command(&[&["registry"], words].concat()).await;
+    assert!(
+        output.code == Some(1) && output.stderr.contains(said),
+        "{words:?}: {output:?}"
+    );
+    output
+}
+
+pub(crate) async fn assert_equal(node: &Node, a: &str, b: &str) {
+    assert_eq!(
+        registry(node, &["compare", a, b]).await,
+        json!({"differences": []})
+    );
+}
+
+/// One that has the store of another.
+fn beside(node: &Node) -> Setup {
+    Setup::new().store("path", node.images().to_str().unwrap())
+}
+
+async fn is_ready(node: &Node) {
+    eventually("readiness", async || {
+        let ready = node.admin().call("GET", "/ready").attempt().await;
+        ready.is_ok_and(|it| it.status == 200).then_some(())
+    })
+    .await;
+}
+
+async fn assert_closed(node: &Node, said: &str) {
+    node.client().create(json!({})).await.expect(503);
+    node.client().list("").await.expect(503);
+    let ready = node.admin().get("/ready").await.expect(503).text();
+    assert!(ready.contains(said), "{ready}");
+}
+
+/// One of each kind of thing; gives the image that has data, and one that is deleted.
+async fn furnish(client: &Client, name: &str) -> [String; 2] {
+    let kept = client
+        .active(json!({"os": "\u{e4}", "tags": ["a", "b"]}), "data")
+        .await;
+    client.share(&kept, "other").await.expect(200);
+    let imported = client.created(json!({})).await;
+    client.stage(&imported, "imported").await.expect(204);
+    (client
+        .import(&imported, json!({"method": {"name": "glance-direct"}}))
+        .await)
+        .expect(202);
+    client.task_ends(&imported).await;
+    let gone = client.created(json!({})).await;
+    client.remove(&gone).await.expect(204);
+    let namespace = json!({
+        "namespace": name, "tags": [{"name": "t"}], "properties": {"p": {"type": "string", "title": "t"}},
+        "objects": [{"name": "o"}], "resource_type_associations": [{"name": format!("OS::{name}")}],
+    });
+    client.post(NAMESPACES, namespace).await.expect(201);
+    [kept, gone]
+}
+
+/// All that a client can read, with the tags of images.
+async fn all(client: &Client) -> Vec<Value> {
+    let mut paths =
+        Vec::from(["/v2/images", "/v2/tasks", "/v2/metadefs/resource_types"].map(str::to_owned));
+    for id in client.list_all("").await {
+        paths.extend(["", "/members", "/tasks"].map(|part| format!("/v2/images/{id}{part}")));
+    }
+    let namespaces = client.get(NAMESPACES).await.json()["namespaces"].take();
+    paths.extend(
+        namespaces
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|it| it["self"].as_str().unwrap().to_owned()),
+    );
+    let mut all = Vec::new();
+    for path in paths {
+        let answer = client.get(&path).await;
+        assert!(matches!(answer.status, 200 | 403), "{}", answer.text());
+        let tag = answer
+            .header("etag")
+            .filter(|_| answer.json()["id"].is_string());
+        all.push(json!([answer.json(), tag]));
+    }
+    all
+}
+
+const CACHED: &str = "SELECT image_id, hits, size, node_reference_url FROM cached_images JOIN node_reference USING (node_reference_id)";
+
+/// Glance's next write fails.
+fn assert_fenced(database: &Database) {
+    let said = database.refusal(&new_image(&id(9), "queued", "2020-01-01 00:00:00"));
+    assert!(said.contains("registry has moved"), "{said}");
+}
+
+async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Database) {
+    let (mut old, database) = started(database).await;
+    let [kept, gone] = furnish(&old.client(), "A").await;
+    database.sql(&format!(
+        "INSERT INTO node_reference (node_reference_url) VALUES ('http://worker'); \
+         INSERT INTO cached_images (image_id, last_accessed, last_modified, size, hits, node_reference_id) \
+         VALUES ('{kept}', '2020-01-01 00:00:00', '2020-01-01 00:00:00', 4, 7, 1);"
+    ));
+    let (mut new, url) = (beside(&old).prepare(), database.url());
+
+    let seen = registry(&new, &["import", "--from", &url, "--dry-run"]).await;
+    assert_eq!(
+        [
+            &seen["carried"]["images"],
+            &seen["carried"]["deleted_images"]
+        ],
+        [2, 1]
+    );
+    assert!(!new.data().exists());
+    let copied = registry(&new, &["import", "--from", &url]).await;
+    assert!(copied["next"].as_str().unwrap().contains("STOP GLANCE NOW"));
+    new.spawn();
+    new.logs("waiting for").await;
+    old.client().tag(&kept, "late").await.expect(204);
+    database.sql(&new_image(&id(1), "queued", "2020-01-01 00:00:00"));
+    let before = all(&old.client()).await;
+    registry(&new, &["import", "--from", &url, "--cut-over"]).await;
+    is_ready(&new).await;
+
+    assert_closed(&old, "has moved").await;
+    assert_fenced(&database);
+    assert_equal(&new, "this", &url).await;
+    assert_sound(&new).await;
+    let client = new.client();
+    assert_eq!(all(&client).await, before);
+    assert_eq!(client.download(&kept).await.expect(200).text(), "data");
+    client.create(json!({"id": gone})).await.expect(409);
+    refused(
+        &beside(&old).prepare(),
+        &["import", "--from", &url],
+        "not by this import",
+    )
+    .await;
+
+    // A name passes from one namespace to another.
+    (client
+        .put(&format!("{NAMESPACES}/A"), json!({"namespace": "B"}))
+        .await)
+        .expect(200);
+    let [second, _] = furnish(&client, "A").await;
+    client.remove(&id(1)).await.expect(204);
+    assert_eq!(
+        registry(&new, &["export", "--to", &url, "--dry-run"]).await["records_written"],
+        0
+    );
+    assert_eq!(
+        registry(&new, &["export", "--to", &url]).await["cut_over"],
+        false
+    );
+    assert_closed(&old, "has not ended").await;
+    assert_fenced(&database);
+    client.tag(&second, "late").await.expect(204);
+    let before = all(&client).await;
+    for _ in 0..2 {
+        assert_eq!(
+            registry(&new, &["export", "--to", &url, "--cut-over"]).await["cut_over"],
+            true
+        );
+    }
+
+    assert_closed(&new, "has moved").await;
+    assert_equal(&new, &url, "this").await;
+    assert_eq!(all(&old.client()).await, before);
+    assert_eq!(
+        old.client().download(&second).await.expect(200).text(),
+        "data"
+    );
+    assert_sound(&old).await;
+    let elsewhere = Database::sqlite();
+    refused(&new, &["export", "--to", &elsewhere.url()], "has moved").await;
+    new.kill();
+    new.restart_until(503).await;
+    assert_closed(&new, "has moved").await;
+
+    // As if that had been a mistake.
+    old.stop().await;
+    database.sql(&new_image(&id(9), "queued", "2020-01-01 00:00:00"));
+    registry(&new, &["reopen", "--yes"]).await;
+    refused(&new, &["export", "--to", &url], "it is in use").await;
+    let empty = if database.kind() == "mysql" {
+        Database::mysql()
+    } else {
+        elsewhere
+    };
+    registry(&new, &["export", "--to", &empty.url(), "--cut-over"]).await;
+    assert_eq!(empty.sql(CACHED), format!("{kept}|7|4|http://worker"));
+    assert_equal(&new, "this", &empty.url()).await;
+    new.stop().await;
+    new.configure("registry.type", empty.kind());
+    new.configure("registry.url", empty.url());
+    new.restart().await;
+    assert_eq!(all(&new.client()).await, before);
+    new.client().tag(&kept, "goes on").await.expect(204);
+    assert_sound(&new).await;
+}
+
+async fn a_database_that_was_closed_can_be_opened_again_as_it_was(database: Database) {
+    let (old, database) = started(database).await;
+    let kept = old.client().created(json!({})).await;
+    let mut new = beside(&old).prepare();
+    registry(&new, &["import", "--from", &database.url(), "--cut-over"]).await;
+    assert_closed(&old, "has moved").await;
+    refused(
+        &new,
+        &["import", "--from", &database.url()],
+        "replicated registry already",
+    )
+    .await;
+    // Its log must not be given up for a database that is closed.
+    new.configure("registry.type", database.kind());
+    new.configure("registry.url", database.url());
+    new.spawn();
+    assert_eq!(new.wait_for_exit().await.code(), Some(1));
+    new.logs("data directory of a replicated registry").await;
+
+    registry(&old, &["reopen", "--yes"]).await;
+
+    old.client().tag(&kept, "again").await.expect(204);
+    database.sql(&new_image(&id(1), "queued", "2020-01-01 00:00:00"));
+    assert_eq!(old.client().list_all("").await.len(), 2);
+    is_ready(&old).await;
+}
+
+async fn a_backup_of_either_home_begins_either(database: Database) {
+    let mut first = Node::start().await;
+    let [kept, _] = furnish(&first.client(), "A").await;
+    let (before, file) = (all(&first.client()).await, first.folder().join("one"));
+    let file = file.to_str().unwrap();
+    assert_eq!(registry(&first, &["backup", file]).await["images"], 2);
+    refused(&first, &["backup", file], "exists already").await;
+    assert_eq!(registry(&first, &["stats"]).await["tasks"], 1);
+    assert_equal(&first, "this", file).await;
+    first.stop().await;
+    refused(&first, &["check"], "no node runs").await;
+
+    let mut second = beside(&first).on(&database).prepare();
+    registry(&second, &["restore", file]).await;
+    assert_equal(&second, file, "this").await;
+    refused(
+        &Setup::new().on(&database).prepare(),
+        &["restore", file],
+        "another cluster",
+    )
+    .await;
+    second.restart().await;
+    assert_eq!(all(&second.client()).await, before);
+    assert_eq!(
+        second.client().download(&kept).await.expect(200).text(),
+        "data"
+    );
+    second.stop().await;
+    // No node has seen that.
+    database.sql(&format!(
+        "UPDATE images SET name = 'theirs' WHERE id = '{kept}'"
+    ));
+    let file = format!("{file}.2");
+    registry(&second, &["backup", &file]).await;
+
+    let mut third = beside(&first).prepare();
+    registry(&third, &["restore", &file]).await;
+    third.restart().await;
+    assert_equal(&third, "this", &database.url()).await;
+    assert_eq!(third.client().show(&kept).await.json()["name"], "theirs");
+    assert_eq!(
+        third.client().download(&kept).await.expect(200).text(),
+        "data"
+    );
+    assert_sound(&third).await;
+}
+
+async fn compare_names_what_differs_and_no_value(database: Database) {
+    let (node, database) = started(database).await;
+    let [kept, gone] = furnish(&node.client(), "A").await;
+    registry(&node, &["backup", "before"]).await;
+    database.sql(&format!(
+        "UPDATE image_properties SET value = 'secret' WHERE name = 'os'; UPDATE image_members SET status = 'accepted'; \
+         DELETE FROM images WHERE id = '{gone}'; UPDATE tasks SET status = 'failure'; DELETE FROM metadef_tags; {}",
+        new_image(&id(1), "queued", "2020-01-01 00:00:00")
+    ));
+    registry(&node, &["backup", "after"]).await;
+    let expected = [
+        format!("image/{kept}: differs in members, properties"),
+        format!("image/{gone}: only in A"),
+        format!("image/{}: only in B", id(1)),
+        "namespace/A: differs".to_owned(),
+    ];
+
+    for (other, count) in [(&*database.url(), 5), ("after", 4)] {
+        let output = node
+            .command(&["registry", "compare", "before", other])
+            .await;
+        let said = &output.stdout;
+        assert!(
+            expected
+                .iter()
+                .all(|line| said.lines().any(|it| it == line)),
+            "{output:?}"
+        );
+        assert!(
+            said.ends_with(&format!("{count} differences\n")) && !said.contains("secret"),
+            "{output:?}"
+        );
+        assert_eq!(output.code, Some(1));
+    }
+}
+
+async fn rows_that_break_the_rules_stop_the_cut_over_until_they_are_accepted(database: Database) {
+    let (mut node, url) = (Setup::new().prepare(), database.url());
+    refused(&node, &["import", "--from", &url], "the database").await;
+    let database = database.migrated();
+    registry(
+        &Setup::new().on(&database).prepare(),
+        &["unmigrate", "--yes"],
+    )
+    .await;
+    database.sql(&new_image(&id(1), "odd", "2020-01-01 00:00:00"));
+    let seen = registry(&node, &["import", "--from", &url, "--dry-run"]).await;
+    assert!(
+        seen["flaws"][0].as_str().unwrap().contains(&id(1)),
+        "{seen}"
+    );
+    database.refusal("SELECT * FROM glimpse_head");
+
+    let output = refused(
+        &node,
+        &["import", "--from", &url, "--cut-over"],
+        "--accept-flaws",
+    )
+    .await;
+    assert!(output.stdout.contains(&id(1)), "{output:?}");
+    database.sql(&new_image(&id(2), "queued", "2020-01-01 00:00:00"));
+    registry(
+        &node,
+        &["import", "--from", &url, "--cut-over", "--accept-flaws"],
+    )
+    .await;
+
+    node.restart().await;
+    assert_eq!(registry(&node, &["stats"]).await["images"], 2);
+    assert_sound(&node).await;
+}
+
+async fn an_export_touches_no_database_that_has_another_registry(database: Database) {
+    let (node, (mut other, database)) = (Node::start().await, started(database).await);
+    let (theirs, export) = (
+        other.client().created(json!({})).await,
+        ["export", "--to", &database.url(), "--cut-over"],
+    );
+
+    refused(&node, &export, "another cluster").await;
+    other.stop().await;
+    registry(&other, &["unmigrate", "--yes"]).await;
+    refused(&node, &export, "has not come from there").await;
+
+    assert_eq!(database.sql("SELECT id FROM images"), theirs);
+    database.refusal("SELECT * FROM glimpse_head");
+    node.client().created(json!({})).await;
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn what_the_database_does_not_take_is_named_and_the_registry_goes_on() {
+    let (node, database) = (Node::start().await, Database::mysql());
+    let (client, export) = (
+        node.client(),
+        ["export", "--to", &database.url(), "--cut-over"],
+    );
+    client.created(json!({})).await;
+    let twins = client.created(json!({"key": "a", "KEY": "b"})).await;
+    client.created(json!({})).await;
+
+    let output = refused(&node, &export, "does not take these").await;
+
+    assert!(
+        output.stdout.starts_with(&format!("image/{twins}: "))
+            && output.stdout.ends_with("\n1 findings\n"),
+        "{output:?}"
+    );
+    (client
+        .patch(&twins, json!([{"op": "remove", "path": "/KEY"}]))
+        .await)
+        .expect(200);
+    assert_eq!(registry(&node, &export).await["records_written"], 1);
+    assert_eq!(database.sql("SELECT COUNT(*) FROM images"), "3");
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn three_nodes_follow_their_registry_with_what_lies_on_their_disks() {
+    let (database, ports) = (Database::mysql().migrated(), [(); 3].map(|()| free_port()));
+    let (mut nodes, mut ids, url) = (Vec::new(), Vec::new(), database.url());
+    for (number, port) in ports.iter().enumerate() {
+        let setup = Setup::new()
+            .on(&database)
+            .set("node.name", format!("node-{number}"));
+        let node = setup
+            .set("cluster.listen", format!("127.0.0.1:{port}"))
+            .start()
+            .await;
+        ids.push(node.client().active(json!({}), "data").await);
+        nodes.push(node);
+    }
+    let rehome = async |node: &mut Node, kind: &str, url: &str| {
+        node.stop().await;
+        node.configure("registry.type", kind);
+        node.configure("registry.url", url);
+    };
+    let all_serve_all = async |nodes: &[Node], ids: &mut Vec<String>| {
+        for node in nodes {
+            ids.push(node.client().active(json!({}), "data").await);
+        }
+        for (node, id) in nodes
+            .iter()
+            .flat_map(|node| ids.iter().map(move |id| (node, id)))
+        {
+            eventually("the data", async || {
+                (node.client().download(id).await.text() == "data").then_some(())
+            })
+            .await;
+        }
+    };
+
+    rehome(&mut nodes[0], "replicated", "").await;
+    registry(&nodes[0], &["import", "--from", &url, "--cut-over"]).await;
+    nodes[0].restart().await;
+    for node in &mut nodes[1..] {
+        rehome(node, "replicated", "").await;
+        let joined = node
+            .command(&["cluster", "join", &format!("node-0@127.0.0.1:{}", ports[0])])
+            .await;
+        assert_eq!(joined.code, Some(0), "{joined:?}");
+        node.restart().await;
+    }
+    all_serve_all(&nodes, &mut ids).await;
+    nodes[2].kill();
+    nodes[2].restart().await;
+
+    registry(&nodes[1], &["export", "--to", &url, "--cut-over"]).await;
+    for node in &nodes {
+        assert_closed(node, "has moved").await;
+    }
+    for node in &mut nodes {
+        rehome(node, "mysql", &url).await;
+        node.restart().await;
+    }
+    all_serve_all(&nodes, &mut ids).await;
+    assert_sound(&nodes[0]).await;
+}

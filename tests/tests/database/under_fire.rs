@@ -1,0 +1,205 @@
+//! The way there and back while the reference and nodes write, broken off again and again. `GLIMPSE_FIRE_IMAGES` says how many
+//! images there are before, `GLIMPSE_FIRE_SEED` when the commands are killed.
+
+use std::{cell::RefCell, time::Duration};
+
+use glimpse_tests::{Client, Database, Node, Persona, command, eventually};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+use serde_json::json;
+
+use crate::{
+    assert_sound,
+    beside::Reference,
+    moves::{assert_equal, registry},
+};
+
+/// What was acknowledged: an image, and the least `min_ram` that it has.
+type Acknowledged = RefCell<Vec<(String, u64)>>;
+
+/// Makes and changes images through whichever answers, until it is dropped.
+async fn write(sides: &[&Client], acknowledged: &Acknowledged) {
+    let ask = async |method: &str, path: &str, kind: &str, body: serde_json::Value| loop {
+        for side in sides {
+            let call = side
+                .call(method, path)
+                .header("content-type", kind)
+                .body(body.to_string());
+            match call.attempt().await {
+                Ok(answer) if answer.status < 300 => return answer,
+                Ok(answer) => drop(answer.expect(503)),
+                Err(_) => {}
+            }
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    };
+    loop {
+        let made = ask(
+            "POST",
+            "/v2/images",
+            "application/json",
+            json!({"os": "a", "tags": ["t"]}),
+        )
+        .await;
+        let id = made.json()["id"].as_str().unwrap().to_owned();
+        acknowledged.borrow_mut().push((id.clone(), 0));
+        let change = json!([{"op": "replace", "path": "/min_ram", "value": 1}]);
+        ask(
+            "PATCH",
+            &format!("/v2/images/{id}"),
+            glimpse_tests::PATCH_V21,
+            change,
+        )
+        .await;
+        acknowledged.borrow_mut().push((id, 1));
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Does something while `writing`.
+async fn during<T>(writing: impl Future<Output = ()>, work: impl Future<Output = T>) -> T {
+    tokio::select! {
+        () = writing => unreachable!("it never ends"),
+        done = work => done,
+    }
+}
+
+/// Runs `glimpse registry ...`, and kills it later each time, until `is_done` or it has ended well. Says how often it was killed.
+async fn insist(
+    node: &Node,
+    words: &[&str],
+    random: &mut StdRng,
+    is_done: impl Fn() -> bool,
+) -> usize {
+    node.rewrite();
+    let words = [&["registry", "--config", "glimpse.toml"], words].concat();
+    let (mut patience, mut kills) = (Duration::from_millis(20), 0);
+    while !is_done() {
+        let mut child = command(node.folder(), &words, &[]).spawn().unwrap();
+        if tokio::time::timeout(patience, child.wait()).await.is_ok() {
+            let output = child.wait_with_output().await.unwrap();
+            assert!(output.status.success(), "{words:?}: {output:?}");
+            break;
+        }
+        child.kill().await.unwrap();
+        (patience, kills) = (patience.mul_f64(random.random_range(1.1..1.9)), kills + 1);
+    }
+    kills
+}
+
+async fn assert_kept(client: &Client, acknowledged: &Acknowledged, every: usize) {
+    for (id, least) in acknowledged
+        .clone()
+        .into_inner()
+        .into_iter()
+        .rev()
+        .step_by(every)
+    {
+        assert!(
+            client.show(&id).await.expect(200).json()["min_ram"].as_u64() >= Some(least),
+            "{id}"
+        );
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB and the reference: cargo xtask test --servers --stage database"]
+async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
+    let number = |name| {
+        std::env::var(name)
+            .ok()
+            .and_then(|it| it.parse::<u64>().ok())
+    };
+    let (count, seed) = (
+        number("GLIMPSE_FIRE_IMAGES").unwrap_or(2000),
+        number("GLIMPSE_FIRE_SEED").unwrap_or_else(rand::random),
+    );
+    println!("GLIMPSE_FIRE_SEED={seed}");
+    let (database, folder) = (Database::mysql(), tempfile::tempdir().unwrap());
+    let (reference, url) = (
+        Reference::start(folder.path(), &database).await,
+        database.url(),
+    );
+    let with_data = reference.client.active(json!({}), "old data").await;
+    database.sql(&format!(
+        "INSERT INTO images (id, name, status, created_at, updated_at, deleted_at, deleted, min_disk, min_ram, visibility, owner) \
+         SELECT UUID(), 'old', IF(seq % 10, 'queued', 'deleted'), '2024-01-01' + INTERVAL seq MINUTE, '2025-01-01', \
+         IF(seq % 10, NULL, '2025-01-01'), seq % 10 = 0, 0, 0, 'shared', 'p' FROM seq_1_to_{count}; \
+         INSERT INTO image_properties (image_id, name, value, created_at, deleted) \
+         SELECT id, CONCAT('p', seq), 'v', created_at, deleted FROM images, seq_1_to_3; \
+         INSERT INTO image_members (image_id, `member`, can_share, created_at, deleted) SELECT id, 'm', 0, created_at, deleted FROM images"
+    ));
+    let old = reference.neighbour(&database).await;
+    let mut new = reference.setup().prepare();
+    let ours = [&old, &new].map(|node| node.client_of(&Persona::admin()));
+    let (acknowledged, mut random) = (Acknowledged::default(), StdRng::seed_from_u64(seed));
+    let (theirs, nodes) = ([&reference.client], [&ours[0], &ours[1]]);
+
+    let import = ["import", "--from", &url];
+    // Not to the new node yet, so that both can be compared afterwards.
+    during(write(&nodes[..1], &acknowledged), async {
+        let kills = during(
+            write(&theirs, &acknowledged),
+            insist(&new, &import, &mut random, || false),
+        )
+        .await;
+        new.spawn();
+        let has_ended = || !new.data().join("IMPORT").exists();
+        let more = insist(
+            &new,
+            &[&import[..], &["--cut-over"]].concat(),
+            &mut random,
+            has_ended,
+        )
+        .await;
+        println!("the import was killed {kills} and {more} times");
+        assert!(kills > 0 && more > 0);
+    })
+    .await;
+    let answers = async || {
+        ours[1]
+            .call("GET", "/v2/images")
+            .attempt()
+            .await
+            .ok()
+            .filter(|it| it.status == 200)
+    };
+    eventually("the new node", answers).await;
+
+    assert_equal(&new, "this", &url).await;
+    assert!(reference.client.create(json!({})).await.status >= 500);
+    assert_kept(&ours[1], &acknowledged, 1).await;
+    assert_sound(&new).await;
+
+    let export = ["export", "--to", &url];
+    let kills = during(
+        write(&nodes[1..], &acknowledged),
+        insist(&new, &export, &mut random, || false),
+    )
+    .await;
+    let cut_over = [&export[..], &["--cut-over"]].concat();
+    let more = during(
+        write(&nodes[1..], &acknowledged),
+        insist(&new, &cut_over, &mut random, || false),
+    )
+    .await;
+    println!(
+        "the export was killed {kills} and {more} times; {} writes",
+        acknowledged.borrow().len()
+    );
+
+    assert_equal(&new, "this", &url).await;
+    assert_eq!(registry(&old, &["check"]).await, json!({"findings": []}));
+    assert_kept(&ours[0], &acknowledged, 1).await;
+    assert_kept(&reference.client, &acknowledged, 7).await;
+    assert_eq!(
+        reference
+            .client
+            .download(&with_data)
+            .await
+            .expect(200)
+            .text(),
+        "old data"
+    );
+    reference.client.created(json!({})).await;
+    assert!(reference.manage(&["check"]).await.contains("up to date"));
+}
