@@ -408,6 +408,9 @@ pub struct ImageChange {
     pub properties: BTreeMap<String, String>,
 }
 
+/// The hidden property in which a service on a shared database says at which URL the staged data of an image is imported.
+pub const STAGE_HOST: &str = "os_glance_stage_host";
+
 /// Data in staging.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Staged {

@@ -105,24 +105,32 @@ def database(home, folder, number):
     return f"mysql://image:imagepass@127.0.0.1:{port}/image_tempest"
 
 
+def folder_of(work, suite):
+    return os.path.join(work, f"node-{suite}")
+
+
+def glance(folder, suite, keystone, url, port, number):
+    """The text of a glance-api.conf."""
+    return GLANCE.format(folder=folder, url=url, port=port, number=number, servers=os.environ, default=DEFAULT_STORE[suite],
+                         strict=str(suite != "tempest-lax").lower(), keystone=keystone,
+                         plugins="'image_conversion'" if suite == "tempest-formats" else "'no_op'",
+                         password=identities.SERVICE_PASSWORD)
+
+
 def configure(work, suite, binary, keystone, url, port, admin, number, internal, home):
     """The configuration of a fresh node that clients reach at `url`; its path and the environment to start it in.
     `number`: which one it is of those that hear each other at the ports `internal`. The first makes the folder, in
     which all have the same stores, and the database, if `home` is one."""
-    folder = os.path.join(work, f"node-{suite}")
+    folder = folder_of(work, suite)
     if number == 0:
         shutil.rmtree(folder, ignore_errors=True)
         os.makedirs(folder)
     with open(os.path.join(folder, "policy.yaml"), "w") as file:
         file.write("{}\n")
-    glance = os.path.join(folder, f"glance-api-{number}.conf")
-    with open(glance, "w") as file:
-        file.write(GLANCE.format(folder=folder, url=url, port=port, number=number,
-                                 servers=os.environ, default=DEFAULT_STORE[suite],
-                                 strict=str(suite != "tempest-lax").lower(), keystone=keystone,
-                                 plugins="'image_conversion'" if suite == "tempest-formats" else "'no_op'",
-                                 password=identities.SERVICE_PASSWORD))
-    made = subprocess.run([binary, "config", "from-glance", glance], stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+    theirs = os.path.join(folder, f"glance-api-{number}.conf")
+    with open(theirs, "w") as file:
+        file.write(glance(folder, suite, keystone, url, port, number))
+    made = subprocess.run([binary, "config", "from-glance", theirs], stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     if made.returncode not in (0, LOST):
         sys.exit(f"config from-glance ended with {made.returncode}: {made.stderr.decode()}")
     print(made.stderr.decode())
@@ -136,7 +144,8 @@ def configure(work, suite, binary, keystone, url, port, admin, number, internal,
     }
     if home != "replicated":
         cluster.pop("GLIMPSE_CLUSTER__BOOTSTRAP", None)
-        cluster |= {"GLIMPSE_REGISTRY__TYPE": home, "GLIMPSE_REGISTRY__URL": database(home, folder, number)}
+        cluster |= {"GLIMPSE_REGISTRY__TYPE": home, "GLIMPSE_REGISTRY__URL": database(home, folder, number),
+                    "GLIMPSE_REGISTRY__WORKER_SELF_REFERENCE_URL": f"http://127.0.0.1:{port}"}
         subprocess.run([binary, "registry", "migrate", "--config", config], check=True, env=os.environ | cluster)
     return config, cluster | {
         "GLIMPSE_ADMIN__LISTEN": f"127.0.0.1:{admin}",

@@ -8,6 +8,7 @@ Suites: `tempest` (settings like the reference's own), `tempest-lax` (neither ha
 match of formats asked for), `tempest-formats` (images of every format, and their conversion). The first two ask three
 nodes, each request the next one, and with `--alone` one as well; the last asks one. Each has its registry in another
 home, or all in that of `--registry`; `mysql` needs the variables of `tests/servers/mariadb.sh`.
+`--beside VENV`, with `--registry mysql`: every second request goes to the reference of that environment, on the same database.
 """
 
 import argparse
@@ -28,6 +29,7 @@ import urllib.request
 import disks
 import identities
 import nodes
+import reference
 import spread
 import verdict
 
@@ -196,7 +198,9 @@ def run(suite, count, options, work, keystone_url, web):
     """One suite against so many fresh nodes; whether it went as it must."""
     with contextlib.ExitStack() as stack:
         ports = [free_port() for _ in range(count)]
-        front = ports[0] if count == 1 else stack.enter_context(spread.before(ports))
+        theirs = free_port()
+        turns = [one for port in ports for one in (port, theirs)] if options.beside else ports
+        front = ports[0] if len(turns) == 1 else stack.enter_context(spread.before(turns))
         image_url = f"http://127.0.0.1:{front}"
         identity = identities.Identity(keystone_url)
         identity.seed(image_url)
@@ -214,6 +218,10 @@ def run(suite, count, options, work, keystone_url, web):
         running = [process([options.node, "serve", "--config", config], log, ready, env=environment)
                    for config, log, ready, environment in started]
         enter_together(stack, running)
+        if options.beside:
+            command, environment = reference.configure(work, suite, options.beside, keystone_url, image_url, theirs)
+            log = os.path.join(nodes.folder_of(work, suite), "output-reference.log")
+            stack.enter_context(process(command, log, f"http://127.0.0.1:{theirs}/", env=os.environ | environment))
         regex = options.regex or SUITES[suite]
         identity.define(image_url)
         stream = tempest(work, suite, keystone_url, web, regex, remote=count > 1)
@@ -234,6 +242,7 @@ def main():
     options.add_argument("--suite", action="append", choices=list(SUITES))
     options.add_argument("--alone", action="store_true", help="also ask one node what is asked of three")
     options.add_argument("--registry", choices=sorted(HOMES.values()))
+    options.add_argument("--beside", metavar="VENV")
     options.add_argument("--regex", help="of the tests to run, instead of the suite's own")
     options = options.parse_args()
     work = os.path.abspath(options.work)

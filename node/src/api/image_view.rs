@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Properties that no client sees (image-api 2.1).
-const HIDDEN: [&str; 2] = ["os_glance_stage_host", "os_glance_hash_op_host"];
+const HIDDEN: [&str; 2] = [glimpse_registry::task::STAGE_HOST, "os_glance_hash_op_host"];
 
 /// Room for a record of usual size.
 pub(super) const USUAL_BYTES: usize = 1024;

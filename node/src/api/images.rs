@@ -12,7 +12,7 @@ use glimpse_registry::{
     image::{Attributes, Image, ImageId, Visibility},
     outcome::Rejection,
 };
-use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header};
 use serde_json::{Map, Value};
 use tokio::{sync::Mutex, time::timeout};
 
@@ -30,7 +30,7 @@ use crate::{
         patch::{self, Change},
         placement::{LocationChange, Placement},
         precondition::{self, Read},
-        protection, staleness,
+        protection, stage_host, staleness,
     },
     app::App,
     auth::{self, Context},
@@ -407,6 +407,13 @@ pub(super) async fn delete(
         let expected = conditional.then_some(image.version);
         if !image.attributes.protected {
             crate::data::objects::refuse_cloned(app, &image.locations).await?;
+        }
+        if let Some(host) = stage_host::of(app, &image, headers).filter(|_| !conditional) {
+            let asked = stage_host::ask(app, (host, &image), (Method::DELETE, ""), headers, None);
+            // Else its staged data stays there, until that worker starts again.
+            if Box::pin(asked).await.is_ok() {
+                return Ok(no_content());
+            }
         }
         let key = Box::pin(secrets::owe(app, &image, context, auth::token(headers))).await?;
         let deleted = match app.config.workers.reaper.keep_deleted.is_zero() {

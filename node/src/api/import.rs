@@ -14,11 +14,11 @@ use glimpse_registry::{
     status::Status,
     task::{NewTask, Plan, Source, Task, TaskId, TaskKind},
 };
-use http::{HeaderMap, Request, StatusCode};
+use http::{HeaderMap, Method, Request, StatusCode};
 use serde_json::{Map, Value, json};
 
 use crate::{
-    api::{authorize, body, error::ApiError, images, precondition},
+    api::{authorize, body, error::ApiError, images, precondition, stage_host},
     app::App,
     auth::{self, Context},
     jobs::Caller,
@@ -65,6 +65,11 @@ pub(super) async fn start(
     let Some(stores) = targets(app, &image, &asked, &headers)? else {
         return Ok(accepted());
     };
+    if let Some(host) = stage_host::of(app, &image, &headers) {
+        precondition::write(&headers, image.version)?;
+        let request = (Method::POST, "/import");
+        return stage_host::ask(app, (host, &image), request, &headers, Some(&body)).await;
+    }
     if let Source::Web { uri } = &asked.source {
         check_uri(app, uri).await?;
     }

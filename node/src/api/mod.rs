@@ -43,6 +43,7 @@ mod resumable;
 mod router;
 mod schema_check;
 mod schemas;
+mod stage_host;
 mod staleness;
 mod tags;
 mod task_view;

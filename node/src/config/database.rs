@@ -86,6 +86,7 @@ impl RegistryConfig {
             poll_interval: self.poll_interval,
             page: self.page,
             history: self.history,
+            self_url: Some(self.worker_self_reference_url.clone()).filter(|url| !url.is_empty()),
             progress: now_and_then(|what, count| tracing::info!(count, "of the database: {what}")),
         })
     }
@@ -126,6 +127,17 @@ impl Config {
                 !(1..=MOST_PAGE).contains(&registry.page),
                 "registry.page",
                 "must be from 1 to 10000",
+            ),
+            (
+                !["", "http", "https"].contains(
+                    &registry
+                        .worker_self_reference_url
+                        .split("://")
+                        .next()
+                        .unwrap_or_default(),
+                ),
+                "registry.worker_self_reference_url",
+                "must be a URL such as \"http://10.0.0.1:9292\", or empty",
             ),
             (registry.history == 0, "registry.history", "must not be 0"),
             (

@@ -131,6 +131,7 @@ pub(super) fn settings(
         poll_interval: _,
         page: _,
         history: _,
+        worker_self_reference_url: _,
         queue,
         max_batch,
         max_batch_size,

@@ -12,7 +12,7 @@ use crate::{
 
 /// Installs Tempest and Keystone below the target directory and runs the three suites, against three nodes what does
 /// not need one; each with its registry in another home.
-/// `--full`: that against one node, too, and all in every home.
+/// `--full`: that against one node, too, all in every home, and the first suite spread over nodes and the reference on one MariaDB.
 pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
     workspace.build()?;
     let path = match tools::qemu(workspace) {
@@ -43,6 +43,18 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
         for (servers, home) in [("1", "sqlite"), ("1", "mysql"), ("3", "mysql")] {
             run(servers, &["--registry", home])?;
         }
+        let reference = tools::reference(workspace)?.display().to_string();
+        run(
+            "1",
+            &[
+                "--registry",
+                "mysql",
+                "--suite",
+                "tempest",
+                "--beside",
+                &reference,
+            ],
+        )?;
     } else {
         run("1", &[])?;
     }

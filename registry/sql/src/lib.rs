@@ -76,6 +76,8 @@ pub struct Config {
     pub page: usize,
     /// Changes that a node may be behind without having to make its mirror anew.
     pub history: u64,
+    /// At which Glance reaches this node, to pass on imports of what is staged here.
+    pub self_url: Option<String>,
     /// Told of long work, often.
     pub progress: Progress,
 }

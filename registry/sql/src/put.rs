@@ -64,7 +64,7 @@ impl Session {
             .load(Subjects::of_changes(&changes, false), true)
             .await?;
         let cipher = self.config.cipher.as_ref();
-        rows.store(&mut self.db, cipher, &changes, mark.time)
+        rows.store(&mut self.db, &self.config, &changes, mark.time)
             .await?;
         ledger::strike_own(&mut self.db, last_touch).await?;
         for change in &changes {

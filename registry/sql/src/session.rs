@@ -225,8 +225,9 @@ impl Session {
                 continue;
             }
             if !changes.is_empty() {
-                let (cipher, now) = (self.config.cipher.as_ref(), tried.view().time());
-                rows.store(&mut self.db, cipher, &changes, now).await?;
+                let now = tried.view().time();
+                rows.store(&mut self.db, &self.config, &changes, now)
+                    .await?;
             }
             *draft = tried;
             changed.extend(keys);

@@ -121,6 +121,7 @@ impl Place {
             poll_interval: Duration::from_secs(1),
             page: 5,
             history: 1 << 20,
+            self_url: Some("http://node".to_owned()),
             progress: Arc::new(|_, _| ()),
         });
         if let Some(database) = &database {

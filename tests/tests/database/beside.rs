@@ -76,6 +76,7 @@ impl Reference {
     pub(crate) async fn neighbour(&self, database: &Database) -> Node {
         let key = self.folder.join("key");
         let mut node = self.setup().on(database).prepare();
+        node.configure("registry.worker_self_reference_url", "http://node");
         std::fs::write(&key, "not the same key").unwrap();
         let refused = node.command(&["registry", "migrate"]).await;
         assert!(
@@ -239,6 +240,7 @@ async fn whatever_is_changed_through_either_is_the_same_through_both() {
     );
 
     imports(&both).await;
+    staging(&reference, &both, &database).await;
     definitions(&reference, &both).await;
     assert_sound(&node).await;
 
@@ -320,6 +322,46 @@ async fn imports(both: &[Client; 2]) {
         assert_same_image(both, &id).await;
         assert_same(both, &format!("/v2/tasks/{}", task["id"].as_str().unwrap())).await;
     }
+}
+
+/// A node passes on what concerns data that the reference has staged, and says where its own is. That the reference passes that
+/// on takes a token, and so is left to Tempest.
+async fn staging(reference: &Reference, [theirs, ours]: &[Client; 2], database: &Database) {
+    let staged = async |client: &Client| {
+        let id = client.created(json!({})).await;
+        client.stage(&id, "staged").await.expect(204);
+        id
+    };
+    let host = |id: &str| {
+        database.sql(&format!(
+            "SELECT value FROM image_properties WHERE image_id = '{id}' AND name = 'os_glance_stage_host' AND deleted = 0"
+        ))
+    };
+    let direct = || json!({"method": {"name": "glance-direct"}});
+    let (imported, deleted, lost, own) = (
+        staged(theirs).await,
+        staged(theirs).await,
+        staged(theirs).await,
+        staged(ours).await,
+    );
+    assert_eq!(host(&own), "http://node");
+    theirs.tag(&own, "meanwhile").await.expect(204);
+
+    for id in [&imported, &own] {
+        ours.import(id, direct()).await.expect(202);
+        assert_eq!(ours.task_ends(id).await["status"], "success");
+        assert_eq!(theirs.download(id).await.expect(200).text(), "staged");
+    }
+    assert_eq!(host(&own), "");
+    let file = reference.folder.join("staging").join(&deleted);
+    assert!(file.exists());
+    ours.remove(&deleted).await.expect(204);
+    assert!(!file.exists());
+    database.sql(&format!(
+        "UPDATE image_properties SET value = 'http://127.0.0.1:1' WHERE image_id = '{lost}'"
+    ));
+    ours.import(&lost, direct()).await.expect(504);
+    ours.remove(&lost).await.expect(204);
 }
 
 async fn definitions(reference: &Reference, both: &[Client; 2]) {

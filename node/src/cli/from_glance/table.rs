@@ -117,7 +117,7 @@ const TABLE: &[Row] = &[
     row("DEFAULT", "key_file", "", Key("api.tls.key", text)),
     row("DEFAULT", "ca_file", "", Lost("clients are not asked for certificates")),
     row("DEFAULT", "public_endpoint", "", Key("api.public_endpoint", text)),
-    row("DEFAULT", "worker_self_reference_url", "", Dropped("data is staged on the node that imports it")),
+    row("DEFAULT", "worker_self_reference_url", "", Dropped("is that worker's; beside it a node needs one of its own, registry.worker_self_reference_url")),
     row("DEFAULT", "limit_param_default", "25", Key("limits.limit_param_default", integer)),
     row("DEFAULT", "api_limit_max", "1000", Key("limits.api_limit_max", integer)),
     row("DEFAULT", "allow_anonymous_access", "false", Key("auth.allow_anonymous", boolean)),

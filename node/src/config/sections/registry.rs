@@ -38,6 +38,8 @@ pub struct RegistryConfig {
     pub page: usize,
     /// Changes that a node may miss without having to read all anew.
     pub history: u64,
+    /// At which a Glance on the same database reaches this node, to pass on imports of what is staged here; empty: at none.
+    pub worker_self_reference_url: String,
     /// Proposals and reads that may wait.
     pub queue: usize,
     /// Commands that share one fsync at most.
@@ -91,6 +93,7 @@ impl Default for RegistryConfig {
             poll_interval: Duration::from_secs(1),
             page: 500,
             history: 100_000,
+            worker_self_reference_url: String::new(),
             queue: 4096,
             max_batch: 256,
             max_batch_size: 4 << 20,

@@ -20,6 +20,7 @@ use glimpse_registry::{
 use serde_json::Value;
 
 use crate::{
+    Config,
     cipher::Cipher,
     connection::Connection,
     error::{Error, Result},
@@ -178,11 +179,11 @@ impl Loaded {
     pub(crate) async fn store(
         &self,
         db: &mut Connection,
-        cipher: Option<&Cipher>,
+        config: &Config,
         changes: &[Changed],
         now: Timestamp,
     ) -> Result<()> {
-        let mut writer = images::Writer::new(db.time(now), cipher);
+        let mut writer = images::Writer::new(db.time(now), config);
         for change in changes {
             let stored = self.store_one(db, &mut writer, change, now).await;
             stored.map_err(|error| error.about(&change.key))?;

@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, btree_map::Entry};
 
 use glimpse_registry::{
     copies::is_internal,
-    image::{Location, Timestamp},
+    image::{Image, Location, Timestamp},
     record::Record,
+    status::Status,
 };
 
 pub(super) use self::{record::record, store::Writer};
@@ -189,6 +190,11 @@ pub(super) fn concerns_rows(change: &Changed) -> bool {
         record.map(|it| (&it.image, &it.members, it.deleted_at))
     });
     before != after
+}
+
+/// Whether a node has staged data of it that waits for an import. Its rows say so to Glance, and its record does not.
+fn is_staged(image: &Image) -> bool {
+    image.status == Status::Uploading && image.import.as_ref().is_some_and(|it| it.staged.is_some())
 }
 
 /// What `meta_data` says of a location: not what only nodes are to know, which Glance would show to its clients.

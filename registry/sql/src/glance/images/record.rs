@@ -7,11 +7,13 @@ use glimpse_registry::{
     image::{Attributes, Image, ImageId, Location, Member, MemberStatus, Timestamp, Visibility},
     record::ImageRecord,
     status::Status,
-    task::{Import, Progress},
+    task::{Import, Progress, STAGE_HOST},
 };
 use serde_json::Value;
 
-use super::{Child, FAILED, IMPORTING, LOCATIONS, LOCK, MEMBERS, PROPERTIES, Rows, shown_metadata};
+use super::{
+    Child, FAILED, IMPORTING, LOCATIONS, LOCK, MEMBERS, PROPERTIES, Rows, is_staged, shown_metadata,
+};
 use crate::{
     glance::{Flaws, object},
     times::refined,
@@ -118,6 +120,9 @@ fn image(
         manifest: None,
         upload: None,
     };
+    if is_staged(&image) {
+        image.attributes.properties.remove(STAGE_HOST);
+    }
     let is_same_data = |known: &&Image| {
         let hashes = |it: &Image| (it.size, it.checksum.clone(), it.os_hash_value.clone());
         let has_data = status == known.status || !image.locations.is_empty();

@@ -6,13 +6,15 @@ use glimpse_registry::{
     image::{Image, ImageId, Location, Member, Timestamp},
     record::ImageRecord,
     status::Status,
+    task::STAGE_HOST,
 };
 
 use super::{
-    Child, FAILED, IMPORTING, LOCATIONS, LOCK, MEMBERS, PROPERTIES, Rows, TAGS, shown_metadata,
+    Child, FAILED, IMPORTING, LOCATIONS, LOCK, MEMBERS, PROPERTIES, Rows, TAGS, is_staged,
+    shown_metadata,
 };
 use crate::{
-    cipher::Cipher,
+    Config,
     connection::Connection,
     error::{Error, Result},
     glance::ascii,
@@ -22,7 +24,7 @@ use crate::{
 /// Writes the images of one transaction. New rows are collected, so that a batch takes one statement for each table.
 pub(in crate::glance) struct Writer<'c> {
     now: Cell,
-    cipher: Option<&'c Cipher>,
+    config: &'c Config,
     /// Of `images`, then of the tables of [`NEW`].
     new: [Vec<Vec<Cell>>; 5],
 }
@@ -93,10 +95,10 @@ fn properties(image: &Image) -> BTreeMap<&str, Option<String>> {
 }
 
 impl<'c> Writer<'c> {
-    pub(in crate::glance) fn new(now: Cell, cipher: Option<&'c Cipher>) -> Self {
+    pub(in crate::glance) fn new(now: Cell, config: &'c Config) -> Self {
         Self {
             now,
-            cipher,
+            config,
             new: Default::default(),
         }
     }
@@ -234,10 +236,16 @@ impl<'c> Writer<'c> {
         before: Option<&Image>,
         after: &Image,
     ) -> Result<()> {
-        let (before, after) = (
+        let (was_staged, is_staged) = (before.is_some_and(is_staged), is_staged(after));
+        let (mut before, mut after) = (
             before.map(properties).unwrap_or_default(),
             properties(after),
         );
+        // It names the node that has staged, whichever writes later.
+        let host = Some(self.config.self_url.clone()).filter(|url| was_staged || url.is_some());
+        for (all, staged) in [(&mut before, was_staged), (&mut after, is_staged)] {
+            all.extend(host.clone().filter(|_| staged).map(|url| (STAGE_HOST, url)));
+        }
         let is_gone = |name: &str| before.contains_key(name) && !after.contains_key(name);
         let gone = rows.properties.iter().filter(|row| is_gone(&row.name));
         let (lock, gone): (Vec<&Child>, Vec<_>) = gone.partition(|row| row.name == LOCK);
@@ -367,7 +375,11 @@ impl<'c> Writer<'c> {
                 row.name == location.url
             });
             let Some(row) = found else {
-                let url = self.cipher.map(|cipher| cipher.seal_url(&location.url));
+                let url = self
+                    .config
+                    .cipher
+                    .as_ref()
+                    .map(|cipher| cipher.seal_url(&location.url));
                 let values = cells![url.unwrap_or_else(|| location.url.clone()), json, "active"];
                 self.add(LOCATIONS, rows, self.just_now(), values);
                 continue;

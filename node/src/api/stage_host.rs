@@ -1,0 +1,95 @@
+//! Data that a worker of Glance has staged lies on its disk. So its import, and the delete of its image, are passed on to that
+//! worker, as the caller, as another worker would (image-api 3.5).
+
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
+use glimpse_registry::{image::Image, status::Status, task::STAGE_HOST};
+use http::{HeaderMap, Method, StatusCode, header};
+use serde_json::Value;
+
+use crate::{
+    api::error::ApiError,
+    app::App,
+    keystone::transport::{Reach, Transport},
+};
+
+/// By which a request is known that has come back: a worker may have named the balancer.
+const VIA: &str = "1.1 glimpse-stage";
+/// What says who asks and for which store. Without an identity service all that begin with `x-` do.
+const PASSED: [&str; 3] = ["x-auth-token", "x-service-token", "x-image-meta-store"];
+
+/// The URL of the worker that has the image's staged data. Clients of neither service can set it.
+pub(super) fn of<'i>(app: &App, image: &'i Image, headers: &HeaderMap) -> Option<&'i str> {
+    let is_ours = image.import.as_ref().is_some_and(|it| it.staged.is_some());
+    let has_come_back = headers
+        .get_all(header::VIA)
+        .iter()
+        .any(|via| via.to_str().is_ok_and(|via| via.contains(VIA)));
+    let is_theirs =
+        app.config.registry.is_database() && image.status == Status::Uploading && !is_ours;
+    let host = image.attributes.properties.get(STAGE_HOST)?.as_deref();
+    host.filter(|host| is_theirs && !has_come_back && !host.is_empty())
+}
+
+/// What that worker answers to a request for `/v2/images/{id}{rest}`.
+///
+/// # Errors
+/// 504 where it does not answer within the `outbound` timeouts; and what it has refused, with its status.
+pub(super) async fn ask(
+    app: &App,
+    (host, image): (&str, &Image),
+    (method, rest): (Method, &str),
+    headers: &HeaderMap,
+    body: Option<&Value>,
+) -> Result<Response, ApiError> {
+    let away = |cause: String| ApiError {
+        cause,
+        ..ApiError::new(StatusCode::GATEWAY_TIMEOUT, "Stage host is unavailable")
+    };
+    let bounds = &app.config.outbound;
+    let reach = Reach {
+        section: "outbound",
+        base: host.trim_end_matches('/').to_owned(),
+        plain: host.starts_with("http://"),
+        cafile: None,
+        identity: None,
+        insecure: false,
+        connect_timeout: bounds.connect_timeout,
+        retries: 0,
+        concurrent_calls: 1,
+        answer_size: app.config.limits.json_body_bytes,
+    };
+    let transport = Transport::new(reach).map_err(|cause| away(cause.to_string()))?;
+    let believes_headers = app.auth.tokens().is_none();
+    let passed = headers.iter().filter(|(name, _)| {
+        PASSED.contains(&name.as_str()) || (believes_headers && name.as_str().starts_with("x-"))
+    });
+    let passed: HeaderMap = passed
+        .map(|(name, value)| (name.clone(), value.clone()))
+        .collect();
+    let make = || {
+        let request = transport.request(method.clone(), &format!("/v2/images/{}{rest}", image.id));
+        let request = request.headers(passed.clone()).header(header::VIA, VIA);
+        let request = request.timeout(bounds.connect_timeout + bounds.idle_timeout);
+        match body {
+            Some(body) => request
+                .header(header::CONTENT_TYPE, "application/json")
+                .body(body.to_string()),
+            None => request,
+        }
+    };
+    let status = transport
+        .call(make)
+        .await
+        .map_err(|cause| away(cause.to_string()))?
+        .status;
+    match status.is_success() {
+        true => Ok((status, Body::empty()).into_response()),
+        false if status.as_u16() >= 400 => {
+            Err(ApiError::new(status, "The stage host has refused it"))
+        }
+        false => Err(away(format!("it answers {status}"))),
+    }
+}
