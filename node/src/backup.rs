@@ -188,11 +188,28 @@ pub async fn restore(
     let stores = config.stores.iter();
     let places =
         stores.flat_map(|store| store.places().map(|(place, _)| (store.name.clone(), place)));
-    let places: Vec<(String, &Path)> = places.collect();
+    let mut places: Vec<(String, &Path)> = places.collect();
     let owner = |cluster: &str, store: &str| Owner {
         cluster: cluster.to_owned(),
         store: store.to_owned(),
     };
+    let founder = match database {
+        // The same for each try, so that one goes on from the one before.
+        Some(database) => {
+            let of = blake3::hash(
+                format!("{} {} {}", head.cluster_id, head.taken_at, database.target).as_bytes(),
+            );
+            let id = of.as_bytes().first_chunk().copied().unwrap_or_default();
+            Founder::in_cluster(uuid::Builder::from_custom_bytes(id).into_uuid().to_string())
+        }
+        None => Founder::of_new_cluster(),
+    };
+    places.retain(|(store, place)| {
+        !matches!(
+            owner(&founder.cluster_id, store).claimable(place, true),
+            Ok(false)
+        )
+    });
     for (store, place) in &places {
         owner(&head.cluster_id, store)
             .claimable(place, true)
@@ -204,7 +221,6 @@ pub async fn restore(
                     .ok_or(problem)
             })?;
     }
-    let founder = Founder::of_new_cluster();
     let raft_id = founder.raft_id;
     let cluster_id = founder.cluster_id.clone();
     // Each node may have had the stores elsewhere.
@@ -221,12 +237,15 @@ pub async fn restore(
     };
     let mut restore =
         |dir: &Path| snapshot::restore(dir, raft_id, rand::random(), &mut from, &mut seen);
+    let failed = |error: moving::Error| BackupError::Database(error.in_full());
+    let mut filled = None;
     let (made, spared) = match database {
         Some(database) => {
-            let filled = fill(config, database, &cluster_id, restore).await;
-            let spared = filled.map_err(|error| {
-                BackupError::Database(format!("{}: {}", database.target, error.in_full()))
-            })?;
+            let scratch = Scratch::new(config).map_err(|cause| failed(cause.into()))?;
+            let (export, spared) = fill(&scratch, database, &cluster_id, restore)
+                .await
+                .map_err(failed)?;
+            filled = Some((export, scratch));
             let made = DataDir::open_as(root, now, Some(founder))?;
             made.keep_database()?;
             (made, spared)
@@ -244,23 +263,24 @@ pub async fn restore(
     for (store, place) in &places {
         owner(&head.cluster_id, store).pass_on(place, &owner(&cluster_id, store))?;
     }
+    if let Some((export, _scratch)) = filled {
+        export.open().await.map_err(|cause| failed(cause.into()))?;
+    }
     Ok(spared)
 }
 
-/// Gives an empty database the registry that `restore` makes in a directory.
+/// Gives an empty database the registry that `restore` makes in a directory, and leaves it closed.
 async fn fill<T>(
-    config: &Config,
+    scratch: &Scratch,
     database: &glimpse_sql::Config,
     cluster_id: &str,
     restore: impl FnOnce(&Path) -> Result<T, glimpse_registry::OpenError>,
-) -> moving::Result<T> {
-    let scratch = Scratch::new(config)?;
+) -> moving::Result<(glimpse_sql::Export, T)> {
     let (dir, memory) = scratch.place();
     let restored = restore(&dir)?;
     let tables = Mirror::open(&dir.join(glimpse_registry::TABLES), memory)?;
-    let export = export::copied(database, cluster_id, &tables.view(), &scratch).await?;
-    export.open().await?;
-    Ok(restored)
+    let export = export::copied(database, cluster_id, &tables.view(), scratch).await?;
+    Ok((export, restored))
 }
 
 /// Writes a backup of what a node has that does not run, its whole log included: for a cluster of which most nodes

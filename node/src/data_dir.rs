@@ -8,6 +8,7 @@
 //! DATABASE      in place of REGISTRY: the registry is in a database, of which `registry` has a mirror
 //! IMPORT        while `glimpse registry import` has not ended: no node starts
 //! JOINING       in place of DATABASE: the node has joined a group, and has not begun its registry yet
+//! SOCKET        the name of the socket at which the node that ran last answers `glimpse registry`
 //! STORES        by store name, every directory that it has had: locations may still name them
 //! registry/     the log and the tables
 //! cache/        the pool
@@ -41,8 +42,11 @@ const NO_FOLLOW: i32 = OFlags::NOFOLLOW.bits() as i32;
 const FOLDERS: [&str; 4] = ["registry", "cache", "manifests", "images"];
 
 /// What may lie in a directory that is to become a data directory; images where a backup is restored.
-const HARMLESS: [&str; 6] = [
+const HARMLESS: [&str; 9] = [
     "LOCK",
+    "SOCKET",
+    IMPORT,
+    "IMPORT.new",
     "FORMAT.new",
     MEMBERS,
     "MEMBERS.new",
@@ -355,9 +359,10 @@ impl DataDir {
         read(&self.root, IMPORT)
     }
 
-    /// Keeps it, durably.
-    pub fn keep_import(&self, kept: &impl Serialize) -> Result<(), DataDirError> {
-        write(&self.root, IMPORT, kept)
+    /// Keeps it, durably. Before `root` is a data directory: a node would begin an empty registry there.
+    pub fn keep_import(root: &Path, kept: &impl Serialize) -> Result<(), DataDirError> {
+        make_folder(root)?;
+        write(root, IMPORT, kept)
     }
 
     /// Makes it that of the only node of a group, whose registry is there.

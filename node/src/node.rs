@@ -259,6 +259,8 @@ impl Node {
             let runs = cluster.run(listener, Arc::clone(&app), Arc::clone(&service));
             AbortOnDropHandle::new(tokio::spawn(runs))
         });
+        let socket =
+            moving::socket::serve(Arc::clone(&app), data_dir.identity().cluster_id.clone());
         let stopping = service.stopping();
         let workers = workers::spawn_all(&app, &stopping);
         let admin = admin.map(|server| {
@@ -289,8 +291,7 @@ impl Node {
         }
         let mappings = app.cache.mappings().clone();
         let api = Running::start(api, service, mappings, stopping.clone());
-        let socket =
-            moving::socket::serve(Arc::clone(&app), data_dir.identity().cluster_id.clone());
+
         let node = Self {
             _socket: AbortOnDropHandle::new(tokio::spawn(socket)),
             app,

@@ -38,8 +38,8 @@ use crate::{
 pub trait StateView {
     /// What the machine counts.
     fn counters(&self) -> Counters;
-    /// See [`crate::moving`].
-    fn is_closed(&self) -> bool;
+    /// Why it is closed ([`crate::moving`]).
+    fn closed(&self) -> Option<&str>;
     /// What is remembered of a command that was applied before.
     fn remembered(&self, id: CommandId) -> Result<Option<Remembered>, Fault>;
     /// A live image, without its upload.
@@ -166,7 +166,12 @@ pub fn decide(
         usages: BTreeMap::new(),
     };
     let held = match envelope.only_at {
-        _ if view.is_closed() && !opens(&envelope.command) => Err(Rejection::Closed.into()),
+        _ if view
+            .closed()
+            .is_some_and(|why| !passes(&envelope.command, why)) =>
+        {
+            Err(Rejection::Closed.into())
+        }
         Some((image, version)) => draft.at_version(image, version).map(drop),
         None => Ok(()),
     };
@@ -200,8 +205,12 @@ pub fn decide(
     Ok((changes, outcome))
 }
 
-fn opens(command: &Command) -> bool {
-    matches!(command, Command::Cluster(ClusterCommand::PutNote { key, note: None }) if key == CLOSED)
+/// Whether a command opens a registry that is closed for that reason, or closes it once more for the same.
+fn passes(command: &Command, why: &str) -> bool {
+    let Command::Cluster(ClusterCommand::PutNote { key, note }) = command else {
+        return false;
+    };
+    key == CLOSED && note.as_deref().is_none_or(|note| note == why)
 }
 
 /// An image as it is now, with its upload.

@@ -108,7 +108,8 @@ impl Registry {
         self.reader.closed()
     }
 
-    /// Closes it for that reason; `None` opens it again. `NodeTooOld` while a node of the cluster would go on all the same.
+    /// Closes it for that reason; `None` opens it again. Refused where it is closed for another one; `NodeTooOld`
+    /// while a node of the cluster would go on all the same.
     pub async fn set_closed(&self, why: Option<String>) -> Result<()> {
         if !self.all_know(CLOSING, &self.read_last().await?.cluster()?) {
             return Err(Rejection::NodeTooOld.into());

@@ -156,8 +156,8 @@ impl StateView for Present<'_> {
         self.state.meta().counters
     }
 
-    fn is_closed(&self) -> bool {
-        self.state.closed.is_some()
+    fn closed(&self) -> Option<&str> {
+        self.state.closed.as_deref()
     }
 
     fn remembered(&self, id: CommandId) -> Result<Option<Remembered>, Fault> {

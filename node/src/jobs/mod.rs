@@ -294,7 +294,8 @@ impl Job {
                 .app
                 .registry
                 .step_task(self.id, Step::Progress { message });
-            if let Err(RegistryError::Rejected(_)) = told.await {
+            let is_lost = matches!(told.await, Err(RegistryError::Rejected(_)));
+            if is_lost || self.app.registry.closed().is_some() {
                 self.lost.cancel();
                 return std::future::pending().await;
             }

@@ -36,7 +36,8 @@ impl Job {
 
     async fn remove(&self) -> Result<(), StoreError> {
         let away = |error: RegistryError| StoreError::Unavailable(error.to_string());
-        let view = self.app.registry.read_local();
+        // Of one that has moved nothing is confirmed.
+        let view = self.app.registry.read().await.map_err(away)?;
         let task: Option<Task> = view.task(self.id).map_err(away)?;
         let image = view.image(self.image).map_err(away)?;
         drop(view);

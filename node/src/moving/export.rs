@@ -92,18 +92,16 @@ pub(crate) async fn run(
 }
 
 async fn cut_over(mut node: Client, mut export: Export, why: &str) -> Result<()> {
-    let carried = async {
-        node.set_closed(Some(why))?;
-        catch_up(&mut node, &mut export).await
+    let in_doubt = |error| {
+        let advice =
+            "the registry may be closed now: run this again, or else `glimpse registry reopen`";
+        Error::Refused(format!("{}\n{advice}", Error::in_full(&error)))
     };
-    if let Err(error) = carried.await {
-        // The database is closed for sure.
-        return Err(match node.set_closed(None) {
-            Ok(()) => error,
-            Err(cause) => Error::Refused(format!(
-                "{error}\nthe registry may be closed ({cause}): run this again, or `glimpse registry reopen`"
-            )),
-        });
+    node.set_closed(Some(why)).map_err(in_doubt)?;
+    if let Err(error) = catch_up(&mut node, &mut export).await {
+        // Only where the database is closed for sure: another run may have opened it.
+        let is_undone = export.is_still_held().await && node.set_closed(None).is_ok();
+        return Err(if is_undone { error } else { in_doubt(error) });
     }
     export.open().await.map_err(|error| {
         Error::Refused(format!(

@@ -75,7 +75,9 @@ pub(crate) async fn run(
     }
     data_dir.keep_database()?;
     if tables.exists() {
+        // Those of an earlier time, which must never be taken for the end of this import.
         fs::remove_file(&tables)?;
+        fs::File::open(data_dir.registry())?.sync_all()?;
     }
     let clock = Arc::new(SystemClock::default());
     let mut import = Import::begin(from, &name, (&mirror, memory), clock).await?;
@@ -89,7 +91,7 @@ pub(crate) async fn run(
             "the copy is not as the rows; nothing was closed",
         )?;
         kept.is_compared = true;
-        data_dir.keep_import(&kept)?;
+        DataDir::keep_import(data_dir.root(), &kept)?;
         import.catch_up().await?;
         done.flaws = flaws;
         done.times.push(("comparing", begun.elapsed()));
@@ -153,16 +155,18 @@ async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir
             owner.claimable(place, false)?;
         }
     }
-    let data_dir = match there {
-        Some(data_dir) => data_dir,
-        None => DataDir::open_as(root, now, Some(Founder::in_cluster(cluster_id)))?,
-    };
     let kept = kept.unwrap_or_else(|| Kept {
         raft_id: new_raft_id(),
         is_compared: false,
     });
-    data_dir.keep_import(&kept)?;
-    Ok((data_dir, kept))
+    DataDir::keep_import(root, &kept)?;
+    match there {
+        Some(data_dir) => Ok((data_dir, kept)),
+        None => Ok((
+            DataDir::open_as(root, now, Some(Founder::in_cluster(cluster_id)))?,
+            kept,
+        )),
+    }
 }
 
 /// Returns once no import into the data directory is under way.

@@ -1,6 +1,7 @@
 //! How a command on this host reads a running node's whole registry, follows it, and closes it.
 //!
-//! The admin listener asks nobody who he is, so this is a Unix socket: in the abstract namespace, named after the data directory.
+//! The admin listener asks nobody who he is, so this is a Unix socket: in the abstract namespace, under a random name that the data
+//! directory tells.
 //! Each side talks only to root and to its own user or the owner of that directory.
 //!
 //! A question is a line of JSON. An answer is a byte that says whether it went well, a length (u32, little-endian) and that many
@@ -12,7 +13,7 @@ use std::{
     os::{
         linux::net::SocketAddrExt as _,
         unix::{
-            fs::MetadataExt as _,
+            fs::{MetadataExt as _, OpenOptionsExt as _},
             net::{SocketAddr, UnixListener, UnixStream},
         },
     },
@@ -36,6 +37,8 @@ use crate::app::App;
 /// Commands that are answered at once, and bytes of a question. No keys: only the operator gets here.
 const MOST_CALLERS: usize = 4;
 const LINE: u64 = 64 << 10;
+/// The file with its name.
+const SOCKET: &str = "SOCKET";
 
 #[derive(Serialize, Deserialize)]
 enum Question {
@@ -46,11 +49,6 @@ enum Question {
     /// Answered with [`Records`].
     Changes,
     SetClosed(Option<String>),
-}
-
-fn address(data_dir: &Path) -> io::Result<SocketAddr> {
-    let it = fs::metadata(data_dir)?;
-    SocketAddr::from_abstract_name(format!("glimpse/{}/{}", it.dev(), it.ino()))
 }
 
 fn trust(stream: &UnixStream, data_dir: &Path) -> io::Result<()> {
@@ -66,17 +64,35 @@ fn trust(stream: &UnixStream, data_dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Answers for as long as it is polled.
-pub(crate) async fn serve(app: Arc<App>, cluster_id: String) {
+/// Listens from now on, and answers for as long as what it gives is polled.
+pub(crate) fn serve(app: Arc<App>, cluster_id: String) -> impl Future<Output = ()> {
     let listen = || {
-        let listener = UnixListener::bind_addr(&address(&app.config.node.data_dir)?)?;
+        // Nobody can take it beforehand.
+        let name = format!("glimpse/{:032x}", rand::random::<u128>());
+        let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
+        // It need not outlast the process, and the start does not wait for a disk.
+        let file = app.config.node.data_dir.join(SOCKET);
+        drop(fs::remove_file(&file));
+        let mut options = fs::OpenOptions::new();
+        options
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(file)?
+            .write_all(name.as_bytes())?;
         listener.set_nonblocking(true)?;
         tokio::net::UnixListener::from_std(listener)
     };
-    let listener = match listen() {
-        Ok(listener) => listener,
-        Err(cause) => return tracing::warn!(%cause, "`glimpse registry` cannot reach this node"),
-    };
+    let listener = listen();
+    async move {
+        match listener {
+            Ok(listener) => accept(listener, app, cluster_id).await,
+            Err(cause) => tracing::warn!(%cause, "`glimpse registry` cannot reach this node"),
+        }
+    }
+}
+
+async fn accept(listener: tokio::net::UnixListener, app: Arc<App>, cluster_id: String) {
     let places = Arc::new(Semaphore::new(MOST_CALLERS));
     while let Ok(place) = Arc::clone(&places).acquire_owned().await {
         let Ok(stream) = listener
@@ -175,7 +191,9 @@ impl Client {
     /// To the one that runs on a data directory, which has `timeout` for each answer.
     pub(crate) fn connect(data_dir: &Path, timeout: Duration) -> Result<Self> {
         let connect = || {
-            let stream = UnixStream::connect_addr(&address(data_dir)?)?;
+            let stream = UnixStream::connect_addr(&SocketAddr::from_abstract_name(fs::read(
+                data_dir.join(SOCKET),
+            )?)?)?;
             trust(&stream, data_dir)?;
             stream.set_read_timeout(Some(timeout))?;
             Ok(Self(BufReader::new(stream)))

@@ -194,11 +194,21 @@ pub async fn compare(
     now: Timestamp,
 ) -> Result<Vec<Finding>> {
     let (mut db, _) = snapshot(config).await?;
-    let mut findings = Vec::new();
-    survey(&mut db, config, view, now, |change| {
-        change.tell(names, &mut findings)
-    })
-    .await?;
+    let (mut findings, mut flaws) = (
+        Vec::new(),
+        BTreeMap::from_iter(view.notes_under(FLAW, MOST)?),
+    );
+    let found = |change: Changed| {
+        change.tell(names, &mut findings);
+        change.note_flaw(&mut flaws);
+    };
+    survey(&mut db, config, view, now, found).await?;
+    // No registry has such a row as it is.
+    findings.extend(
+        flaws
+            .into_iter()
+            .map(|(row, wrong)| Finding::new(row, format!("breaks the rules: {wrong}"))),
+    );
     for (key, after) in cache_changes(view, &cache::load(&mut db).await?)? {
         let before = view.record_of(&key)?;
         Changed { key, before, after }.tell(names, &mut findings);
@@ -247,10 +257,8 @@ impl Changed {
 
     /// Adds it to the differences, unless it is the business of each home's own nodes.
     pub(crate) fn tell(&self, [one, other]: [&str; 2], findings: &mut Vec<Finding>) {
-        let is_own = match &self.key {
-            Key::Note(key) => !key.starts_with(CACHED),
-            key => *key == Key::Cluster,
-        };
+        let is_own = self.key == Key::Cluster
+            || matches!(&self.key, Key::Note(key) if !key.starts_with(CACHED));
         let wrong = match (&self.before, &self.after) {
             _ if is_own || findings.len() >= MOST => return,
             (None, _) => format!("only in {other}"),

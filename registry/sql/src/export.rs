@@ -33,7 +33,8 @@ use crate::{
     writes::insist,
 };
 
-const FILLING: &str = "an export into this database has not ended";
+/// What the note begins with that closes the database; its end tells one run from another.
+pub(crate) const FILLING: &str = "an export into this database has not ended";
 
 /// What a database is to a registry that is to move there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,6 +50,8 @@ pub enum Readiness {
 /// An export that is under way.
 pub struct Export {
     session: Session,
+    /// Its note.
+    why: String,
     /// The last state of the source that anything was stored of.
     source: Mark,
     /// What the database does not take, and why.
@@ -123,30 +126,33 @@ impl Export {
             ));
         }
         migrate(config, false).await?;
-        if readiness == Readiness::Empty {
-            // Stores know their owner by it.
-            let sql = "UPDATE glimpse_head SET cluster_id = ?, key_print = ? WHERE id = 1 AND version = 0";
-            let mut db = connect(config).await?;
-            (db.execute(sql, &cells![cluster_id, key_print(config, cluster_id)])).await?;
-            db.close().await;
-        }
-        let (path, by) = (
-            scratch,
-            note(IMPORTED_BY, source.note(IMPORTED_BY)?.as_deref()),
-        );
-        let mut session = match readiness {
-            // What it has is adopted only once it is closed: broken off before, it would seem in use.
-            Readiness::Empty => Session::new(config, cluster_id, anew(path, memory)?, clock)?,
-            Readiness::Closed | Readiness::Open => {
-                begin(config, cluster_id, path, memory, clock).await?
+        let is_empty = readiness == Readiness::Empty;
+        let mut session = match is_empty {
+            true => {
+                take(config, cluster_id, source).await?;
+                // What it has is adopted only once it is closed: broken off before, it would seem in use.
+                Session::new(config, cluster_id, anew(scratch, memory)?, clock)?
             }
+            false => begin(config, cluster_id, scratch, memory, clock).await?,
         };
-        session
-            .put(&[note(CLOSED, Some(FILLING)), by.clone()], source.mark())
-            .await?;
-        session.close(FILLING, by, source.mark()).await?;
+        let (why, by) = (
+            format!("{FILLING} (run {:08x})", rand::random::<u32>()),
+            source.note(IMPORTED_BY)?,
+        );
+        let guard = |view: &View| {
+            let is_as_seen = match is_empty {
+                true => view.applied_index() == 0,
+                false => view.note(CLOSED)?.is_some() && view.note(IMPORTED_BY)? == by,
+            };
+            is_as_seen.then_some(()).ok_or_else(taken)
+        };
+        let notes = [note(CLOSED, Some(&why)), note(IMPORTED_BY, by.as_deref())];
+        session.put(&notes, source.mark(), &guard).await?;
+        session.fence().await?;
+        session.catch_up().await?;
         Ok(Self {
             session,
+            why,
             source: source.mark(),
             refused: BTreeMap::new(),
             written: 0,
@@ -256,7 +262,12 @@ impl Export {
     async fn put(&mut self, records: &[Put]) -> Result<()> {
         let mut tries = vec![records];
         while let Some(some) = tries.pop().filter(|some| !some.is_empty()) {
-            match (self.session.put(some, self.source).await, some) {
+            match (
+                self.session
+                    .put(some, self.source, &holding(&self.why))
+                    .await,
+                some,
+            ) {
                 (Ok(written), _) => self.written += written as u64,
                 (Err(error), _) if !error.is_of_values() => return Err(error),
                 (Err(error), [(key, _)]) => {
@@ -269,12 +280,45 @@ impl Export {
         Ok(())
     }
 
+    /// Whether the database answers, and is closed by this export.
+    pub async fn is_still_held(&mut self) -> bool {
+        self.session.catch_up().await.is_ok()
+            && holding(&self.why)(&self.session.mirror.view()).is_ok()
+    }
+
     /// Opens the database, to nodes and to Glance. The source has to be closed, and all of it carried.
     pub async fn open(mut self) -> Result<()> {
-        self.session.open(self.source).await?;
+        self.session.open(self.source, &holding(&self.why)).await?;
         self.session.db.close().await;
         Ok(())
     }
+}
+
+/// Makes an empty database that of a cluster, by whose id stores know their owner.
+async fn take(config: &Config, cluster_id: &str, source: &View) -> Result<()> {
+    let mut db = connect(config).await?;
+    again(&mut db, config, fence::raise).await?;
+    // Glance may have written until now.
+    if let Err(error) = Export::look(config, cluster_id, source).await {
+        again(&mut db, config, fence::lower).await?;
+        return Err(error);
+    }
+    let sql = "UPDATE glimpse_head SET cluster_id = ?, key_print = ? WHERE id = 1 AND version = 0";
+    (db.execute(sql, &cells![cluster_id, key_print(config, cluster_id)])).await?;
+    db.close().await;
+    Ok(())
+}
+
+fn holding(why: &str) -> impl Fn(&View) -> Result<()> {
+    move |view| {
+        (view.note(CLOSED)?.as_deref() == Some(why))
+            .then_some(())
+            .ok_or_else(taken)
+    }
+}
+
+fn taken() -> Error {
+    Error::InTheWay("another command has taken it meanwhile".to_owned())
 }
 
 fn in_the_way(why: &str) -> Error {
@@ -286,7 +330,7 @@ fn must_go(before: &Record, after: Option<&Record>) -> bool {
     match (before, after) {
         (_, None) => true,
         (Record::Namespace(old, _), Some(Record::Namespace(new, _))) => {
-            old.attributes.name != new.attributes.name
+            (&old.attributes.name, old.created_at) != (&new.attributes.name, new.created_at)
         }
         (Record::Image(old), Some(Record::Image(new))) => match (&old.image, &new.image) {
             // Its id was purged, and taken again.

@@ -15,12 +15,14 @@ use crate::{
     check::Checked,
     compare::{cache_changes, flaws},
     error::{Error, Result},
+    export::FILLING,
     glance::cache,
     home::begin,
     ledger,
     migrate::{connect, identify},
     put::note,
     session::Session,
+    target::Dialect,
     writes::insist,
 };
 
@@ -85,11 +87,12 @@ impl Import {
     /// Follows until next to nothing is left to fetch, or to write down.
     pub async fn catch_up(&mut self) -> Result<()> {
         let session = &mut self.session;
+        let guard = |view: &View| may_close(view, &self.name);
         session.catch_up().await?;
         let rows = cache::load(&mut session.db).await?;
         let changes = cache_changes(&session.mirror.view(), &rows)?;
         for page in changes.chunks(session.config.page) {
-            session.put(page, Mark::default()).await?;
+            session.put(page, Mark::default(), &guard).await?;
         }
         for _ in 0..MOST_ROUNDS {
             let begun = Instant::now();
@@ -104,13 +107,22 @@ impl Import {
 
     /// Closes the database, whose nodes are told `why`, and gives the mirror with all that was ever committed there.
     pub async fn close(mut self, why: &str) -> Result<Mirror> {
-        let view = self.view();
-        is_own(view.note(CLOSED)?, view.note(IMPORTED_BY)?, &self.name)?;
-        let by = note(IMPORTED_BY, Some(&self.name));
-        self.session.close(why, by, Mark::default()).await?;
+        let (session, guard) = (&mut self.session, |view: &View| may_close(view, &self.name));
+        if session.db.dialect() == Dialect::MySql {
+            // What Glance has written last is adopted while the nodes still write.
+            session.fence().await?;
+            session.catch_up().await?;
+        }
+        let notes = [note(CLOSED, Some(why)), note(IMPORTED_BY, Some(&self.name))];
+        session.put(&notes, Mark::default(), &guard).await?;
+        session.catch_up().await?;
         self.session.db.close().await;
         Ok(self.session.mirror)
     }
+}
+
+fn may_close(view: &View, name: &str) -> Result<()> {
+    is_own(view.note(CLOSED)?, view.note(IMPORTED_BY)?, name).map(drop)
 }
 
 fn is_own(closed: Option<String>, by: Option<String>, name: &str) -> Result<bool> {
@@ -122,14 +134,23 @@ fn is_own(closed: Option<String>, by: Option<String>, name: &str) -> Result<bool
     }
 }
 
-/// Opens a database again that an import or an export has closed. `scratch`: a file that it may make, and its memory.
+/// Opens a database again that an import has closed. `scratch`: a file that it may make, and its memory.
 pub async fn reopen(
     config: &Config,
     (scratch, memory): (&Path, usize),
     clock: Arc<dyn Clock>,
 ) -> Result<()> {
     let mut session = begin(config, &identify(config).await?, scratch, memory, clock).await?;
-    session.open(Mark::default()).await?;
+    let guard = |view: &View| match view
+        .note(CLOSED)?
+        .is_some_and(|why| why.starts_with(FILLING))
+    {
+        true => Err(Error::InTheWay(format!(
+            "{FILLING}, so it has only a part of the registry: run that again"
+        ))),
+        false => Ok(()),
+    };
+    session.open(Mark::default(), &guard).await?;
     session.db.close().await;
     Ok(())
 }

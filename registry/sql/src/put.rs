@@ -1,6 +1,7 @@
 //! Stores whole records past the machine: those of another registry, and the note that closes this one.
 
 use glimpse_registry::{
+    View,
     mirror::{Draft, Mark},
     moving::CLOSED,
     record::{Key, Record},
@@ -20,6 +21,9 @@ use crate::{
 /// A record under its key; `None`: there is to be none.
 pub(crate) type Put = (Key, Option<Record>);
 
+/// Says of the registry as it is under the lock whether it may be changed: another command may have taken it meanwhile.
+pub(crate) type Guard<'g> = &'g dyn Fn(&View) -> Result<()>;
+
 /// A note as a record.
 pub(crate) fn note(key: &str, text: Option<&str>) -> Put {
     (
@@ -31,11 +35,16 @@ pub(crate) fn note(key: &str, text: Option<&str>) -> Put {
 impl Session {
     /// Makes records and rows these, in one transaction; how many were others. `of`: the state of the registry that they are
     /// of, whose versions, rows and sequences this one goes on behind.
-    pub(crate) async fn put(&mut self, records: &[Put], of: Mark) -> Result<usize> {
-        insist(self, None, async |it| it.try_put(records, of).await).await
+    pub(crate) async fn put(
+        &mut self,
+        records: &[Put],
+        of: Mark,
+        guard: Guard<'_>,
+    ) -> Result<usize> {
+        insist(self, None, async |it| it.try_put(records, of, guard).await).await
     }
 
-    async fn try_put(&mut self, records: &[Put], of: Mark) -> Result<usize> {
+    async fn try_put(&mut self, records: &[Put], of: Mark, guard: Guard<'_>) -> Result<usize> {
         let head = self.lock().await?;
         let (mut draft, mut changes) = (self.mirror.draft()?, Vec::new());
         for (key, after) in records {
@@ -46,6 +55,7 @@ impl Session {
             self.db.roll_back().await;
             return Ok(0);
         }
+        guard(&draft.view())?;
         let own = head.mark;
         let mark = Mark {
             version: of.version.max(own.version + 1),
@@ -81,22 +91,15 @@ impl Session {
         Ok(changes.len())
     }
 
-    /// Shuts Glance out, and then the nodes, who are told `why`; `more` is stored with that. The mirror has all that was
-    /// ever acknowledged then.
-    pub(crate) async fn close(&mut self, why: &str, more: Put, of: Mark) -> Result<()> {
-        if self.db.dialect() == Dialect::MySql {
-            self.db.connect().await?;
-            again(&mut self.db, &self.config, fence::raise).await?;
-            // While the nodes still write.
-            self.catch_up().await?;
-        }
-        self.put(&[note(CLOSED, Some(why)), more], of).await?;
-        self.catch_up().await
+    /// Shuts Glance out. Once this returns, all that it has committed is in the inbox or adopted.
+    pub(crate) async fn fence(&mut self) -> Result<()> {
+        self.db.connect().await?;
+        again(&mut self.db, &self.config, fence::raise).await
     }
 
     /// Lets the nodes in, and then Glance.
-    pub(crate) async fn open(&mut self, of: Mark) -> Result<()> {
-        self.put(&[note(CLOSED, None)], of).await?;
+    pub(crate) async fn open(&mut self, of: Mark, guard: Guard<'_>) -> Result<()> {
+        self.put(&[note(CLOSED, None)], of, guard).await?;
         again(&mut self.db, &self.config, fence::lower).await
     }
 

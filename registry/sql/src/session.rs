@@ -257,7 +257,11 @@ impl Session {
         }
         self.may_go_on(head, own.version, own).await?;
         let (mut draft, mut place) = (self.mirror.draft()?, (own.version + 1, String::new()));
-        while self.read_page(&mut draft, &mut place).await? {}
+        // An export stores more records than it makes versions.
+        let mut left = self.config.history.saturating_mul(2);
+        while self.read_page(&mut draft, &mut place).await? {
+            left = left.checked_sub(self.page as u64).ok_or(Error::Forgotten)?;
+        }
         self.publish(draft, head.mark)
     }
 

@@ -403,6 +403,13 @@ async fn while_it_is_closed_it_applies_nothing_and_confirms_no_read(place: Place
     let mut registry = place.open("first").await;
     registry.set_closed(Some("moved".to_owned())).await.unwrap();
     for _ in 0..2 {
+        registry.set_closed(Some("moved".to_owned())).await.unwrap();
+        assert!(
+            registry
+                .set_closed(Some("elsewhere".to_owned()))
+                .await
+                .is_err()
+        );
         let made = registry
             .create_image(image_id(1), attributes())
             .await
@@ -480,4 +487,36 @@ async fn whatever_a_replicated_one_comes_to_is_exported_to_sqlite() {
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn whatever_a_replicated_one_comes_to_is_exported_to_mysql() {
     whatever_a_replicated_one_comes_to_is_exported(Place::mysql().await).await;
+}
+
+#[tokio::test]
+async fn an_export_that_another_has_overtaken_writes_nothing() {
+    let (place, from) = (Place::sqlite().await, Place::new(None).await);
+    let (source, database) = (from.open("source").await, place.database.as_ref().unwrap());
+    source
+        .create_image(image_id(1), attributes())
+        .await
+        .unwrap();
+    let view = source.read().await.unwrap();
+    let begin = async |name: &str| {
+        let scratch = place.folder.path().join(name);
+        let begun = Export::begin(
+            database,
+            "cluster",
+            &view,
+            (&scratch, 1 << 20),
+            place.clock.clone(),
+        );
+        begun.await.unwrap()
+    };
+    let (mut slow, mut quick) = (begin("slow").await, begin("quick").await);
+
+    assert!(matches!(
+        slow.copy(&view).await,
+        Err(glimpse_sql::Error::InTheWay(_))
+    ));
+    assert!(!slow.is_still_held().await && quick.is_still_held().await);
+    assert!(slow.open().await.is_err());
+    assert!(glimpse_sql::closed(database).await.unwrap().is_some());
+    source.stop().await.unwrap();
 }

@@ -8,6 +8,7 @@ use crate::{assert_sound, id, new_image, on_both, started};
 on_both!(
     all_comes_along_there_and_back_and_only_one_home_answers,
     a_database_that_was_closed_can_be_opened_again_as_it_was,
+    of_two_imports_at_once_one_gets_the_registry,
     a_backup_of_either_home_begins_either,
     compare_names_what_differs_and_no_value,
     rows_that_break_the_rules_stop_the_cut_over_until_they_are_accepted,
@@ -180,6 +181,7 @@ async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Data
         false
     );
     assert_closed(&old, "has not ended").await;
+    refused(&old, &["reopen", "--yes"], "only a part").await;
     assert_fenced(&database);
     client.tag(&second, "late").await.expect(204);
     let before = all(&client).await;
@@ -253,6 +255,24 @@ async fn a_database_that_was_closed_can_be_opened_again_as_it_was(database: Data
     is_ready(&old).await;
 }
 
+async fn of_two_imports_at_once_one_gets_the_registry(database: Database) {
+    let database = database.migrated();
+    let (nodes, url) = (
+        [Setup::new().prepare(), Setup::new().prepare()],
+        database.url(),
+    );
+    for node in &nodes {
+        registry(node, &["import", "--from", &url]).await;
+    }
+    let words = ["registry", "import", "--from", &url, "--cut-over"];
+
+    let (one, other) = tokio::join!(nodes[0].command(&words), nodes[1].command(&words));
+
+    let mut codes = [one.code, other.code];
+    codes.sort();
+    assert_eq!(codes, [Some(0), Some(1)], "{one:?} {other:?}");
+}
+
 async fn a_backup_of_either_home_begins_either(database: Database) {
     let mut first = Node::start().await;
     let [kept, _] = furnish(&first.client(), "A").await;
@@ -271,7 +291,7 @@ async fn a_backup_of_either_home_begins_either(database: Database) {
     refused(
         &Setup::new().on(&database).prepare(),
         &["restore", file],
-        "another cluster",
+        "it is in use",
     )
     .await;
     second.restart().await;
@@ -369,6 +389,8 @@ async fn rows_that_break_the_rules_stop_the_cut_over_until_they_are_accepted(dat
 
     node.restart().await;
     assert_eq!(registry(&node, &["stats"]).await["images"], 2);
+    let compared = node.command(&["registry", "compare", "this", &url]).await;
+    assert!(compared.stdout.contains("breaks the rules"), "{compared:?}");
     assert_sound(&node).await;
 }
 

@@ -71,7 +71,7 @@ enum Action {
     ///
     /// The database is closed to nodes and to Glance until the cut-over. Each run writes only what differs.
     Export(moves::ExportArgs),
-    /// Open the registry of this configuration again, which an import or an export has closed
+    /// Open the registry of this configuration again, from which an import or an export has moved it away
     ///
     /// It is as it was then: what was written to the other home since is not in it. Stop all that use the other home first, since
     /// both have the same stores. To keep those writes, move back instead.
