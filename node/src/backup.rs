@@ -179,7 +179,8 @@ pub async fn restore(
     now: Duration,
 ) -> Result<Vec<PendingDelete>, BackupError> {
     let root = &config.node.data_dir;
-    if DataDir::look(root)?.is_some() {
+    let there = DataDir::look(root)?.map(|(identity, _)| identity.cluster_id);
+    if there.is_some() && database.is_none() {
         return Err(BackupError::There { path: root.clone() });
     }
     // Before anything is made.
@@ -204,6 +205,9 @@ pub async fn restore(
         }
         None => Founder::of_new_cluster(),
     };
+    if there.is_some_and(|cluster_id| cluster_id != founder.cluster_id) {
+        return Err(BackupError::There { path: root.clone() });
+    }
     places.retain(|(store, place)| {
         !matches!(
             owner(&founder.cluster_id, store).claimable(place, true),

@@ -6,7 +6,7 @@
 //! REGISTRY      there once a registry was begun
 //! MEMBERS       there on members of a cluster: who they are
 //! DATABASE      in place of REGISTRY: the registry is in a database, of which `registry` has a mirror
-//! IMPORT        while `glimpse registry import` has not ended: no node starts
+//! IMPORT        while `glimpse registry import` has not ended: a replicated node waits
 //! JOINING       in place of DATABASE: the node has joined a group, and has not begun its registry yet
 //! SOCKET        the name of the socket at which the node that ran last answers `glimpse registry`
 //! STORES        by store name, every directory that it has had: locations may still name them
@@ -334,7 +334,12 @@ impl DataDir {
 
     /// Whether its registry is in a database.
     pub fn is_of_database(&self) -> bool {
-        self.root.join(DATABASE_MARK).exists()
+        Self::is_database_at(&self.root)
+    }
+
+    /// The same of the directory `root`.
+    pub fn is_database_at(root: &Path) -> bool {
+        root.join(DATABASE_MARK).exists()
     }
 
     /// Notes that, durably. To be called before anything else is kept.
@@ -365,11 +370,13 @@ impl DataDir {
         write(root, IMPORT, kept)
     }
 
-    /// Makes it that of the only node of a group, whose registry is there.
-    pub fn end_import(mut self, raft_id: u64) -> Result<(), DataDirError> {
-        self.identity.raft_id = raft_id;
-        write(&self.root, "FORMAT", &self.identity)?;
-        remove(&self.root, MEMBERS)?;
+    /// Gives that up: its copy is the node's mirror again.
+    pub fn forget_import(&self) -> Result<(), DataDirError> {
+        remove(&self.root, IMPORT)
+    }
+
+    /// Makes it that of the first voter of a group, whose registry is there.
+    pub fn end_import(self) -> Result<(), DataDirError> {
         self.keep_registry()?;
         // Whoever waits for the end of the import is to find no lock.
         drop(self._lock);
@@ -377,15 +384,9 @@ impl DataDir {
     }
 
     /// Makes that of a node on a database one of a new member of a group, which has all but its registry.
-    pub fn leave_database(
-        mut self,
-        raft_id: u64,
-        members: &impl Serialize,
-    ) -> Result<(), DataDirError> {
+    pub fn leave_database(self, members: &impl Serialize) -> Result<(), DataDirError> {
         let (root, registry) = (&self.root, self.registry());
         fs::remove_dir_all(&registry).map_err(at(&registry))?;
-        self.identity.raft_id = raft_id;
-        write(root, "FORMAT", &self.identity)?;
         write(root, MEMBERS, members)?;
         remove(root, IMPORT)?;
         fs::rename(root.join(DATABASE_MARK), root.join(JOINING_MARK)).map_err(at(root))?;

@@ -285,8 +285,8 @@ pub(crate) fn import(
     Ok(())
 }
 
-/// Has a registry forget the nodes that it was of, whose ids stay taken, the database, and that it was closed.
-pub(crate) fn leave_nodes(transaction: &WriteTransaction) -> Result<(), Fault> {
+/// Has a registry forget its home, that it was closed, and who had which duty. Nodes that do not `stay` are removed.
+pub(crate) fn leave_home(transaction: &WriteTransaction, stay: bool) -> Result<(), Fault> {
     let mut table = transaction
         .open_table(META.stored())
         .map_err(fault(IMPORT))?;
@@ -305,7 +305,7 @@ pub(crate) fn leave_nodes(transaction: &WriteTransaction) -> Result<(), Fault> {
     let mut known = known.unwrap_or_default();
     known.duties.clear();
     for node in &mut known.nodes {
-        node.removed = true;
+        node.removed |= !stay;
     }
     table
         .insert(CLUSTER_KEY, encode(&known)?.as_slice())

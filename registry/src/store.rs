@@ -310,7 +310,7 @@ impl Store {
         self.replace(|transaction| {
             snapshot::import(transaction, None, from)?;
             deletes = snapshot::take_deletes(transaction)?;
-            snapshot::leave_nodes(transaction)
+            snapshot::leave_home(transaction, false)
         })?;
         Ok((self.durable_index(), deletes))
     }

@@ -293,7 +293,7 @@ pub struct Status {
     pub members: Arc<[Peer]>,
     /// Whether a change of the members is under way.
     pub changing: bool,
-    /// A number of this node's start: greater than that of every start before it on this log.
+    /// A number of this node's start: greater than that of every start before it on this log. 0: it has no log.
     pub run: u64,
     /// Committed up to here.
     pub committed: LogIndex,

@@ -410,8 +410,23 @@ pub(super) async fn delete(
         }
         if let Some(host) = stage_host::of(app, &image, headers).filter(|_| !conditional) {
             let asked = stage_host::ask(app, (host, &image), (Method::DELETE, ""), headers, None);
-            // Else its staged data stays there, until that worker starts again.
-            if Box::pin(asked).await.is_ok() {
+            match Box::pin(asked).await {
+                Ok(done) => return Ok(done),
+                Err(error) => tracing::warn!(
+                    image.id = id,
+                    host,
+                    ?error,
+                    "staged data may stay at a worker of Glance"
+                ),
+            }
+            // It may have done it all the same.
+            if app
+                .registry
+                .read()
+                .await?
+                .image(image.id)?
+                .is_none_or(|it| it.is_deleted())
+            {
                 return Ok(no_content());
             }
         }

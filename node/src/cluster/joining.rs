@@ -6,7 +6,7 @@ use glimpse_registry::{
     cluster::{FEATURES, Node},
     outcome::Rejection,
 };
-use glimpse_replication::Clock as _;
+use glimpse_replication::{Clock as _, Peer};
 
 use super::{
     Cluster,
@@ -37,6 +37,18 @@ pub(super) async fn take_in(
     }
     let known = founders::with_absent(&cluster.members, registry);
     let known = known.map_err(|error| error.to_string())?;
+    let joined = Reply::Joined {
+        cluster_id: cluster.members.cluster_id.clone(),
+        members: cluster.members.all(),
+    };
+    // A node of the database that the registry came from is a member already, and has yet to get a log.
+    let is_it = |one: &Node| {
+        (one.raft_id, &one.name, Some(&one.disk)) == (node.raft_id, &node.name, node.disk.as_ref())
+    };
+    let votes = |peer: &Peer| peer.raft_id == node.raft_id && peer.votes;
+    if known.live().any(is_it) && !registry.status().members.iter().any(votes) {
+        return Ok(joined);
+    }
     let is_taken = |one: &Node| one.raft_id == node.raft_id;
     if node.raft_id == 0 || known.nodes.iter().any(is_taken) {
         return Err("its id is another node's".to_owned());
@@ -83,17 +95,15 @@ pub(super) async fn take_in(
         replaces,
         "a node has joined"
     );
-    Ok(Reply::Joined {
-        cluster_id: cluster.members.cluster_id.clone(),
-        members: cluster.members.all(),
-    })
+    Ok(joined)
 }
 
 /// Makes this node a member of the cluster of `through` (`name@host:port`), and its data directory. Says so.
 pub(crate) async fn join(config: &Config, through: &str, replaces: bool) -> Result<String, String> {
     let (name, address) = parse(through).ok_or("must be name@host:port of a member")?;
     if config.registry.is_database() {
-        return Err("nodes on one database find each other there: just start it".to_owned());
+        return Err("nodes on one database find each other there: just start it. If the registry was imported from there, first set \
+             registry.type to \"replicated\" and remove registry.url".to_owned());
     }
     if config.cluster.listen.is_empty() {
         return Err("cluster.listen is empty: the others could not reach this node".to_owned());
@@ -105,20 +115,26 @@ pub(crate) async fn join(config: &Config, through: &str, replaces: bool) -> Resu
     }
     let root = &config.node.data_dir;
     let there = DataDir::look(root).map_err(|error| error.to_string())?;
-    let now = SystemClock::default().wall();
-    let there = there.map(|_| DataDir::open(root, now)).transpose();
-    let there = there.map_err(|error| error.to_string())?;
     // One of a node on a database follows its registry, with its cache and all.
-    if there.as_ref().is_some_and(|it| !it.is_of_database()) {
+    if there.is_some() && !DataDir::is_database_at(root) {
         return Err(format!(
-            "{} is a data directory already, and only a new node can join: if a start of before made it and it has no \
-             images, remove it",
+            "{} is a data directory already, and only a new node can join: if it has joined, start it; if a start of before \
+             made it and it has no images, remove it",
             root.display()
         ));
     }
-    let raft_id = new_raft_id();
+    let now = SystemClock::default().wall();
+    let there = there.map(|_| DataDir::open(root, now)).transpose();
+    let there = there.map_err(|error| error.to_string())?;
+    let raft_id = there
+        .as_ref()
+        .map_or_else(new_raft_id, |it| it.identity().raft_id);
+    let before = there.as_ref().map(DataDir::members::<Kept>).transpose();
+    let before = before.map_err(|error| error.to_string())?.flatten();
+    let before =
+        before.and_then(|kept| kept.members.into_iter().find(|one| one.raft_id == raft_id));
     let own = Member {
-        disk: Some(new_mark()),
+        disk: Some(before.and_then(|it| it.disk).unwrap_or_else(new_mark)),
         ..Member::new(raft_id, &config.node.name, config.cluster.advertised())
     };
     let wants = Wants::Join {
@@ -154,9 +170,7 @@ pub(crate) async fn join(config: &Config, through: &str, replaces: bool) -> Resu
     };
     let made = match there {
         None => DataDir::make_member(root, now, founder, &kept),
-        Some(there) if there.identity().cluster_id == cluster_id => {
-            there.leave_database(raft_id, &kept)
-        }
+        Some(there) if there.identity().cluster_id == cluster_id => there.leave_database(&kept),
         Some(_) => {
             return Err(format!(
                 "the cluster knows this node now, but has not come from the database of {}: remove the node there, or join \

@@ -88,7 +88,7 @@ impl Member {
 /// A start of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Start {
-    /// Greater than that of every start before it on the same log.
+    /// Greater than that of every start before it on the same log. 0: on a database, where it has none.
     pub(super) run: u64,
     /// The last entry of its log then.
     #[serde(default)]
@@ -384,6 +384,8 @@ impl Members {
         acknowledged: u64,
     ) -> Result<(), String> {
         let mut refused = Ok(());
+        let has_log = |one: &Member| one.start.as_ref().is_some_and(|start| start.run > 0);
+        let is_in_group = self.get(self.own).as_ref().is_some_and(has_log);
         let changed = self.change(|members| {
             let Some(member) = members.iter_mut().find(|one| one.raft_id == from.raft_id) else {
                 match is_new {
@@ -401,7 +403,7 @@ impl Members {
                 (Some(last), Some(start)) => {
                     let is_new = start.incarnation != last.incarnation;
                     let lacks = start.last.is_some_and(|last| last < acknowledged);
-                    is_new && (start.run <= last.run || lacks)
+                    is_new && start.run > 0 && (start.run <= last.run || lacks)
                 }
                 (last, start) => last.is_some() && start.is_none(),
             };
@@ -416,7 +418,10 @@ impl Members {
             }
             member.address.clone_from(&from.address);
             member.disk.clone_from(&from.disk);
-            member.start.clone_from(&from.start);
+            // A group does not forget what log a member had, whatever home that has now.
+            if has_log(from) || !is_in_group {
+                member.start.clone_from(&from.start);
+            }
             Ok(())
         });
         changed.map_err(|error| error.to_string())?;

@@ -107,7 +107,7 @@ pub(crate) async fn tend(
 }
 
 /// What the registry is to know of this node.
-fn myself(cluster: &Cluster) -> Option<Node> {
+pub(crate) fn myself(cluster: &Cluster) -> Option<Node> {
     let own = cluster.members.get(cluster.members.own)?;
     Some(Node {
         raft_id: own.raft_id,

@@ -1,14 +1,17 @@
-//! From a database to a replicated registry, which begins as a group of this node alone.
+//! From a database to a replicated registry, of which this node is the first voter.
 //!
-//! It is still the same cluster, and so has its stores. The copy grows in the data directory, where `glimpse serve` may wait for it.
+//! It is still the same cluster, with its stores and its members, who serve what lies on their disks until they join.
+//! The copy grows in the data directory, where `glimpse serve` may wait for it.
 
 use std::{
+    collections::BTreeMap,
     fs,
+    path::Path,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use glimpse_registry::{TABLES, mirror::Mirror};
+use glimpse_registry::{TABLES, View, mirror::Mirror};
 use glimpse_replication::Clock as _;
 use glimpse_sql::{Finding, Import, MIRROR};
 use glimpse_store::file::Owner;
@@ -17,8 +20,9 @@ use serde::{Deserialize, Serialize};
 use super::{Error, Result, unless};
 use crate::{
     clock::SystemClock,
-    config::Config,
-    data_dir::{DataDir, Founder, new_raft_id},
+    cluster::{Cluster, steward},
+    config::{Config, StoreConfig},
+    data_dir::{DataDir, Founder},
 };
 
 /// How often a node that waits looks whether the import has ended. No key: all writers wait that long.
@@ -27,8 +31,8 @@ const LOOK: Duration = Duration::from_millis(5);
 /// What is kept of an import that has not ended.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct Kept {
-    /// That of the node to be; the database knows the import by it.
-    raft_id: u64,
+    /// Random: the database knows the import by it.
+    name: u32,
     /// All rows were compared once, and found equal.
     is_compared: bool,
 }
@@ -61,15 +65,20 @@ pub(crate) async fn run(
 ) -> Result<Imported> {
     let (begun, mut done) = (Instant::now(), Imported::default());
     let (data_dir, mut kept) = prepare(config, from).await?;
-    let (name, memory) = (kept.raft_id.to_string(), config.registry.table_cache);
+    let (name, memory) = (kept.name.to_string(), config.registry.table_cache);
+    let raft_id = data_dir.identity().raft_id;
+    // What would keep the node from starting is better found before the cut-over.
+    let myself = Cluster::open(config, &data_dir)?
+        .as_ref()
+        .and_then(steward::myself);
     let [mirror, tables] = [MIRROR, TABLES].map(|file| data_dir.registry().join(file));
     let has_closed = Import::has_closed(from, &name).await?;
     if has_closed && tables.exists() {
         // It was broken off at its very end.
         let whole = Mirror::open(&tables, memory)?;
         done.counts = whole.view().counts()?;
-        whole.stand_alone(&tables, kept.raft_id, rand::random())?;
-        data_dir.end_import(kept.raft_id)?;
+        whole.stand_alone(&tables, raft_id, rand::random())?;
+        data_dir.end_import()?;
         done.is_over = true;
         return Ok(done);
     }
@@ -96,26 +105,65 @@ pub(crate) async fn run(
         done.flaws = flaws;
         done.times.push(("comparing", begun.elapsed()));
     }
+    let unreached = unreached(config, &import.view())?;
+    done.flaws.extend(unreached.clone());
     done.counts = import.view().counts()?;
+    if myself.is_none() && import.view().cluster()?.live().next().is_some() {
+        let why = "the nodes on this database know each other: this one needs node.name and cluster.listen to reach them";
+        return Err(Error::Refused(why.to_owned()));
+    }
     if !wishes.cut_over && !has_closed {
         return Ok(done);
     }
     if !wishes.accept_flaws && !has_closed {
-        let advice = "these rows break the rules and would be carried only as they are served: put them right, or say --accept-flaws";
-        unless(import.flaws()?, advice)?;
+        let advice = "the new registry would not serve these as they are: put them right, or say --accept-flaws";
+        unless([import.flaws()?, unreached].concat(), advice)?;
+    }
+    if let Some(myself) = myself.filter(|_| !has_closed) {
+        import.introduce(myself).await?;
     }
     let why = format!(
-        "the registry has moved from the database to node {:?}: have this one join that (ops/DATABASE.md)",
+        "the registry has moved from the database to node {:?}: make this one replicated, and have it join that (ops/DATABASE.md)",
         config.node.name
     );
     let begun = Instant::now();
     let whole = import.close(&why).await?;
     done.counts = whole.view().counts()?;
-    whole.stand_alone(&mirror, kept.raft_id, rand::random())?;
-    data_dir.end_import(kept.raft_id)?;
+    whole.stand_alone(&mirror, raft_id, rand::random())?;
+    data_dir.end_import()?;
     done.times.push(("cutting_over", begun.elapsed()));
     done.is_over = true;
     Ok(done)
+}
+
+/// Stores of files in which this node finds nothing of the oldest images, and which no other node is named to have.
+fn unreached(config: &Config, view: &View) -> Result<Vec<Finding>> {
+    let images = view.images_from(0, config.registry.page)?;
+    let mut is_found = BTreeMap::new();
+    for location in images.iter().flat_map(|image| &image.locations) {
+        let Some(path) = location
+            .url
+            .strip_prefix("file://")
+            .filter(|_| location.holder().is_none())
+        else {
+            continue;
+        };
+        let name = Path::new(path).file_name().unwrap_or_default();
+        let is_its =
+            |store: &&StoreConfig| location.store.is_empty() || store.name == location.store;
+        let mut places = config
+            .stores
+            .iter()
+            .filter(is_its)
+            .flat_map(StoreConfig::places);
+        *is_found.entry(&location.store).or_insert(false) |=
+            places.any(|(place, _)| place.join(name).exists());
+    }
+    let wrong = "this node has none of its files: give it the same directory";
+    let lacking = is_found.into_iter().filter(|(_, is_found)| !is_found);
+    Ok(Vec::from_iter(lacking.map(|(store, _)| {
+        Finding::new(format!("store {store:?}"), wrong)
+    })))
 }
 
 /// Gives the database its triggers, and takes the data directory: a new one, or that of a node on this database.
@@ -133,7 +181,7 @@ async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir
     let kept: Option<Kept> = there.as_ref().map(DataDir::import).transpose()?.flatten();
     if kept.is_none() && there.as_ref().is_some_and(DataDir::has_registry) {
         return Err(refused(
-            "a replicated registry already, and an import begins one",
+            "a replicated registry already; if that is of an import, it has ended. For another one",
         ));
     }
     glimpse_sql::require_glance(from).await?;
@@ -145,7 +193,6 @@ async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir
     {
         return Err(refused("another cluster than that of this database"));
     }
-    // What would keep the node from starting is better found before the cut-over.
     for store in &config.stores {
         let owner = Owner {
             cluster: cluster_id.clone(),
@@ -156,7 +203,7 @@ async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir
         }
     }
     let kept = kept.unwrap_or_else(|| Kept {
-        raft_id: new_raft_id(),
+        name: rand::random(),
         is_compared: false,
     });
     DataDir::keep_import(root, &kept)?;

@@ -25,6 +25,8 @@ pub(crate) enum Error {
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     #[error(transparent)]
+    Members(#[from] crate::cluster::MembersError),
+    #[error(transparent)]
     Store(#[from] glimpse_store::file::NotOurs),
     #[error("registry: {0}")]
     Open(#[from] OpenError),

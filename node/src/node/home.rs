@@ -70,6 +70,9 @@ impl Home {
                 } else if data_dir.has_registry() && !(is_same && is_open(database).await?) {
                     "a replicated registry"
                 } else {
+                    if DataDir::is_importing(data_dir.root()) && is_open(database).await? {
+                        data_dir.forget_import()?;
+                    }
                     // That of a replicated one too, once that was exported to it.
                     return Ok(data_dir.keep_database()?);
                 }

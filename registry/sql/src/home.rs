@@ -160,7 +160,6 @@ pub fn open(
     let home = Home {
         shared,
         reader: reader.clone(),
-        run: clock.wall().as_micros().try_into().unwrap_or(u64::MAX),
     };
     Ok(Registry::at_home(Arc::new(home), reader, registry, clock))
 }
@@ -203,8 +202,6 @@ pub(crate) fn anew(path: &Path, memory: usize) -> Result<Mirror, Fault> {
 struct Home {
     shared: Arc<Shared>,
     reader: Reader,
-    /// See [`Status::run`].
-    run: u64,
 }
 
 impl Home {
@@ -294,7 +291,6 @@ impl glimpse_registry::home::Home for Home {
             leader: own,
             leads: true,
             members: members.into_iter().map(peer).collect(),
-            run: self.run,
             committed: view.applied_index(),
             applied: view.applied_index(),
             durable: shared.durable.load(Ordering::Relaxed),

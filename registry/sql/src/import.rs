@@ -4,8 +4,11 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use glimpse_registry::{
     View,
+    cluster::{ClusterCommand, Node},
+    command::{Bounds, Command, CommandId, Envelope},
     mirror::{Mark, Mirror},
     moving::CLOSED,
+    outcome::Outcome,
 };
 use glimpse_replication::Clock;
 use tokio::time::Instant;
@@ -21,7 +24,7 @@ use crate::{
     ledger,
     migrate::{connect, identify},
     put::note,
-    session::Session,
+    session::{Batch, Session},
     target::Dialect,
     writes::insist,
 };
@@ -103,6 +106,35 @@ impl Import {
             }
         }
         Ok(())
+    }
+
+    /// Makes the node that is to have the registry known to those on the database.
+    pub async fn introduce(&mut self, node: Node) -> Result<()> {
+        let command = [Envelope {
+            id: CommandId {
+                client: rand::random(),
+                sequence: 0,
+            },
+            proposer: node.raft_id,
+            time: self.session.now(),
+            command: Command::Cluster(ClusterCommand::PutNode {
+                node,
+                replaces: false,
+            }),
+            bounds: Bounds::default(),
+            only_at: None,
+        }];
+        let mut batch = Batch::new(&command, false);
+        let outcomes = insist(&mut self.session, None, async |it| {
+            it.write(&mut batch, None).await
+        })
+        .await?;
+        let Some(Outcome::Rejected(why)) = outcomes.first() else {
+            return Ok(());
+        };
+        Err(Error::InTheWay(format!(
+            "this node cannot become one of its nodes: {why}"
+        )))
     }
 
     /// Closes the database, whose nodes are told `why`, and gives the mirror with all that was ever committed there.

@@ -43,7 +43,7 @@ pub use crate::{
     cipher::Cipher,
     compare::{Finding, compare, differences, read},
     error::Error,
-    export::{Export, Readiness},
+    export::{Export, FILLING, Readiness},
     home::{MIRROR, open},
     import::{Import, reopen},
     migrate::{Migrated, closed, identify, migrate, remove, require_glance},

@@ -142,6 +142,11 @@ pub(crate) fn key_print(config: &Config, cluster_id: &str) -> String {
 }
 
 pub(crate) async fn verify_glance(db: &mut Connection, tables: &BTreeSet<String>) -> Result<()> {
+    if tables.is_empty() {
+        return Err(Error::Schema(
+            "it is empty: is it the right one?".to_owned(),
+        ));
+    }
     let mut found = Vec::new();
     if tables.contains("alembic_version") {
         let rows = db

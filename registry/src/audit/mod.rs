@@ -81,7 +81,7 @@ pub enum Remedy {
 }
 
 impl Remedy {
-    /// Whether it only clears up after a node that has gone, which is nobody's fault.
+    /// Whether it is needed in a sound cluster: a worker lets its lease run out while it rests, a node is removed.
     pub const fn is_routine(&self) -> bool {
         matches!(
             self,

@@ -66,7 +66,7 @@ impl Mirror {
         (self.0).replace(|transaction| snapshot::import(transaction, None, from))
     }
 
-    /// Makes it the registry of a new group, of which `raft_id` is the only node so far; `id`: any random number. Its
+    /// Makes it the registry of a new group, of which `raft_id` is the only voter so far; `id`: any random number. Its
     /// file is `from`, beside which the log is made. Where that is broken off, it can be done again with [`crate::TABLES`]. Blocks.
     pub fn stand_alone(mut self, from: &Path, raft_id: u64, id: u64) -> Result<(), OpenError> {
         let tables = |fault: Fault| OpenError::Tables(fault.to_string());
@@ -79,7 +79,10 @@ impl Mirror {
         fs::rename(from, from.with_file_name(crate::TABLES)).map_err(failed)?;
         let dir = from.parent().unwrap_or(from);
         (fs::File::open(dir).and_then(|dir| dir.sync_all())).map_err(failed)?;
-        self.0.replace(snapshot::leave_nodes).map_err(tables)?;
+        (self
+            .0
+            .replace(|transaction| snapshot::leave_home(transaction, true)))
+        .map_err(tables)?;
         let log = dir.join("log");
         if log.exists() {
             fs::remove_dir_all(&log).map_err(failed)?;

@@ -231,8 +231,15 @@ async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Data
 async fn a_database_that_was_closed_can_be_opened_again_as_it_was(database: Database) {
     let (old, database) = started(database).await;
     let kept = old.client().created(json!({})).await;
+    old.client().upload(&kept, "data").await.expect(204);
+    let import = ["import", "--from", &database.url(), "--cut-over"];
+    let elsewhere = refused(&Setup::new().prepare(), &import, "--accept-flaws").await;
+    assert!(
+        elsewhere.stdout.contains("none of its files"),
+        "{elsewhere:?}"
+    );
     let mut new = beside(&old).prepare();
-    registry(&new, &["import", "--from", &database.url(), "--cut-over"]).await;
+    registry(&new, &import).await;
     assert_closed(&old, "has moved").await;
     refused(
         &new,
@@ -474,17 +481,39 @@ async fn three_nodes_follow_their_registry_with_what_lies_on_their_disks() {
         }
     };
 
-    rehome(&mut nodes[0], "replicated", "").await;
-    registry(&nodes[0], &["import", "--from", &url, "--cut-over"]).await;
-    nodes[0].restart().await;
-    for node in &mut nodes[1..] {
+    let staged = nodes[1].client().created(json!({})).await;
+    nodes[1].client().stage(&staged, "data").await.expect(204);
+    let import = ["import", "--from", &url, "--cut-over"];
+    refused(&Setup::new().prepare(), &import, "cluster.listen").await;
+    let member = format!("127.0.0.1:{}", free_port());
+    let mut new = Setup::new()
+        .set("node.name", "new")
+        .set("cluster.listen", &*member)
+        .prepare();
+    registry(&new, &import).await;
+    new.restart().await;
+    // Before they have joined.
+    for id in &ids {
+        eventually("the data", async || {
+            (new.client().download(id).await.text() == "data").then_some(())
+        })
+        .await;
+    }
+    let join = async |node: &mut Node, through: &str| {
         rehome(node, "replicated", "").await;
-        let joined = node
-            .command(&["cluster", "join", &format!("node-0@127.0.0.1:{}", ports[0])])
-            .await;
+        let joined = node.command(&["cluster", "join", through]).await;
         assert_eq!(joined.code, Some(0), "{joined:?}");
         node.restart().await;
+    };
+    for node in &mut nodes {
+        join(node, &format!("new@{member}")).await;
     }
+    (new.client()
+        .import(&staged, json!({"method": {"name": "glance-direct"}}))
+        .await)
+        .expect(202);
+    new.client().reaches(&staged, "active").await;
+    nodes.push(new);
     all_serve_all(&nodes, &mut ids).await;
     nodes[2].kill();
     nodes[2].restart().await;
@@ -499,4 +528,13 @@ async fn three_nodes_follow_their_registry_with_what_lies_on_their_disks() {
     }
     all_serve_all(&nodes, &mut ids).await;
     assert_sound(&nodes[0]).await;
+
+    // Once more, with one of them as the first.
+    rehome(&mut nodes[0], "replicated", "").await;
+    registry(&nodes[0], &import).await;
+    nodes[0].restart().await;
+    for node in &mut nodes[1..] {
+        join(node, &format!("node-0@127.0.0.1:{}", ports[0])).await;
+    }
+    all_serve_all(&nodes, &mut ids).await;
 }

@@ -77,6 +77,10 @@ async fn insist(
         let mut child = command(node.folder(), &words, &[]).spawn().unwrap();
         if tokio::time::timeout(patience, child.wait()).await.is_ok() {
             let output = child.wait_with_output().await.unwrap();
+            // The node may still be at a question of the one that was killed.
+            if String::from_utf8_lossy(&output.stderr).contains("another export is under way") {
+                continue;
+            }
             assert!(output.status.success(), "{words:?}: {output:?}");
             break;
         }
@@ -187,6 +191,7 @@ async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
         acknowledged.borrow().len()
     );
 
+    assert!(kills > 0 && more > 0);
     assert_equal(&new, "this", &url).await;
     assert_eq!(registry(&old, &["check"]).await, json!({"findings": []}));
     assert_kept(&ours[0], &acknowledged, 1).await;

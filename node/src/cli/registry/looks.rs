@@ -2,13 +2,14 @@
 
 use std::{path::Path, sync::Arc};
 
-use glimpse_registry::{audit::Audit, image::Timestamp, mirror::Mirror};
+use glimpse_registry::{audit::Audit, image::Timestamp, mirror::Mirror, moving::CLOSED};
 use glimpse_replication::Clock as _;
-use glimpse_sql::{Config as Database, Finding};
+use glimpse_sql::{Config as Database, FILLING, Finding};
 
 use super::{Said, Scene, Secrets, object};
 use crate::{
     backup,
+    cli::output::{plain, say},
     clock::SystemClock,
     data_dir::read_store_roots,
     moving::{Error, Result, Scratch},
@@ -25,6 +26,12 @@ pub(super) async fn read(database: &Database, scratch: &Scratch) -> Result<(Mirr
     Ok((copy, flaws))
 }
 
+fn note_closed(why: Option<String>) {
+    if let Some(why) = why {
+        say(&format!("it is closed: {}", plain(&why)));
+    }
+}
+
 pub(super) async fn check(scene: &Scene) -> Result<Said> {
     let (config, scratch) = (&scene.config, Scratch::new(&scene.config)?);
     if let Some(database) = scene.own()? {
@@ -33,9 +40,12 @@ pub(super) async fn check(scene: &Scene) -> Result<Said> {
             scratch.mirror()?,
             Arc::new(SystemClock::default()),
         );
-        return Ok(Said::Findings(findings.await?, "findings"));
+        let findings = findings.await?;
+        note_closed(glimpse_sql::closed(&database).await?);
+        return Ok(Said::Findings(findings, "findings"));
     }
     let (_, copy) = scene.node()?.snapshot(&scratch)?;
+    note_closed(copy.view().note(CLOSED)?);
     let stores = config.stores.iter().map(|store| store.name.clone());
     let mut audit = Audit::new(
         &copy.view(),
@@ -43,7 +53,6 @@ pub(super) async fn check(scene: &Scene) -> Result<Said> {
     );
     loop {
         if let Some(flaws) = audit.advance(usize::MAX)? {
-            // What nodes that have gone leave behind is cleared up in passing.
             let flaws = flaws.into_iter().filter(|flaw| !flaw.remedy.is_routine());
             let findings = flaws.map(|flaw| Finding::new(flaw.subject, flaw.wrong));
             return Ok(Said::Findings(findings.collect(), "findings"));
@@ -73,6 +82,15 @@ pub(super) async fn backup(scene: &Scene, file: &Path) -> Result<Said> {
         ),
         None => scene.node()?.snapshot(&scratch)?,
     };
+    if let Some(why) = copy
+        .view()
+        .note(CLOSED)?
+        .filter(|why| why.starts_with(FILLING))
+    {
+        return Err(Error::Refused(format!(
+            "{why}: it has only a part of the registry"
+        )));
+    }
     let (view, stores) = (copy.view(), read_store_roots(&node.data_dir)?);
     let written = backup::write(file, &cluster_id, &node.name, stores, &view);
     let bytes = written.map_err(|error| Error::Refused(error.to_string()))?;

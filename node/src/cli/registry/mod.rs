@@ -195,6 +195,10 @@ pub(super) fn run(command: &RegistryCommand) -> ExitCode {
             tell(&findings, "findings", output);
             fail(1, &advice)
         }
+        Err(Error::Database(cause)) if cause.to_string().contains("using password: NO") => fail(
+            1,
+            &format!("{cause}; see --password-file, and registry.password_file"),
+        ),
         Err(Error::Database(cause)) => match (&command.action, scene.own()) {
             (Action::Compare { .. }, _) | (_, Ok(None) | Err(_)) => {
                 fail(1, &format!("the database: {cause}"))

@@ -128,5 +128,7 @@ pub(super) async fn reopen(scene: &Scene) -> Result<Said> {
                 .await?;
         }
     }
-    Ok(Said::Thing(json!({"open": true})))
+    Ok(Said::Thing(
+        json!({"open": true, "next": "no node of the home that it had moved to may run: both would take writes, and delete each other's data"}),
+    ))
 }

@@ -144,7 +144,7 @@ pub async fn examine(app: &App) -> Result<Vec<Finding>, Error> {
     loop {
         match advance(app, look).await? {
             Ok(flaws) => {
-                let ills = flaws.iter().filter(|flaw| !suspects::is_routine(flaw));
+                let ills = flaws.iter().filter(|flaw| !flaw.remedy.is_routine());
                 return Ok(ills.map(suspects::finding).collect());
             }
             Err(audit) => look = Look::Held(Box::new(audit)),

@@ -37,14 +37,6 @@ fn decide(before: Stage, is_old: bool, may_repair: bool) -> Stage {
     }
 }
 
-/// Whether it comes about in a sound cluster: a worker lets its lease run out while it rests, a node is removed.
-pub(super) fn is_routine(flaw: &Flaw) -> bool {
-    matches!(
-        flaw.remedy,
-        Remedy::Command(UpkeepCommand::DropDuty(_)) | Remedy::DropNote(_)
-    )
-}
-
 struct Suspect {
     flaw: Flaw,
     stage: Stage,
@@ -127,7 +119,7 @@ impl Suspects {
             let (subject, wrong) = (&flaw.subject, &flaw.wrong);
             if before == Stage::Suspected && is_old {
                 self.done.found += 1;
-                match is_routine(&flaw) {
+                match flaw.remedy.is_routine() {
                     true => tracing::info!(
                         subject,
                         wrong,
