@@ -43,7 +43,10 @@ impl Database {
     }
 
     fn at(ports: Vec<u16>) -> Self {
-        let name = format!("image_{:016x}", rand::random::<u64>());
+        Self::named(format!("image_{:016x}", rand::random::<u64>()), ports)
+    }
+
+    fn named(name: String, ports: Vec<u16>) -> Self {
         run(
             &mut client("mariadb", ports[0]),
             &format!("CREATE DATABASE {name}"),
@@ -147,6 +150,15 @@ impl Database {
         }
     }
 
+    /// kill -9 of the server at a port, for good.
+    pub fn kill_server(port: u16) {
+        let file = run(client("mariadb", port).arg("-N"), "SELECT @@pid_file");
+        let pid = std::fs::read_to_string(file.trim())
+            .ok()
+            .and_then(|pid| Pid::from_raw(pid.trim().parse().ok()?));
+        kill_process(pid.expect("its pid"), Signal::KILL).expect("kill");
+    }
+
     /// Statements that make a database on a server what this one is now.
     pub fn dump(&self) -> String {
         let (name, ports) = self.server();
@@ -239,6 +251,11 @@ impl MariaDb {
     /// An empty one there.
     pub fn database(&self) -> Database {
         Database::at(vec![self.port])
+    }
+
+    /// The same with the name of one on another server.
+    pub fn namesake_of(&self, other: &Database) -> Database {
+        Database::named(other.server().0.to_owned(), vec![self.port])
     }
 
     /// kill -9, and waits until it listens no more.

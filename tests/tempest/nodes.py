@@ -21,7 +21,7 @@ GLANCE = """
 [DEFAULT]
 bind_host = 127.0.0.1
 bind_port = {port}
-enabled_backends = store1:file,rbd:rbd,s3:s3,swift:swift,web:http
+enabled_backends = store1:file,rbd:rbd,s3:s3,{swift}web:http
 enabled_import_methods = [glance-direct,web-download,copy-image,glance-download]
 show_multiple_locations = true
 show_image_direct_url = true
@@ -49,6 +49,7 @@ s3_store_host = {servers[RGW_S3_ENDPOINT]}
 s3_store_access_key = {servers[RGW_S3_ACCESS_KEY]}
 s3_store_secret_key = {servers[RGW_S3_SECRET_KEY]}
 s3_store_bucket = tempest
+s3_store_bucket_url_format = path
 s3_store_create_bucket_on_put = true
 weight = 300
 [swift]
@@ -109,15 +110,16 @@ def folder_of(work, suite):
     return os.path.join(work, f"node-{suite}")
 
 
-def glance(folder, suite, keystone, url, port, number):
-    """The text of a glance-api.conf."""
-    return GLANCE.format(folder=folder, url=url, port=port, number=number, servers=os.environ, default=DEFAULT_STORE[suite],
+def glance(folder, suite, keystone, url, port, number, beside):
+    """The text of a glance-api.conf. `beside` the reference there is no Swift, to which that logs in by Keystone only."""
+    return GLANCE.format(swift="" if beside else "swift:swift,",
+                         folder=folder, url=url, port=port, number=number, servers=os.environ, default=DEFAULT_STORE[suite],
                          strict=str(suite != "tempest-lax").lower(), keystone=keystone,
                          plugins="'image_conversion'" if suite == "tempest-formats" else "'no_op'",
                          password=identities.SERVICE_PASSWORD)
 
 
-def configure(work, suite, binary, keystone, url, port, admin, number, internal, home):
+def configure(work, suite, binary, keystone, url, port, admin, number, internal, home, beside):
     """The configuration of a fresh node that clients reach at `url`; its path and the environment to start it in.
     `number`: which one it is of those that hear each other at the ports `internal`. The first makes the folder, in
     which all have the same stores, and the database, if `home` is one."""
@@ -129,7 +131,7 @@ def configure(work, suite, binary, keystone, url, port, admin, number, internal,
         file.write("{}\n")
     theirs = os.path.join(folder, f"glance-api-{number}.conf")
     with open(theirs, "w") as file:
-        file.write(glance(folder, suite, keystone, url, port, number))
+        file.write(glance(folder, suite, keystone, url, port, number, beside))
     made = subprocess.run([binary, "config", "from-glance", theirs], stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     if made.returncode not in (0, LOST):
         sys.exit(f"config from-glance ended with {made.returncode}: {made.stderr.decode()}")

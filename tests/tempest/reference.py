@@ -13,7 +13,7 @@ def configure(work, suite, venv, keystone, url, port):
     for new in (etc, bindings):
         os.makedirs(new)
     with open(os.path.join(etc, "glance-api.conf"), "w") as file:
-        file.write(nodes.glance(folder, suite, keystone, url, port, "reference") + f"""
+        file.write(nodes.glance(folder, suite, keystone, url, port, "reference", beside=True) + f"""
 [DEFAULT]
 log_file = {folder}/reference.log
 [database]

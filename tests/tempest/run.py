@@ -211,7 +211,7 @@ def run(suite, count, options, work, keystone_url, web):
         for number, port in enumerate(ports):
             admin = free_port()
             config, environment = nodes.configure(work, suite, options.node, keystone_url, image_url, port, admin,
-                                                  number, internal, options.registry or HOMES[suite])
+                                                  number, internal, options.registry or HOMES[suite], bool(options.beside))
             log = os.path.join(os.path.dirname(config), f"output-{number}.log")
             started.append((config, log, f"http://127.0.0.1:{admin}/ready", {**os.environ, **environment}))
         # A node of several is ready only once there is a majority: all are started before any is waited for.

@@ -77,7 +77,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     conformance(&single)?;
     let mut nodes = tests(&single, "database", "3");
     nodes
-        .arg("--ignored")
+        .args(["--ignored", "--skip", "galera::"])
         .env("GLIMPSE_REFERENCE", reference)
         .env("GLIMPSE_KILL_ROUNDS", budget.of(("8", "200")))
         .env("GLIMPSE_FIRE_IMAGES", budget.of(("2000", "100000")))
@@ -99,5 +99,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
         &[],
     )?;
     api(&galera, "mysql", FEW_AREAS)?;
+    let mut last = tests(&galera, "database", "1");
+    command::run_tests(last.args(["--ignored", "galera::"]), 2, &[])?;
     Ok(Outcome::Passed)
 }

@@ -80,7 +80,7 @@ pub(crate) async fn run(
 }
 
 /// Version and stamp of the head; `None`: the inbox has something.
-async fn look(db: &mut Connection, is_replica: bool) -> Result<Option<(u64, i64)>> {
+pub(crate) async fn look(db: &mut Connection, is_replica: bool) -> Result<Option<(u64, i64)>> {
     db.connect().await?;
     let mut found = ledger::look(db).await?;
     // A primary that was demoted keeps its connections and stands still. The address leads to the new one.

@@ -19,6 +19,7 @@ use crate::{
     error::{Error, Result},
     glance::{Changed, Loaded, Subjects},
     ledger::{self, Head, Place},
+    reads,
 };
 
 /// How often commands are decided anew because rows were not as the mirror had them. Each time more of those are locked.
@@ -91,6 +92,8 @@ impl Session {
 
     /// Brings the mirror to what was committed before this call, by anybody. Takes no lock unless others have written.
     pub(crate) async fn refresh(&mut self, until: Option<Instant>) -> Result<()> {
+        // This connection too may be to a primary that was demoted.
+        reads::look(&mut self.db, false).await?;
         self.db.begin_snapshot().await?;
         let head = ledger::head(&mut self.db, false).await?;
         let is_touched = !ledger::inbox(&mut self.db, 1).await?.is_empty();

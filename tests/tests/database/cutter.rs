@@ -18,6 +18,8 @@ pub struct Cutter {
 
 #[derive(Default)]
 struct State {
+    /// Where new connections go instead.
+    other_server: Option<u16>,
     /// Messages that still pass, and whether the server gets the next one too.
     plan: Option<(usize, bool)>,
     at_commit: Option<bool>,
@@ -68,6 +70,11 @@ impl Cutter {
         self.state.lock().is_down = is_down;
     }
 
+    /// New connections go to that server from now on.
+    pub fn lead_to(&self, server: u16) {
+        self.state.lock().other_server = Some(server);
+    }
+
     /// How many have come.
     pub fn messages(&self) -> usize {
         self.state.lock().messages
@@ -95,6 +102,7 @@ impl State {
 }
 
 async fn pass(mut client: TcpStream, server: u16, state: Arc<Mutex<State>>) -> std::io::Result<()> {
+    let server = state.lock().other_server.unwrap_or(server);
     let mut server = TcpStream::connect(("127.0.0.1", server)).await?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;

@@ -337,3 +337,53 @@ async fn a_new_node_reads_all_though_its_connection_is_cut_again_and_again() {
         first.client().list_all("").await
     );
 }
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn a_primary_that_is_demoted_is_left_for_the_one_that_its_address_leads_to() {
+    let (old, new) = (MariaDb::start(""), Database::mysql());
+    let was = old.namesake_of(&new).migrated();
+    let line = Cutter::to(was.ports()[0]).await;
+    let node = Setup::new()
+        .on(&was)
+        .set("registry.url", was.url_at(line.port))
+        .start()
+        .await;
+    let id = node.client().created(json!({})).await;
+
+    was.sql("SET GLOBAL read_only = 1");
+    new.sql(&was.dump());
+    line.lead_to(new.ports()[0]);
+    new.sql("UPDATE images SET name = 'since'");
+
+    assert_eq!(
+        node.client().show(&id).await.expect(200).field("name"),
+        "since"
+    );
+    node.client().tag(&id, "t").await.expect(204);
+    assert_eq!(
+        [&was, &new].map(|it| it.sql("SELECT COUNT(*) FROM image_tags")),
+        ["0", "1"]
+    );
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn while_much_is_to_be_taken_over_no_answer_lacks_any_of_it() {
+    let database = Database::mysql().migrated();
+    let setup = Setup::new().on(&database).set("registry.timeout", "2s");
+    let node = setup.set("registry.page", 1).start().await;
+
+    database.sql(
+        "INSERT INTO images (id, status, created_at, deleted, min_disk, min_ram, visibility) \
+         SELECT UUID(), 'queued', '2024-01-01' + INTERVAL seq MINUTE, 0, 0, seq, 'public' FROM seq_1_to_1500",
+    );
+
+    node.client().list("").await.expect(503);
+    let page = eventually("an answer", async || {
+        Some(node.client().list("limit=1").await).filter(|it| it.status != 503)
+    })
+    .await;
+    assert_eq!(page.json()["images"][0]["min_ram"], 1500);
+    is_ready(&node, 200).await;
+}

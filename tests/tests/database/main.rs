@@ -1,9 +1,10 @@
-//! Nodes whose registry is in a database. Stage `database` starts a MariaDB, and a Galera of three for the tests of `nodes`,
+//! Nodes whose registry is in a database. Stage `database` starts a MariaDB, and a Galera of three for the tests of `nodes` and `galera`,
 //! and installs the reference.
 
 mod beside;
 mod cutter;
 mod faults;
+mod galera;
 mod kills;
 mod moves;
 mod nodes;

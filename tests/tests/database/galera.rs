@@ -1,0 +1,90 @@
+//! What only a Galera of three has. One test kills a server, so these run last, one at a time.
+
+use std::cell::RefCell;
+
+use futures_util::future::join_all;
+use glimpse_tests::{Database, Node, Setup, eventually};
+use serde_json::json;
+
+use crate::{assert_sound, cutter::Cutter};
+
+fn at(database: &Database, port: u16) -> Setup {
+    let setup = Setup::new().on(database).set("registry.timeout", "60s");
+    setup.set("registry.url", database.url_at(port))
+}
+
+#[tokio::test]
+#[ignore = "needs Galera: cargo xtask test --servers --stage database"]
+async fn a_node_without_causal_reads_may_read_late_and_loses_no_update() {
+    let database = Database::mysql().migrated();
+    let start = |port: &u16| {
+        at(&database, *port)
+            .set("registry.causal_reads", false)
+            .start()
+    };
+    // Each server has the tables by then.
+    let first = at(&database, database.ports()[0]).start().await;
+    let id = first.client().created(json!({})).await;
+    for port in database.ports() {
+        at(&database, *port).start().await;
+    }
+    let nodes = join_all(database.ports().iter().map(start)).await;
+    let counts = async |node: &Node| {
+        for _ in 0..10 {
+            eventually("an update", async || {
+                let read = node.client().show(&id).await.expect(200);
+                let next = json!(read.json()["min_ram"].as_u64().unwrap() + 1);
+                let client = node.client().with("if-match", read.header("etag").unwrap());
+                match client.replace(&id, "min_ram", next).await {
+                    written if written.status == 200 => Some(()),
+                    refused => Some(refused.expect(412)).and(None),
+                }
+            })
+            .await;
+        }
+    };
+
+    join_all(nodes.iter().map(counts)).await;
+
+    assert_eq!(database.sql("SELECT min_ram FROM images"), "30");
+}
+
+#[tokio::test]
+#[ignore = "needs Galera: cargo xtask test --servers --stage database"]
+async fn when_a_server_is_killed_each_write_is_done_once_at_another() {
+    let database = Database::mysql().migrated();
+    let [first, second, third] = database.ports().try_into().expect("three servers");
+    let line = Cutter::to(third).await;
+    let (nodes, made) = (
+        [
+            at(&database, first).start().await,
+            at(&database, line.port).start().await,
+        ],
+        RefCell::new(Vec::new()),
+    );
+    let write = async |node: &Node| {
+        for _ in 0..60 {
+            let id = node.client().created(json!({"os": "a"})).await;
+            made.borrow_mut().push(id);
+        }
+    };
+    let kill = async {
+        eventually("some writes", async || {
+            (made.borrow().len() >= 10).then_some(())
+        })
+        .await;
+        line.lead_to(second);
+        Database::kill_server(third);
+    };
+
+    tokio::join!(write(&nodes[0]), write(&nodes[1]), write(&nodes[1]), kill);
+
+    let mut made = made.into_inner();
+    made.sort();
+    assert_eq!(
+        database.sql("SELECT image_id FROM image_properties ORDER BY 1"),
+        made.join("\n")
+    );
+    assert_eq!(nodes[1].client().list_all("").await.len(), 180);
+    assert_sound(&nodes[0]).await;
+}
