@@ -156,7 +156,7 @@ pub struct Node {
     /// What hears the other nodes, until the registry has ended.
     _peers: Option<AbortOnDropHandle<()>>,
     /// What answers `glimpse registry`.
-    _socket: AbortOnDropHandle<()>,
+    socket: AbortOnDropHandle<()>,
     /// Held until everything else has ended.
     data_dir: DataDir,
 }
@@ -293,7 +293,7 @@ impl Node {
         let api = Running::start(api, service, mappings, stopping.clone());
 
         let node = Self {
-            _socket: AbortOnDropHandle::new(tokio::spawn(socket)),
+            socket: AbortOnDropHandle::new(tokio::spawn(socket)),
             app,
             api,
             admin,
@@ -389,6 +389,8 @@ impl Node {
     async fn stop(self) -> Result<(), RunError> {
         let patience = self.app.config.limits.drain_timeout;
         self.stopping.cancel();
+        // It holds all parts, which are to be closed when this returns.
+        self.socket.abort();
         self.hand_over().await;
         let leaderless = AbortOnDropHandle::new(tokio::spawn(end_leaderless(self.app.clone())));
         let mut result = Ok(());
@@ -442,6 +444,7 @@ impl Node {
                 note(&mut result, "the admin listener", cause);
             }
         }
+        drop(self.socket.await);
         tracing::info!("stopped");
         result
     }
