@@ -85,17 +85,19 @@ impl Changes {
         let key = posting.chunk(chunk_of(row));
         // Of two values that share a key one may stay where the other one goes.
         let is_exact = key.len() < SHORTEST_CUT;
-        // Most sets that change have one row.
-        match self.moves.insert(key.clone(), Moves::One(row, is_in)) {
-            None => self.bytes += ENTRY + key.len(),
-            Some(Moves::One(same, was_in)) if is_exact && same == row && was_in != is_in => {
+        match self.moves.get_mut(&key) {
+            // Most sets that change have one row.
+            None => {
+                self.bytes += ENTRY + key.len();
+                self.moves.insert(key, Moves::One(row, is_in));
+            }
+            Some(Moves::One(same, was_in)) if is_exact && *same == row && *was_in != is_in => {
                 // It is back where it was: an image that changes often leaves nothing of what it was meanwhile.
                 self.moves.remove(&key);
                 self.bytes -= ENTRY + key.len();
             }
-            Some(mut moves) => {
+            Some(moves) => {
                 moves.push(row, is_in);
-                self.moves.insert(key, moves);
                 self.bytes += size_of::<u32>();
             }
         }
