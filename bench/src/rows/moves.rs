@@ -22,6 +22,7 @@ use crate::{
 
 const PROPERTIES: usize = 10;
 const WRITE_EVERY: Duration = Duration::from_millis(10);
+const SAMPLE_EVERY: Duration = Duration::from_millis(100);
 const PATIENCE: Duration = Duration::from_secs(1800);
 
 /// A node, which need not run.
@@ -154,7 +155,7 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
             let import =
                 process::rss_anon(own).saturating_sub(process::rss_anon(database.process.pid()));
             most.fetch_max(import, Ordering::Relaxed);
-            std::thread::sleep(Duration::from_millis(100));
+            std::thread::sleep(SAMPLE_EVERY);
         };
         let steps = meanwhile(sample, || {
             first.registry(&["import", "--from", &database.url(), "--cut-over"])
@@ -169,7 +170,17 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
             ]))?;
             running.push(other.serve()?);
         }
-        others.iter().try_for_each(|other| other.has(count))?;
+        let most_of_a_node = AtomicU64::new(0);
+        let pids = Vec::from_iter(running.iter().map(Process::pid));
+        let sample = || {
+            for pid in &pids {
+                most_of_a_node.fetch_max(process::rss_anon(*pid), Ordering::Relaxed);
+            }
+            std::thread::sleep(SAMPLE_EVERY);
+        };
+        meanwhile(sample, || {
+            others.iter().try_for_each(|other| other.has(count))
+        })?;
         let took = begun.elapsed();
         println!("import: {steps}; two more nodes in {:.1?}", took - imported);
         let text = format!(
@@ -183,16 +194,21 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
             &[dump],
             Bar::Below(180.0),
         ));
-        let beyond = most.into_inner() as f64 / f64::from(1 << 20) - idle;
-        let text = "anonymous memory of that import beyond an idle node's; that";
-        rows.push(Row::new(
-            "import-1m",
-            text,
-            "MiB",
-            &[beyond],
-            &[idle],
-            Bar::Below(256.0),
-        ));
+        for (who, most) in [
+            ("that import", most),
+            ("a node while two join", most_of_a_node),
+        ] {
+            let beyond = most.into_inner() as f64 / f64::from(1 << 20) - idle;
+            let text = format!("anonymous memory of {who} beyond an idle node's; that");
+            rows.push(Row::new(
+                "import-1m",
+                text,
+                "MiB",
+                &[beyond],
+                &[idle],
+                Bar::Below(256.0),
+            ));
+        }
         drop(running);
         Site::on(options, &database)?.registry(&["reopen", "--yes"])?;
     }

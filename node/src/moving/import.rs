@@ -65,7 +65,8 @@ pub(crate) async fn run(
 ) -> Result<Imported> {
     let (begun, mut done) = (Instant::now(), Imported::default());
     let (data_dir, mut kept) = prepare(config, from).await?;
-    let (name, memory) = (kept.name.to_string(), config.registry.table_cache);
+    // Not all, since the disk never follows an import: the changes that wait for it are as many as they may be.
+    let (name, memory) = (kept.name.to_string(), config.registry.table_cache / 3 * 2);
     let raft_id = data_dir.identity().raft_id;
     // What would keep the node from starting is better found before the cut-over.
     let myself = Cluster::open(config, &data_dir)?

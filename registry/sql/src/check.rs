@@ -1,4 +1,4 @@
-//! Looks at a whole database in one snapshot, and changes nothing.
+//! Looks at a whole database, and changes nothing.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -6,20 +6,24 @@ use std::{
 };
 
 use glimpse_registry::{
+    View,
     mirror::{FLAW, Mirror},
     record::Key,
 };
 use glimpse_replication::Clock;
+use parking_lot::Mutex;
 
 use crate::{
     Config, Finding,
-    compare::{MOST, survey},
+    compare::{MOST, Survey},
     connection::Connection,
     error::Result,
+    glance::Changed,
     ledger,
     migrate::{again, connect, identify, verify},
     schema::{GLANCE, IMAGE, METADEFS, OURS, TASK},
     session::Session,
+    share::Share,
 };
 
 /// What is wrong with a database.
@@ -46,58 +50,94 @@ pub async fn check(
     Ok(findings)
 }
 
+/// A snapshot of the database, and the records of that moment.
+struct Moment {
+    db: Connection,
+    view: View,
+    /// What is in the inbox: kinds and ids.
+    waiting: BTreeSet<(String, String)>,
+}
+
+/// What is wrong with rows, by their names.
+type Flaws = Mutex<BTreeMap<String, String>>;
+
 impl Session {
-    /// Brings the mirror up to date, and compares it with all rows of that moment.
+    /// Brings the mirror up to date, and compares it with all rows: half of them on each of two connections, since the server
+    /// gives one a single core. Each half is of one moment.
     pub(crate) async fn check(&mut self) -> Result<Checked> {
+        let (one, other) = (self.moment().await?, self.moment().await?);
+        let flaws = Mutex::new(BTreeMap::from_iter(other.view.notes_under(FLAW, MOST)?));
+        let ([lower, upper], survey) = (Share::HALVES, Survey::new(&self.config, self.now()));
+        let (mut checked, more) = tokio::try_join!(
+            one.check(&survey, &lower, &flaws),
+            other.check(&survey, &upper, &flaws),
+        )?;
+        checked.behind.extend(more.behind);
+        checked.flaws.extend(more.flaws);
+        let flaws = flaws.into_inner().into_iter();
+        (checked.flaws).extend(flaws.map(|(subject, wrong)| Finding::new(subject, wrong)));
+        Ok(checked)
+    }
+
+    /// It gets the connection; the session makes another.
+    async fn moment(&mut self) -> Result<Moment> {
         self.db.begin_snapshot().await?;
         let head = ledger::head(&mut self.db, false).await?;
         self.follow(&head).await?;
         let waiting = ledger::inbox(&mut self.db, usize::MAX >> 1).await?;
         let waiting = (waiting.into_iter()).map(|it| (it.kind, it.subject.to_ascii_lowercase()));
-        let (waiting, view) = (BTreeSet::from_iter(waiting), self.mirror.view());
-        let mut flaws = BTreeMap::from_iter(view.notes_under(FLAW, MOST)?);
-        let (mut checked, now) = (Checked::default(), self.now());
-        survey(&mut self.db, &self.config, &view, now, |change| {
+        let another = Connection::to(&self.config.target, &self.config);
+        Ok(Moment {
+            db: std::mem::replace(&mut self.db, another),
+            view: self.mirror.view(),
+            waiting: waiting.collect(),
+        })
+    }
+}
+
+impl Moment {
+    async fn check(mut self, survey: &Survey<'_>, share: &Share, flaws: &Flaws) -> Result<Checked> {
+        let mut behind = Vec::new();
+        let found = |change: Changed| {
             let (kind, subject) = match &change.key {
                 Key::Image(id) => (IMAGE, id.to_string()),
                 Key::Task(id) => (TASK, id.to_string()),
                 Key::Namespace(_) | Key::ResourceType(_) => (METADEFS, String::new()),
-                Key::Delete(_) | Key::Cluster | Key::Note(_) => return change.note_flaw(&mut flaws),
+                Key::Delete(_) | Key::Cluster | Key::Note(_) => {
+                    return change.note_flaw(&mut flaws.lock());
+                }
             };
-            if !waiting.contains(&(kind.to_owned(), subject)) && checked.behind.len() < MOST {
+            if !self.waiting.contains(&(kind.to_owned(), subject)) && behind.len() < MOST {
                 let wrong = "its rows were changed past the triggers: run `glimpse registry migrate --again`";
-                checked.behind.push(Finding::new(change.subject(), wrong));
+                behind.push(Finding::new(change.subject(), wrong));
             }
-        })
-        .await?;
-        checked.flaws = orphans(&mut self.db).await?;
-        let flaws = flaws.into_iter();
-        (checked.flaws).extend(flaws.map(|(subject, wrong)| Finding::new(subject, wrong)));
-        self.db.commit().await?;
-        Ok(checked)
+        };
+        survey.of(share, &mut self.db, &self.view, found).await?;
+        let flaws = orphans(&mut self.db, share).await?;
+        self.db.close().await;
+        Ok(Checked { behind, flaws })
     }
 }
 
 /// Rows of images that are not there, which foreign keys prevent only where they are checked.
-pub(crate) async fn orphans(db: &mut Connection) -> Result<Vec<Finding>> {
+pub(crate) async fn orphans(db: &mut Connection, share: &Share) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
-    for table in GLANCE
+    let children = GLANCE
         .iter()
-        .filter(|it| it.touches == Some((IMAGE, Some("image_id"))))
-    {
-        let table = table.name;
-        let sql = format!(
-            "SELECT c.id, image_id FROM {table} c LEFT JOIN images i ON i.id = image_id WHERE i.id IS NULL LIMIT {MOST}"
-        );
-        findings.extend(
-            db.query(&sql, &[])
-                .await?
-                .into_iter()
-                .map(|mut row| Finding {
-                    subject: format!("{table}, id {}", row.word()),
-                    wrong: format!("its image {:?} has no row", row.word()),
-                }),
-        );
+        .filter(|it| it.touches == Some((IMAGE, Some("image_id"))));
+    for table in children.map(|table| table.name) {
+        for part in share.split() {
+            let sql = format!(
+                "SELECT c.id, image_id FROM {table} c LEFT JOIN images i ON i.id = image_id WHERE i.id IS NULL AND {} LIMIT {}",
+                part.of("image_id"),
+                MOST - findings.len(),
+            );
+            let rows = db.query(&sql, &[]).await?.into_iter();
+            findings.extend(rows.map(|mut row| Finding {
+                subject: format!("{table}, id {}", row.word()),
+                wrong: format!("its image {:?} has no row", row.word()),
+            }));
+        }
     }
     Ok(findings)
 }

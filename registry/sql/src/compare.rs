@@ -3,7 +3,10 @@
 //! Rows are compared by adopting them on trial: what that would change is a difference. So what they cannot tell (versions,
 //! manifests, fractions of seconds) is none.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+};
 
 use glimpse_registry::{
     View,
@@ -15,6 +18,7 @@ use glimpse_replication::Fault;
 
 use crate::{
     Config,
+    aside::Aside,
     check::orphans,
     connection::Connection,
     error::Result,
@@ -25,7 +29,8 @@ use crate::{
     ledger,
     migrate::{check_head, check_key, connect, names, verify_glance},
     schema::{IMAGE, METADEFS, TASK},
-    walk::{Walk, without_rows},
+    share::Share,
+    walk::{Walk, Way, without_rows},
 };
 
 /// Findings of one sort that are told at most.
@@ -50,59 +55,92 @@ impl Finding {
     }
 }
 
-/// Shows each record that the rows would change, in a snapshot that is begun already.
-pub(crate) async fn survey(
-    db: &mut Connection,
-    config: &Config,
-    view: &View,
+/// A look at all rows, share by share.
+pub(crate) struct Survey<'c> {
+    config: &'c Config,
     now: Timestamp,
-    mut found: impl FnMut(Changed),
-) -> Result<()> {
-    let mut look = async |db: &mut Connection, kind: &str, ids: &[String]| -> Result<()> {
-        let rows = load(db, config, kind, ids).await?;
-        let mut draft = Draft::over(view)?;
-        let mut keys = rows.adopt(&mut draft, now)?;
-        keys.extend(rows.astray(&draft.view())?);
-        for key in keys {
-            found(Changed {
-                before: view.record_of(&key)?,
-                after: draft.record(&key)?,
-                key,
-            });
-        }
-        Ok(())
-    };
-    look(db, METADEFS, &[String::new()]).await?;
-    let (mut walk, mut seen) = (Walk::new(config.page), 0);
-    while let Some((kind, ids)) = walk.next(db).await? {
-        look(db, kind, &ids).await?;
-        seen += ids.len() as u64;
-        (config.progress)("images and tasks compared", seen);
-    }
-    let mut keys = view.keys().peekable();
-    while keys.peek().is_some() {
-        let (mut images, mut tasks) = (Vec::new(), Vec::new());
-        for key in keys.by_ref().take(config.page) {
-            match key? {
-                Key::Image(id) => images.push(id.to_string()),
-                Key::Task(id) => tasks.push(id.to_string()),
-                Key::Delete(_)
-                | Key::ResourceType(_)
-                | Key::Namespace(_)
-                | Key::Cluster
-                | Key::Note(_) => {}
-            }
-        }
-        for (kind, table, ids) in [(IMAGE, "images", images), (TASK, "tasks", tasks)] {
-            let ids = without_rows(db, table, ids).await?;
-            look(db, kind, &ids).await?;
-        }
-    }
-    Ok(())
+    /// Images and tasks so far.
+    seen: AtomicU64,
 }
 
-async fn load(db: &mut Connection, config: &Config, kind: &str, ids: &[String]) -> Result<Loaded> {
-    let subjects = Subjects::named(ids.iter().map(|id| (kind, id.as_str())));
+impl<'c> Survey<'c> {
+    pub(crate) const fn new(config: &'c Config, now: Timestamp) -> Self {
+        Self {
+            config,
+            now,
+            seen: AtomicU64::new(0),
+        }
+    }
+
+    /// Shows each record of a share that the rows would change, in a snapshot that is begun already.
+    pub(crate) async fn of(
+        &self,
+        share: &Share,
+        db: &mut Connection,
+        view: &View,
+        mut found: impl FnMut(Changed),
+    ) -> Result<()> {
+        let (config, now, seen) = (self.config, self.now, &self.seen);
+        let mut trial = Aside::begin(|| Ok(Vec::new()));
+        let mut look = async |db: &mut Connection, subjects: Subjects| -> Result<()> {
+            let (rows, view) = (load(db, config, subjects).await?, view.clone());
+            let next = Aside::begin(move || on_trial(&rows, &view, now));
+            let changes = std::mem::replace(&mut trial, next).end().await?;
+            changes.into_iter().for_each(&mut found);
+            Ok(())
+        };
+        if share.is_first() {
+            look(db, Subjects::of_kind(METADEFS, &[String::new()])).await?;
+        }
+        let mut walk = Walk::new(Way::ById(share.clone()), config.page);
+        while let Some((kind, ids)) = walk.next(db).await? {
+            look(db, Subjects::neighbours(kind, &ids)).await?;
+            let more = ids.len() as u64;
+            (config.progress)(
+                "images and tasks compared",
+                seen.fetch_add(more, Relaxed) + more,
+            );
+        }
+        let mut keys = view.keys().peekable();
+        while keys.peek().is_some() {
+            let (mut images, mut tasks) = (Vec::new(), Vec::new());
+            for key in keys.by_ref().take(config.page) {
+                match key? {
+                    Key::Image(id) => images.extend(share.has(&id.0).then(|| id.to_string())),
+                    Key::Task(id) => tasks.extend(share.has(&id.0).then(|| id.to_string())),
+                    Key::Delete(_)
+                    | Key::ResourceType(_)
+                    | Key::Namespace(_)
+                    | Key::Cluster
+                    | Key::Note(_) => {}
+                }
+            }
+            for (kind, table, ids) in [(IMAGE, "images", images), (TASK, "tasks", tasks)] {
+                let ids = without_rows(db, table, ids).await?;
+                look(db, Subjects::of_kind(kind, &ids)).await?;
+            }
+        }
+        trial.end().await?.into_iter().for_each(found);
+        Ok(())
+    }
+}
+
+/// The records that these rows would change.
+fn on_trial(rows: &Loaded, view: &View, now: Timestamp) -> Result<Vec<Changed>> {
+    let mut draft = Draft::over(view)?;
+    let mut keys = rows.adopt(&mut draft, now)?;
+    keys.extend(rows.astray(&draft.view())?);
+    let change = |key| {
+        Ok(Changed {
+            before: view.record_of(&key)?,
+            after: draft.record(&key)?,
+            key,
+        })
+    };
+    keys.into_iter().map(change).collect()
+}
+
+async fn load(db: &mut Connection, config: &Config, subjects: Subjects) -> Result<Loaded> {
     Loaded::load(db, config.cipher.as_ref(), subjects, false).await
 }
 
@@ -124,7 +162,7 @@ async fn snapshot(config: &Config) -> Result<(Connection, bool)> {
 /// rules. Blocks on the mirror's file.
 pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Result<Vec<Finding>> {
     let (mut db, is_migrated) = snapshot(config).await?;
-    let (cipher, mut walk) = (config.cipher.as_ref(), Walk::new(config.page));
+    let (cipher, mut way) = (config.cipher.as_ref(), Way::OldestFirst);
     if is_migrated {
         let (mut place, mut more) = ((0, String::new()), true);
         while more {
@@ -136,12 +174,13 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
             mirror.publish(draft)?;
             (config.progress)("images read", mirror.view().image_count());
         }
-        walk = Walk::with_records(config.page);
+        way = Way::WithRecords;
     }
+    let mut walk = Walk::new(way, config.page);
     let (mut page, mut seen) = (Some((METADEFS, vec![String::new()])), 0);
     while let Some((kind, ids)) = page {
         let mut draft = mirror.draft()?;
-        load(&mut db, config, kind, &ids)
+        load(&mut db, config, Subjects::of_kind(kind, &ids))
             .await?
             .adopt(&mut draft, now)?;
         mirror.publish(draft)?;
@@ -154,7 +193,7 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
         draft.adopt(&key, note, now)?;
     }
     mirror.publish(draft)?;
-    let mut findings = orphans(&mut db).await?;
+    let mut findings = orphans(&mut db, &Share::ALL).await?;
     findings.extend(flaws(&mirror.view())?);
     db.close().await;
     Ok(findings)
@@ -202,7 +241,9 @@ pub async fn compare(
         change.tell(names, &mut findings);
         change.note_flaw(&mut flaws);
     };
-    survey(&mut db, config, view, now, found).await?;
+    Survey::new(config, now)
+        .of(&Share::ALL, &mut db, view, found)
+        .await?;
     // No registry has such a row as it is.
     findings.extend(
         flaws

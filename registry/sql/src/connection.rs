@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use glimpse_registry::image::Timestamp;
 use sqlx::{
-    AssertSqlSafe, ConnectOptions as _, MySqlConnection, Row as _, SqliteConnection, TypeInfo as _,
-    ValueRef as _,
+    AssertSqlSafe, ColumnIndex, ConnectOptions as _, Decode, MySqlConnection, SqliteConnection,
+    TypeInfo as _, ValueRef as _,
     sqlite::{SqliteConnectOptions, SqliteSynchronous},
 };
 
@@ -234,22 +234,9 @@ impl Connection {
         let (timeout, open) = (self.timeout, self.ready(sql, values)?);
         let rows = async {
             on!(open, it => {
-                let rows = bound!(sql, values).fetch_all(it).await?;
-                let rows = rows.iter().map(|row| {
-                    let cells = (0..row.len()).map(|column| {
-                        let value = row.try_get_raw(column)?;
-                        let kind = value.type_info();
-                        Ok(match kind.name() {
-                            _ if value.is_null() => Cell::Null,
-                            name if name.contains("INT") || name == "BOOLEAN" => {
-                                Cell::Int(row.try_get_unchecked(column)?)
-                            }
-                            _ => Cell::Bytes(row.try_get_unchecked(column)?),
-                        })
-                    });
-                    Ok(Row(cells.collect::<sqlx::Result<Vec<_>>>()?.into_iter()))
-                });
-                rows.collect()
+                // Each as it comes, while the server finds the next.
+                let rows = bound!(sql, values).try_map(|row| cells_of(&row));
+                rows.fetch_all(it).await
             })
         };
         let rows = within(timeout, rows).await;
@@ -308,6 +295,31 @@ impl Connection {
     pub(crate) fn hang_up(&mut self) {
         self.open = None;
     }
+}
+
+fn cells_of<R: sqlx::Row>(row: &R) -> sqlx::Result<Row>
+where
+    usize: ColumnIndex<R>,
+    for<'r> i64: Decode<'r, R::Database>,
+    for<'r> Vec<u8>: Decode<'r, R::Database>,
+{
+    let mut cells = Vec::with_capacity(row.len());
+    for column in 0..row.len() {
+        let value = row.try_get_raw(column)?;
+        let cell = if value.is_null() {
+            Ok(Cell::Null)
+        } else if is_number(value.type_info().name()) {
+            Decode::decode(value).map(Cell::Int)
+        } else {
+            Decode::decode(value).map(Cell::Bytes)
+        };
+        cells.push(cell.map_err(sqlx::Error::Decode)?);
+    }
+    Ok(Row(cells.into_iter()))
+}
+
+fn is_number(kind: &str) -> bool {
+    matches!(kind, "INTEGER" | "BOOLEAN") || kind.ends_with("INT") || kind.ends_with("INT UNSIGNED")
 }
 
 async fn within<T>(timeout: Duration, work: impl Future<Output = sqlx::Result<T>>) -> Result<T> {

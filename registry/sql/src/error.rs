@@ -119,6 +119,11 @@ impl From<glimpse_registry::Error> for Error {
 }
 
 impl Error {
+    /// Whether the server wants a password, and was given none. Its error number is that of a wrong one.
+    pub fn lacks_password(&self) -> bool {
+        matches!(self, Self::Refused(cause) if cause.contains("using password: NO"))
+    }
+
     /// Whether it is the fault of what was to be stored.
     pub(crate) const fn is_of_values(&self) -> bool {
         matches!(self, Self::Unstorable(_) | Self::Duplicate(_))

@@ -17,7 +17,7 @@ use glimpse_replication::Clock;
 
 use crate::{
     Config, Finding,
-    compare::{MOST, cache_notes, survey},
+    compare::{MOST, Survey, cache_notes},
     connection::Sees,
     error::{Error, Result},
     fence,
@@ -28,6 +28,7 @@ use crate::{
     migrate::{again, connect, key_print, migrate, names, verify_glance},
     put::{Put, note},
     session::Session,
+    share::Share,
     target::Place,
     value::cells,
     writes::insist,
@@ -70,12 +71,7 @@ impl Export {
         }
         let (mut db, cipher) = (connect(config).await?, config.cipher.as_ref());
         let tables = names(&mut db, "table").await?;
-        let mut head = None;
-        if tables.contains("glimpse_head")
-            && db.row("SELECT 1 FROM glimpse_head", &[]).await?.is_some()
-        {
-            head = Some(ledger::head(&mut db, false).await?);
-        }
+        let head = ledger::head_if_any(&mut db, &tables).await?;
         let readiness = match head.filter(|head| head.mark.version > 0) {
             Some(head) if head.cluster_id == cluster_id => {
                 let is_closed = ledger::note(&mut db, cipher, CLOSED).await?.is_some();
@@ -222,7 +218,9 @@ impl Export {
             it.db.begin_snapshot().await?;
             let tell =
                 |change: Changed| change.tell(["the registry", "the database"], &mut findings);
-            survey(&mut it.db, &it.config, source, now, tell).await?;
+            Survey::new(&it.config, now)
+                .of(&Share::ALL, &mut it.db, source, tell)
+                .await?;
             it.db.commit().await.map(|()| findings)
         };
         insist(&mut self.session, None, compare).await

@@ -76,7 +76,7 @@ impl Import {
         self.session.mirror.view()
     }
 
-    /// Compares it with every row, at one moment. Gives what differs, and the rows that break the rules.
+    /// Compares it with every row. Gives what differs, and the rows that break the rules.
     pub async fn compare(&mut self) -> Result<[Vec<Finding>; 2]> {
         let Checked { behind, flaws } = insist(&mut self.session, None, Session::check).await?;
         Ok([behind, flaws])

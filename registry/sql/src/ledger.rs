@@ -7,6 +7,8 @@
 //! | `glimpse_records` | each record at the commit that changed it last; null: it was removed |
 //! | `glimpse_inbox` | what others have touched and no node has looked at. Its ids say nothing of the order of commits |
 
+use std::collections::BTreeSet;
+
 use glimpse_registry::{
     image::Timestamp,
     mirror::{Draft, Mark},
@@ -74,6 +76,19 @@ pub(crate) async fn head(db: &mut Connection, locked: bool) -> Result<Head> {
             last_sequence: row.number(),
         },
     })
+}
+
+/// The head of a database with these tables, if it has got one.
+pub(crate) async fn head_if_any(
+    db: &mut Connection,
+    tables: &BTreeSet<String>,
+) -> Result<Option<Head>> {
+    let is_there = tables.contains("glimpse_head")
+        && db.row("SELECT 1 FROM glimpse_head", &[]).await?.is_some();
+    match is_there {
+        true => head(db, false).await.map(Some),
+        false => Ok(None),
+    }
 }
 
 /// What a read has to know, of one moment.

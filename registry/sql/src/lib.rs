@@ -14,6 +14,7 @@
 //!
 //! [`Mirror`]: glimpse_registry::mirror::Mirror
 
+mod aside;
 mod check;
 mod cipher;
 mod compare;
@@ -30,6 +31,7 @@ mod put;
 mod reads;
 mod schema;
 mod session;
+mod share;
 mod target;
 mod times;
 mod value;

@@ -12,7 +12,7 @@ use crate::{
     schema::{GLANCE, GLANCE_REVISION, METADEFS, OURS, REVISION},
     target::{Dialect, Place},
     value::cells,
-    walk::Walk,
+    walk::{Walk, Way},
 };
 
 const MIGRATE: &str = "run `glimpse registry migrate`";
@@ -217,11 +217,7 @@ pub async fn migrate(config: &Config, all: bool) -> Result<Migrated> {
 
 async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<Migrated> {
     let (tables, dialect) = (names(db, "table").await?, db.dialect());
-    let mut head = None;
-    if tables.contains("glimpse_head") && db.row("SELECT 1 FROM glimpse_head", &[]).await?.is_some()
-    {
-        head = Some(ledger::head(db, false).await?);
-    }
+    let head = ledger::head_if_any(db, &tables).await?;
     // Ours are made first: so a schema of Glance's that was begun here is told from one that somebody else has left in half.
     let is_unfinished = head.as_ref().is_none_or(|head| head.revision == 0);
     let has_revision = tables.contains("alembic_version")
@@ -316,7 +312,7 @@ async fn touch_all(db: &mut Connection, config: &Config) -> Result<u64> {
         .await?;
     let mut id = last.and_then(|mut row| row.int()).unwrap_or(FIRST) + 1;
     db.insert(HEAD, [cells![id, METADEFS, ""]], "").await?;
-    let (mut walk, mut count) = (Walk::with_records(config.page), 0);
+    let (mut walk, mut count) = (Walk::new(Way::WithRecords, config.page), 0);
     while let Some((kind, subjects)) = walk.next(db).await? {
         count += subjects.len() as u64;
         let touch = |subject: String| {

@@ -15,15 +15,19 @@ use tokio::time::Instant;
 
 use crate::{
     Config,
+    aside::Aside,
     connection::{Connection, Sees},
     error::{Error, Result},
     glance::{Changed, Loaded, Subjects},
-    ledger::{self, Head, Place},
+    ledger::{self, Head, Place, Touch},
     reads,
 };
 
 /// How often commands are decided anew because rows were not as the mirror had them. Each time more of those are locked.
 const MOST_DECISIONS: usize = 8;
+
+/// Pages of the inbox in one transaction: each but the first is fetched while the one before is taken over.
+const PAGES_AT_ONCE: usize = 6;
 
 /// A mirror, and the connection that keeps it up to date.
 pub(crate) struct Session {
@@ -105,7 +109,7 @@ impl Session {
         Ok(())
     }
 
-    /// Takes over all that is in the inbox, a page in each transaction. What is left at `until` is left to the next call.
+    /// Takes over all that is in the inbox, some pages in each transaction. What is left at `until` is left to the next call.
     ///
     /// No row of Glance's is locked for it: Glance answers most deadlocks with 500.
     async fn adopt(&mut self, until: Option<Instant>) -> Result<()> {
@@ -114,12 +118,10 @@ impl Session {
             // The moment is that of the first read behind this lock.
             let head = ledger::head(&mut self.db, true).await?;
             self.follow(&head).await?;
-            let touches = ledger::inbox(&mut self.db, self.page).await?;
-            let is_last = touches.len() < self.page;
-            let rows = self.load(Subjects::of_inbox(&touches), false).await?;
-            let mut draft = self.mirror.draft()?;
-            let changed = BTreeSet::from_iter(rows.adopt(&mut draft, self.now())?);
-            ledger::strike(&mut self.db, &touches).await?;
+            let most = self.page * PAGES_AT_ONCE;
+            let touches = ledger::inbox(&mut self.db, most).await?;
+            let is_last = touches.len() < most;
+            let (draft, changed) = self.take_over(&touches).await?;
             let mark = self.advance(&head, &draft, &changed).await?;
             self.db.commit().await?;
             self.publish(draft, mark)?;
@@ -131,6 +133,25 @@ impl Session {
             }
             (self.config.progress)("images taken over", self.mirror.view().image_count());
         }
+    }
+
+    /// A draft that has the rows of these as they are, and the keys of what that has changed. Takes them out of the inbox.
+    async fn take_over(&mut self, touches: &[Touch]) -> Result<(Draft, BTreeSet<Key>)> {
+        let draft = self.mirror.draft()?;
+        let mut adopting = Aside::begin(|| Ok((draft, BTreeSet::new())));
+        for page in touches.chunks(self.page) {
+            let (rows, now) = (
+                self.load(Subjects::of_inbox(page), false).await?,
+                self.now(),
+            );
+            let (mut draft, mut changed) = adopting.end().await?;
+            adopting = Aside::begin(move || {
+                changed.extend(rows.adopt(&mut draft, now)?);
+                Ok((draft, changed))
+            });
+            ledger::strike(&mut self.db, page).await?;
+        }
+        adopting.end().await
     }
 
     /// Applies commands behind all that was committed before this call, and gives their outcomes.

@@ -1,4 +1,4 @@
-//! The ids of all images and tasks, page by page: those that have rows, oldest first, and on wish those that have only records.
+//! The ids of all images and tasks, page by page: those that have rows, and on wish those that have only records.
 
 use std::collections::BTreeSet;
 
@@ -7,6 +7,7 @@ use crate::{
     error::Result,
     glance::among,
     schema::{IMAGE, TASK},
+    share::Share,
     value::cells,
 };
 
@@ -21,27 +22,30 @@ const LEGS: [(&str, &str, bool); 4] = [
 /// Before all times, as text and for MySQL.
 const NEVER: &str = "0000-00-00 00:00:00";
 
+/// Which ids, and in what order.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) enum Way {
+    /// Those of the rows in a share, as the server sorts them.
+    ById(Share),
+    /// Those of rows, as a registry is to get them.
+    OldestFirst,
+    /// The same, and then those of records without rows. Needs our tables.
+    WithRecords,
+}
+
 pub(crate) struct Walk {
+    way: Way,
     page: usize,
-    with_records: bool,
     leg: usize,
     /// Time and id of the last one.
     after: (String, String),
 }
 
 impl Walk {
-    /// Needs our tables.
-    pub(crate) fn with_records(page: usize) -> Self {
+    pub(crate) fn new(way: Way, page: usize) -> Self {
         Self {
-            with_records: true,
-            ..Self::new(page)
-        }
-    }
-
-    pub(crate) fn new(page: usize) -> Self {
-        Self {
+            way,
             page,
-            with_records: false,
             leg: 0,
             after: (NEVER.to_owned(), String::new()),
         }
@@ -55,35 +59,43 @@ impl Walk {
         while let Some((kind, table, of_records)) = LEGS.get(self.leg) {
             let ids = match of_records {
                 false => self.rows(db, table).await?,
-                true if self.with_records => self.records(db, kind, table).await?,
+                true if self.way == Way::WithRecords => self.records(db, kind, table).await?,
                 true => None,
             };
             if let Some(ids) = ids {
                 return Ok(Some((kind, ids)));
             }
-            *self = Self {
-                leg: self.leg + 1,
-                with_records: self.with_records,
-                ..Self::new(self.page)
-            };
+            (self.leg, self.after) = (self.leg + 1, (NEVER.to_owned(), String::new()));
         }
         Ok(None)
     }
 
     async fn rows(&mut self, db: &mut Connection, table: &str) -> Result<Option<Vec<String>>> {
-        let sql = format!(
-            "SELECT CAST(created_at AS CHAR), id FROM {table} WHERE created_at >= ? AND (created_at > ? OR id > ?) \
-             ORDER BY created_at, id LIMIT ?"
-        );
-        let ((time, id), mut ids) = (self.after.clone(), Vec::new());
-        for mut row in db
-            .query(&sql, &cells![&*time, &*time, id, self.page as u64])
-            .await?
-        {
+        let ((time, id), most) = (self.after.clone(), self.page as u64);
+        let (sql, values) = match &self.way {
+            // An empty id is one, too.
+            Way::ById(share) => (
+                format!(
+                    "SELECT NULL, id FROM {table} WHERE {} AND id >= ? AND (id > ? OR ?) ORDER BY id LIMIT ?",
+                    share.of("id")
+                ),
+                cells![&*id, &*id, time == NEVER, most],
+            ),
+            Way::OldestFirst | Way::WithRecords => (
+                format!(
+                    "SELECT CAST(created_at AS CHAR), id FROM {table} WHERE created_at >= ? AND (created_at > ? OR id > ?) \
+                     ORDER BY created_at, id LIMIT ?"
+                ),
+                cells![&*time, &*time, &*id, most],
+            ),
+        };
+        let mut ids = Vec::new();
+        for mut row in db.query(&sql, &values).await? {
             self.after = (row.word(), row.word());
             ids.push(self.after.1.clone());
         }
-        Ok((!ids.is_empty()).then_some(ids))
+        // An id that is no text, which SQLite takes, is never passed.
+        Ok((self.after != (time, id)).then_some(ids))
     }
 
     async fn records(

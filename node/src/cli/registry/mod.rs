@@ -195,7 +195,7 @@ pub(super) fn run(command: &RegistryCommand) -> ExitCode {
             tell(&findings, "findings", output);
             fail(1, &advice)
         }
-        Err(Error::Database(cause)) if cause.to_string().contains("using password: NO") => fail(
+        Err(Error::Database(cause)) if cause.lacks_password() => fail(
             1,
             &format!("{cause}; see --password-file, and registry.password_file"),
         ),

@@ -43,6 +43,8 @@ pub(crate) struct Subjects {
     images: Vec<String>,
     tasks: Vec<String>,
     metadefs: bool,
+    /// No image lies between these by its id: one scan finds them, at far less cost than a search for each.
+    are_neighbours: bool,
 }
 
 impl Subjects {
@@ -52,7 +54,7 @@ impl Subjects {
     }
 
     /// By their kinds and ids.
-    pub(crate) fn named<'n>(names: impl IntoIterator<Item = (&'n str, &'n str)>) -> Self {
+    fn named<'n>(names: impl IntoIterator<Item = (&'n str, &'n str)>) -> Self {
         let (mut subjects, mut seen) = (Self::default(), HashSet::new());
         for (kind, id) in names.into_iter().filter(|name| seen.insert(*name)) {
             match kind {
@@ -62,6 +64,19 @@ impl Subjects {
             }
         }
         subjects
+    }
+
+    /// Of one kind.
+    pub(crate) fn of_kind(kind: &str, ids: &[String]) -> Self {
+        Self::named(ids.iter().map(|id| (kind, id.as_str())))
+    }
+
+    /// A page of [`crate::walk::Way::ById`].
+    pub(crate) fn neighbours(kind: &str, ids: &[String]) -> Self {
+        Self {
+            are_neighbours: true,
+            ..Self::of_kind(kind, ids)
+        }
     }
 
     /// Those that changes have to be compared with. New records have no rows, unless somebody was quicker, which the
@@ -112,7 +127,7 @@ impl Loaded {
     ) -> Result<Self> {
         let lock = if locked { db.for_update() } else { "" };
         Ok(Self {
-            images: images::load(db, cipher, &subjects.images, lock).await?,
+            images: images::load(db, cipher, &subjects, lock).await?,
             tasks: tasks::load(db, &subjects.tasks, lock).await?,
             metadefs: match subjects.metadefs {
                 true => Some(metadefs::load(db).await?),
@@ -155,8 +170,9 @@ impl Loaded {
         }
         if let Some(rows) = &self.metadefs {
             let mut flaws = Flaws::new();
-            for (key, record) in metadefs::records(rows, adopter.draft, &mut flaws)? {
-                adopter.take(key, record, &mut flaws)?;
+            for (key, mut record) in metadefs::records(rows, adopter.draft, &mut flaws)? {
+                adopter.fit(&key, &mut record, &mut flaws);
+                adopter.take(key, record)?;
             }
             adopter.note("the metadef tables".to_owned(), flaws)?;
         }
@@ -246,8 +262,12 @@ impl Adopter<'_> {
         let mut flaws = Flaws::new();
         match key {
             Some(key) => {
-                let record = record(self.draft.record(&key)?.as_ref(), &mut flaws);
-                self.take(key, record, &mut flaws)?;
+                let before = self.draft.record(&key)?;
+                let mut record = record(before.as_ref(), &mut flaws);
+                self.fit(&key, &mut record, &mut flaws);
+                if record != before {
+                    self.take(key, record)?;
+                }
             }
             None if is_there => {
                 flaws.push("its id is no UUID in one case, so it is not served".to_owned())
@@ -257,7 +277,8 @@ impl Adopter<'_> {
         self.note(format!("{table}, id {id:?}"), flaws)
     }
 
-    fn take(&mut self, key: Key, mut record: Option<Record>, flaws: &mut Flaws) -> Result<()> {
+    /// Cuts down a record that could not be stored.
+    fn fit(&self, key: &Key, record: &mut Option<Record>, flaws: &mut Flaws) {
         if let Some(large) = record.as_mut().filter(|it| size(it) > self.room) {
             flaws.push(format!(
                 "{key} is larger than half of max_allowed_packet, and is served without its properties, tags or definitions"
@@ -271,6 +292,9 @@ impl Adopter<'_> {
                 image.attributes.tags.clear();
             }
         }
+    }
+
+    fn take(&mut self, key: Key, record: Option<Record>) -> Result<()> {
         if self.draft.adopt(&key, record, self.now)? {
             self.changed.push(key);
         }

@@ -13,8 +13,14 @@ use glimpse_registry::{
 };
 
 pub(super) use self::{record::record, store::Writer};
-use super::{Changed, among};
-use crate::{cipher::Cipher, connection::Connection, error::Result, target::Dialect, value::Row};
+use super::{Changed, Subjects, among};
+use crate::{
+    cipher::Cipher,
+    connection::Connection,
+    error::Result,
+    target::Dialect,
+    value::{Row, cells},
+};
 
 /// The property that is the lock of an import (image-api 3.2).
 const LOCK: &str = "os_glance_import_task";
@@ -64,8 +70,6 @@ pub(super) struct Rows {
 struct Child {
     id: i64,
     deleted: bool,
-    created_at: Option<Timestamp>,
-    updated_at: Option<Timestamp>,
     deleted_at: Option<Timestamp>,
     /// Of a property; the tag; the member; the URL, decrypted.
     name: String,
@@ -73,10 +77,13 @@ struct Child {
     value: Option<String>,
     /// Of a member or a location.
     status: String,
+    /// Of a member.
+    created_at: Option<Timestamp>,
+    updated_at: Option<Timestamp>,
 }
 
-const TIMES: &str =
-    "deleted, CAST(created_at AS CHAR), CAST(updated_at AS CHAR), CAST(deleted_at AS CHAR)";
+const DELETED: &str = "deleted, CAST(deleted_at AS CHAR)";
+const TIMES: &str = "CAST(created_at AS CHAR), CAST(updated_at AS CHAR)";
 
 /// What the rows of an id go by: it in lower case. In SQLite clients of Glance can make one row for each spelling of somebody
 /// else's id, and only two of those can be looked up: the others go by themselves.
@@ -92,16 +99,20 @@ pub(super) fn name(dialect: Dialect, id: &str) -> String {
 pub(super) async fn load(
     db: &mut Connection,
     cipher: Option<&Cipher>,
-    ids: &[String],
+    subjects: &Subjects,
     lock: &str,
 ) -> Result<BTreeMap<String, Rows>> {
     let mut all = BTreeMap::<_, Rows>::new();
-    if ids.is_empty() {
-        return Ok(all);
-    }
-    let (list, values) = among(db, ids);
+    let (list, values) = match &*subjects.images {
+        [] => return Ok(all),
+        // In SQLite the other spelling of an id lies elsewhere.
+        [first, .., last] if subjects.are_neighbours && db.dialect() == Dialect::MySql => {
+            ("BETWEEN ? AND ?".to_owned(), cells![&**first, &**last])
+        }
+        ids => among(db, ids),
+    };
     let sql = format!(
-        "SELECT id, status, {TIMES}, name, visibility, protected, os_hidden, owner, disk_format, container_format, \
+        "SELECT id, status, {DELETED}, {TIMES}, name, visibility, protected, os_hidden, owner, disk_format, container_format, \
          min_disk, min_ram, size, virtual_size, checksum, os_hash_algo, os_hash_value FROM images{} WHERE id {list}{lock}",
         db.by_key()
     );
@@ -119,14 +130,16 @@ pub(super) async fn load(
     let children: [(&str, &str, Place); 4] = [
         (PROPERTIES, "name, value", |it| &mut it.properties),
         (TAGS, "value", |it| &mut it.tags),
-        (MEMBERS, "`member`, NULL, status", |it| &mut it.members),
+        (MEMBERS, &format!("`member`, NULL, status, {TIMES}"), |it| {
+            &mut it.members
+        }),
         (LOCATIONS, "value, meta_data, status", |it| {
             &mut it.locations
         }),
     ];
     for (table, columns, place) in children {
         let sql =
-            format!("SELECT image_id, id, {TIMES}, {columns} FROM {table} WHERE image_id {list}");
+            format!("SELECT image_id, id, {DELETED}, {columns} FROM {table} WHERE image_id {list}");
         for mut row in db.query(&sql, &values).await? {
             let id = row.word();
             let is_its = |rows: &&mut Rows| dialect == Dialect::MySql || rows.id == id;
@@ -149,9 +162,9 @@ fn image(mut row: Row) -> Rows {
         id: row.word(),
         status: row.word(),
         deleted: row.flag(),
+        deleted_at: row.time(),
         created_at: row.time(),
         updated_at: row.time(),
-        deleted_at: row.time(),
         name: row.text(),
         visibility: row.word(),
         protected: row.flag(),
@@ -174,12 +187,12 @@ fn child(mut row: Row) -> Child {
     Child {
         id: row.number(),
         deleted: row.flag(),
-        created_at: row.time(),
-        updated_at: row.time(),
         deleted_at: row.time(),
         name: row.word(),
         value: row.text(),
         status: row.word(),
+        created_at: row.time(),
+        updated_at: row.time(),
     }
 }
 
