@@ -41,10 +41,13 @@ const NO_FOLLOW: i32 = OFlags::NOFOLLOW.bits() as i32;
 /// What a fresh directory gets.
 const FOLDERS: [&str; 4] = ["registry", "cache", "manifests", "images"];
 
+/// The file with the name of the socket at which the node answers `glimpse registry`.
+pub(crate) const SOCKET: &str = "SOCKET";
+
 /// What may lie in a directory that is to become a data directory; images where a backup is restored.
 const HARMLESS: [&str; 9] = [
     "LOCK",
-    "SOCKET",
+    SOCKET,
     IMPORT,
     "IMPORT.new",
     "FORMAT.new",

@@ -23,14 +23,13 @@ const PASSED: [&str; 3] = ["x-auth-token", "x-service-token", "x-image-meta-stor
 /// The URL of the worker that has the image's staged data. Clients of neither service can set it.
 pub(super) fn of<'i>(app: &App, image: &'i Image, headers: &HeaderMap) -> Option<&'i str> {
     let is_ours = image.import.as_ref().is_some_and(|it| it.staged.is_some());
-    let has_come_back = headers
-        .get_all(header::VIA)
-        .iter()
-        .any(|via| via.to_str().is_ok_and(|via| via.contains(VIA)));
-    let is_theirs =
-        app.config.registry.is_database() && image.status == Status::Uploading && !is_ours;
+    if !app.config.registry.is_database() || image.status != Status::Uploading || is_ours {
+        return None;
+    }
+    let mut via = headers.get_all(header::VIA).iter();
+    let has_come_back = via.any(|via| via.to_str().is_ok_and(|via| via.contains(VIA)));
     let host = image.attributes.properties.get(STAGE_HOST)?.as_deref();
-    host.filter(|host| is_theirs && !has_come_back && !host.is_empty())
+    host.filter(|host| !has_come_back && !host.is_empty())
 }
 
 /// What that worker answers to a request for `/v2/images/{id}{rest}`.

@@ -121,7 +121,7 @@ impl Config {
     pub(super) fn check_database(&self, found: &mut Vec<Problem>) {
         let registry = &self.registry;
         found.extend(registry.database().err());
-        let is_database = registry.is_database();
+        let (is_database, own_url) = (registry.is_database(), &registry.worker_self_reference_url);
         let checks = [
             (
                 !(1..=MOST_PAGE).contains(&registry.page),
@@ -129,13 +129,7 @@ impl Config {
                 "must be from 1 to 10000",
             ),
             (
-                !["", "http", "https"].contains(
-                    &registry
-                        .worker_self_reference_url
-                        .split("://")
-                        .next()
-                        .unwrap_or_default(),
-                ),
+                !own_url.is_empty() && !super::validate::is_url(own_url),
                 "registry.worker_self_reference_url",
                 "must be a URL such as \"http://10.0.0.1:9292\", or empty",
             ),

@@ -283,6 +283,11 @@ fn a_database_needs_a_url_of_its_type() {
             "/none",
         ),
         (&format!("{mysql}page = 0"), "registry.page", "from 1"),
+        (
+            &format!("{mysql}worker_self_reference_url = \"http\""),
+            "registry.worker_self_reference_url",
+            "a URL",
+        ),
     ] {
         refused(load(&format!("[registry]\n{keys}")), key, words);
     }

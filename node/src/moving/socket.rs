@@ -32,13 +32,11 @@ use serde::{Deserialize, Serialize};
 use tokio::{runtime::Handle, sync::Semaphore};
 
 use super::{Error, Result, Scratch};
-use crate::app::App;
+use crate::{app::App, data_dir::SOCKET};
 
 /// Commands that are answered at once, and bytes of a question. No keys: only the operator gets here.
 const MOST_CALLERS: usize = 4;
 const LINE: u64 = 64 << 10;
-/// The file with its name.
-const SOCKET: &str = "SOCKET";
 
 #[derive(Serialize, Deserialize)]
 enum Question {
