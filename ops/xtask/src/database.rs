@@ -78,7 +78,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     let mut nodes = tests(&single, "database", "3");
     nodes
         .args(["--ignored", "--skip", "galera::"])
-        .env("GLIMPSE_REFERENCE", reference)
+        .env("GLIMPSE_REFERENCE", &reference)
         .env("GLIMPSE_KILL_ROUNDS", budget.of(("8", "200")))
         .env("GLIMPSE_FIRE_IMAGES", budget.of(("2000", "100000")))
         .env("GLIMPSE_BESIDE_SECONDS", budget.of(("10", "600")));
@@ -93,11 +93,17 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
 
     let galera = mariadb(workspace, "3")?;
     conformance(&galera)?;
-    command::run_tests(
-        tests(&galera, "database", "1").args(["--ignored", "nodes::"]),
-        3,
-        &[],
-    )?;
+    let mut shared = tests(&galera, "database", "2");
+    let names = [
+        "nodes::",
+        budget.of(("moves::all_comes_along", "moves::")),
+        "under_fire::",
+    ];
+    shared
+        .args(["--ignored", "--skip", "on_sqlite"])
+        .args(&names[..budget.of((2, 3))])
+        .env("GLIMPSE_REFERENCE", &reference);
+    command::run_tests(&mut shared, 3, &["nodes", "moves"])?;
     api(&galera, "mysql", FEW_AREAS)?;
     let mut last = tests(&galera, "database", "1");
     command::run_tests(last.args(["--ignored", "galera::"]), 2, &[])?;

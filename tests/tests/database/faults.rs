@@ -1,21 +1,13 @@
 //! Servers that go, go back, fill up, or are set up otherwise than usual.
 
-use glimpse_tests::{Database, MariaDb, Node, Setup, SmallDisk, TestAuthority, eventually};
+use glimpse_tests::{Database, MariaDb, Setup, SmallDisk, TestAuthority, eventually};
 use serde_json::json;
 
-use crate::{assert_sound, cutter::Cutter, started};
+use crate::{assert_sound, cutter::Cutter, id, new_image, readiness, started};
 
 /// One that does not wait long for its database.
 fn impatient(database: &Database) -> Setup {
     Setup::new().set("registry.timeout", "4s").on(database)
-}
-
-async fn is_ready(node: &Node, status: u16) -> String {
-    eventually("another answer of /ready", async || {
-        let answer = node.admin().get("/ready").await;
-        (answer.status == status).then(|| answer.text())
-    })
-    .await
 }
 
 #[tokio::test]
@@ -111,13 +103,13 @@ async fn without_its_server_a_node_says_so_and_serves_only_what_may_be_old() {
     let lenient = client.with("cache-control", "max-stale=60");
     assert_eq!(lenient.download(&id).await.expect(200).text(), "data");
     assert!(
-        is_ready(&node, 503)
+        readiness(&node, 503)
             .await
             .contains("the database does not answer")
     );
 
     line.set_down(false);
-    is_ready(&node, 200).await;
+    readiness(&node, 200).await;
     assert_eq!(client.list_all("").await, [id]);
 }
 
@@ -135,7 +127,7 @@ async fn a_database_that_lacks_commits_is_not_used_until_it_has_them_even_if_it_
     // As an address that leads to another server from now on.
     let fail_over = async |to: &str| {
         line.set_down(true);
-        is_ready(&node, 503).await;
+        readiness(&node, 503).await;
         let left = database.dump();
         database.sql(to);
         line.set_down(false);
@@ -154,8 +146,60 @@ async fn a_database_that_lacks_commits_is_not_used_until_it_has_them_even_if_it_
     client.create(json!({})).await.expect(503);
 
     fail_over(&whole).await;
-    is_ready(&node, 200).await;
+    readiness(&node, 200).await;
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn after_a_failover_to_a_replica_that_lags_a_node_waits_until_it_has_caught_up() {
+    const POSITION: &str = "SELECT @@gtid_binlog_pos";
+    let servers = [
+        MariaDb::start("log-bin = changes\nlog-bin-trust-function-creators = ON"),
+        MariaDb::start("server-id = 2"),
+    ];
+    let primary = servers[0].database();
+    let replica = servers[1].namesake_of(&primary);
+    replica.sql(&format!(
+        "SET GLOBAL gtid_slave_pos = '{}'; CHANGE MASTER TO MASTER_HOST = '127.0.0.1', MASTER_PORT = {}, \
+         MASTER_USER = 'root', MASTER_USE_GTID = slave_pos; START SLAVE",
+        primary.sql(POSITION),
+        primary.ports()[0]
+    ));
+    let primary = primary.migrated();
+    let catches_up = || {
+        let waited = replica.sql(&format!(
+            "SELECT MASTER_GTID_WAIT('{}', 60)",
+            primary.sql(POSITION)
+        ));
+        assert_eq!(waited, "0", "{}", replica.sql("SHOW SLAVE STATUS"));
+    };
+    let line = Cutter::to(primary.ports()[0]).await;
+    let setup = impatient(&primary).set("registry.url", primary.url_at(line.port));
+    let node = setup.start().await;
+    let client = node.client();
+    let early = client.created(json!({"os": "a"})).await;
+    catches_up();
+    replica.sql("STOP SLAVE");
+    let late = client.active(json!({}), "data").await;
+    primary.sql(&new_image(&id(1), "queued", "2020-01-01 00:00:00"));
+
+    line.lead_to(replica.ports()[0]);
+    line.set_down(true);
+    readiness(&node, 503).await;
+    line.set_down(false);
+
+    node.logs("the database lacks what it had committed").await;
+    client.show(&early).await.expect(503);
+    client.create(json!({})).await.expect(503);
+    replica.sql("START SLAVE");
+    catches_up();
+    readiness(&node, 200).await;
+    assert_eq!(client.download(&late).await.expect(200).text(), "data");
+    client.show(&id(1)).await.expect(200);
+    client.created(json!({})).await;
+    assert_eq!(replica.sql("SELECT COUNT(*) FROM images"), "4");
+    assert_sound(&node).await;
 }
 
 #[tokio::test]
@@ -376,7 +420,7 @@ async fn while_much_is_to_be_taken_over_no_answer_lacks_any_of_it() {
 
     database.sql(
         "INSERT INTO images (id, status, created_at, deleted, min_disk, min_ram, visibility) \
-         SELECT UUID(), 'queued', '2024-01-01' + INTERVAL seq MINUTE, 0, 0, seq, 'public' FROM seq_1_to_1500",
+         SELECT UUID(), 'queued', '2024-01-01' + INTERVAL seq MINUTE, 0, 0, seq, 'public' FROM seq_1_to_4000",
     );
 
     node.client().list("").await.expect(503);
@@ -384,6 +428,6 @@ async fn while_much_is_to_be_taken_over_no_answer_lacks_any_of_it() {
         Some(node.client().list("limit=1").await).filter(|it| it.status != 503)
     })
     .await;
-    assert_eq!(page.json()["images"][0]["min_ram"], 1500);
-    is_ready(&node, 200).await;
+    assert_eq!(page.json()["images"][0]["min_ram"], 4000);
+    readiness(&node, 200).await;
 }

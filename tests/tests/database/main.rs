@@ -12,7 +12,7 @@ mod rows;
 mod schema;
 mod under_fire;
 
-use glimpse_tests::{Database, Node, Setup};
+use glimpse_tests::{Database, Node, Setup, eventually};
 
 /// Makes tests of functions of a database: one on SQLite, one on MariaDB.
 macro_rules! on_both {
@@ -38,6 +38,15 @@ use on_both;
 async fn started(database: Database) -> (Node, Database) {
     let database = database.migrated();
     (Setup::new().on(&database).start().await, database)
+}
+
+/// What `/ready` says once it has that status.
+async fn readiness(node: &Node, status: u16) -> String {
+    eventually("another answer of /ready", async || {
+        let answer = node.admin().call("GET", "/ready").attempt().await.ok()?;
+        (answer.status == status).then(|| answer.text())
+    })
+    .await
 }
 
 /// What `glimpse registry check` finds, as lines.

@@ -3,7 +3,7 @@
 use glimpse_tests::{Client, Database, Node, Output, Setup, eventually, free_port};
 use serde_json::{Value, json};
 
-use crate::{assert_sound, id, new_image, on_both, started};
+use crate::{assert_sound, id, new_image, on_both, readiness, started};
 
 on_both!(
     all_comes_along_there_and_back_and_only_one_home_answers,
@@ -11,6 +11,7 @@ on_both!(
     of_two_imports_at_once_one_gets_the_registry,
     a_backup_of_either_home_begins_either,
     compare_names_what_differs_and_no_value,
+    compare_passes_over_no_row_wherever_its_pages_end,
     rows_that_break_the_rules_stop_the_cut_over_until_they_are_accepted,
     an_export_touches_no_database_that_has_another_registry,
 );
@@ -46,14 +47,6 @@ pub(crate) async fn assert_equal(node: &Node, a: &str, b: &str) {
 /// One that has the store of another.
 fn beside(node: &Node) -> Setup {
     Setup::new().store("path", node.images().to_str().unwrap())
-}
-
-async fn is_ready(node: &Node) {
-    eventually("readiness", async || {
-        let ready = node.admin().call("GET", "/ready").attempt().await;
-        ready.is_ok_and(|it| it.status == 200).then_some(())
-    })
-    .await;
 }
 
 async fn assert_closed(node: &Node, said: &str) {
@@ -148,7 +141,7 @@ async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Data
     database.sql(&new_image(&id(1), "queued", "2020-01-01 00:00:00"));
     let before = all(&old.client()).await;
     registry(&new, &["import", "--from", &url, "--cut-over"]).await;
-    is_ready(&new).await;
+    readiness(&new, 200).await;
 
     assert_closed(&old, "has moved").await;
     assert_fenced(&database);
@@ -172,14 +165,17 @@ async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Data
         .expect(200);
     let [second, _] = furnish(&client, "A").await;
     client.remove(&id(1)).await.expect(204);
-    assert_eq!(
-        registry(&new, &["export", "--to", &url, "--dry-run"]).await["records_written"],
-        0
-    );
+    let rows = || {
+        database.sql("SELECT id, status FROM images ORDER BY 1; SELECT version FROM glimpse_head")
+    };
+    let untouched = rows();
+    registry(&new, &["export", "--to", &url, "--dry-run"]).await;
+    assert_eq!(rows(), untouched);
     assert_eq!(
         registry(&new, &["export", "--to", &url]).await["cut_over"],
         false
     );
+    assert_ne!(rows(), untouched);
     assert_closed(&old, "has not ended").await;
     refused(&old, &["reopen", "--yes"], "only a part").await;
     assert_fenced(&database);
@@ -259,7 +255,7 @@ async fn a_database_that_was_closed_can_be_opened_again_as_it_was(database: Data
     old.client().tag(&kept, "again").await.expect(204);
     database.sql(&new_image(&id(1), "queued", "2020-01-01 00:00:00"));
     assert_eq!(old.client().list_all("").await.len(), 2);
-    is_ready(&old).await;
+    readiness(&old, 200).await;
 }
 
 async fn of_two_imports_at_once_one_gets_the_registry(database: Database) {
@@ -361,6 +357,35 @@ async fn compare_names_what_differs_and_no_value(database: Database) {
         );
         assert_eq!(output.code, Some(1));
     }
+}
+
+async fn compare_passes_over_no_row_wherever_its_pages_end(database: Database) {
+    let database = database.migrated();
+    let node = Setup::new()
+        .on(&database)
+        .set("registry.page", 3)
+        .start()
+        .await;
+    let mut expected = vec![r#"images, id """#.to_owned()];
+    for _ in 0..10 {
+        let id = node
+            .client()
+            .created(json!({"os": "a", "tags": ["t"]}))
+            .await;
+        expected.push(format!("image/{id}: differs in tags, properties"));
+    }
+    registry(&node, &["backup", "before"]).await;
+
+    database.sql("UPDATE image_properties SET value = 'b'; UPDATE image_tags SET value = 'u'");
+    database.sql(&new_image("", "queued", "2020-01-01 00:00:00"));
+    // To SQLite that is no text, and behind all text.
+    database.sql(&new_image("odd", "queued", "2020-01-01 00:00:00").replace("'odd'", "X'7a'"));
+
+    let said = node
+        .command(&["registry", "compare", "before", "this"])
+        .await
+        .stdout;
+    assert!(expected.iter().all(|it| said.contains(it)), "{said}");
 }
 
 async fn rows_that_break_the_rules_stop_the_cut_over_until_they_are_accepted(database: Database) {
