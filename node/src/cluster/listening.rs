@@ -135,6 +135,12 @@ async fn receive(
     let (greeting, calls) = match hello.wants {
         Wants::Send(greeting) => (greeting, false),
         Wants::Call(greeting) => (greeting, true),
+        // It would wait for a log for ever.
+        Wants::Join { .. } if app.config.registry.is_database() => {
+            let why = "its registry is in a database: give this node the same [registry], and just start it; or, after an \
+                       import, join the node that has made it";
+            return wire::say(&mut stream, &Reply::Refused(why.to_owned())).await;
+        }
         Wants::Join {
             node,
             version,

@@ -30,6 +30,12 @@ const OF_THE_REPLICATED: &[&str] = &[
     "a_byte_flipped_in_the_tables",
     "what_keeps_a_node_from_starting",
     "a_lost_registry_is_refused",
+    // A node that began alone is joined.
+    "a_node_that_began_alone_grows",
+    "what_a_node_had_alone_is_copied",
+    "what_a_node_has_from_the_time_when_it_was_alone",
+    // In a database a location keeps the name of its store, by which Glance knows it.
+    "a_store_under_another_name_is_told",
 ];
 
 /// Tests of it with names that differ in case alone, which the keys of MySQL take for the same.

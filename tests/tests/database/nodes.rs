@@ -80,6 +80,32 @@ async fn they_find_each_other_there_and_serve_what_lies_on_the_disk_of_another()
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn a_replicated_node_cannot_join_them_and_is_told_what_to_do() {
+    let [theirs, own] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
+    let member = |name, at: &str| {
+        Setup::new()
+            .set("node.name", name)
+            .set("cluster.listen", at)
+    };
+    let database = Database::mysql().migrated();
+    let node = member("shared", &theirs).on(&database).start().await;
+
+    let join = ["cluster", "join", &format!("shared@{theirs}")];
+    let refused = member("stranger", &own).prepare().command(&join).await;
+
+    assert!(
+        refused.code == Some(1) && refused.stderr.contains("is in a database"),
+        "{refused:?}"
+    );
+    let status = node.command(&["cluster", "status"]).await.stdout;
+    assert!(
+        status.contains("shared") && !status.contains("stranger"),
+        "{status}"
+    );
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn an_upload_is_left_to_its_node_while_that_lives_and_cleared_up_by_another_after() {
     let (database, store) = (Database::mysql().migrated(), tempfile::tempdir().unwrap());
     let setup = |_| {
