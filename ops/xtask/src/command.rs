@@ -19,6 +19,12 @@ pub(crate) fn run(command: &mut Command) -> Result<(), String> {
     }
 }
 
+/// The same for a program that is soon over: what it writes to standard error is part of the error, and so of the last table.
+pub(crate) fn run_quoting(command: &mut Command) -> Result<(), String> {
+    println!("+ {}", line(command));
+    output(command.stdout(Stdio::inherit())).map(drop)
+}
+
 /// Lines of what failed tests said that are repeated with the error, and characters of each: whoever reads the end of a
 /// long output finds them there.
 const LAST_WORDS: (usize, usize) = (60, 300);

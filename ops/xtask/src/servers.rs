@@ -64,7 +64,7 @@ pub(crate) fn site(workspace: &Workspace, budget: Budget) -> Result<Outcome, Str
         bench.args(["--row", row]);
     }
     bench.arg("--glimpse").arg(workspace.binary());
-    command::run(bench.arg("--dir").arg(workspace.folder("site")?))?;
+    command::run_quoting(bench.arg("--dir").arg(workspace.folder("site")?))?;
     Ok(Outcome::Passed)
 }
 

@@ -2,7 +2,7 @@
 
 use std::{
     fs::File,
-    io::{BufRead, BufReader, Read, Write},
+    io::{self, BufRead, BufReader, Read, Write},
     net::{SocketAddr, TcpStream},
     path::Path,
     time::{Duration, Instant},
@@ -135,8 +135,10 @@ impl Client {
     fn answer(&mut self, status: &str, length: u64) -> Result<String> {
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
-            let read = self.stream.read_line(&mut head)?;
-            ensure!(read > 0, "the connection ended without an answer");
+            if self.stream.read_line(&mut head)? == 0 {
+                let broken = io::Error::from(io::ErrorKind::UnexpectedEof);
+                return Err(broken).context("the connection ended without an answer");
+            }
         }
         head.make_ascii_lowercase();
         let is_as_long = length == 0 || head.contains(&format!("\ncontent-length: {length}\r"));
