@@ -17,7 +17,7 @@ use crate::{
     Config, Finding,
     compare::{MOST, Survey},
     connection::Connection,
-    error::Result,
+    error::{Error, Result},
     glance::Changed,
     ledger,
     migrate::{again, connect, identify, verify},
@@ -63,11 +63,28 @@ type Flaws = Mutex<BTreeMap<String, String>>;
 
 impl Session {
     /// Brings the mirror up to date, and compares it with all rows: half of them on each of two connections, since the server
-    /// gives one a single core. Each half is of one moment.
+    /// gives one a single core. Each half is of one moment. Where a connection is lost it begins again with smaller pages,
+    /// `retries` times at most: that the mirror has got further meanwhile is no progress here.
     pub(crate) async fn check(&mut self) -> Result<Checked> {
+        for _ in 0..self.config.retries {
+            match self.check_once().await {
+                Err(error @ (Error::Lost(_) | Error::Conflict(_))) => {
+                    self.recover(&error).await;
+                    tokio::time::sleep(self.config.retry_interval).await;
+                }
+                done => return done,
+            }
+        }
+        self.check_once().await
+    }
+
+    async fn check_once(&mut self) -> Result<Checked> {
         let (one, other) = (self.moment().await?, self.moment().await?);
         let flaws = Mutex::new(BTreeMap::from_iter(other.view.notes_under(FLAW, MOST)?));
-        let ([lower, upper], survey) = (Share::HALVES, Survey::new(&self.config, self.now()));
+        let ([lower, upper], survey) = (
+            Share::HALVES,
+            Survey::new(&self.config, self.page, self.now()),
+        );
         let (mut checked, more) = tokio::try_join!(
             one.check(&survey, &lower, &flaws),
             other.check(&survey, &upper, &flaws),

@@ -58,15 +58,18 @@ impl Finding {
 /// A look at all rows, share by share.
 pub(crate) struct Survey<'c> {
     config: &'c Config,
+    /// Images or tasks that are asked for at once.
+    page: usize,
     now: Timestamp,
     /// Images and tasks so far.
     seen: AtomicU64,
 }
 
 impl<'c> Survey<'c> {
-    pub(crate) const fn new(config: &'c Config, now: Timestamp) -> Self {
+    pub(crate) const fn new(config: &'c Config, page: usize, now: Timestamp) -> Self {
         Self {
             config,
+            page,
             now,
             seen: AtomicU64::new(0),
         }
@@ -92,7 +95,7 @@ impl<'c> Survey<'c> {
         if share.is_first() {
             look(db, Subjects::of_kind(METADEFS, &[String::new()])).await?;
         }
-        let mut walk = Walk::new(Way::ById(share.clone()), config.page);
+        let mut walk = Walk::new(Way::ById(share.clone()), self.page);
         while let Some((kind, ids)) = walk.next(db).await? {
             look(db, Subjects::neighbours(kind, &ids)).await?;
             let more = ids.len() as u64;
@@ -104,7 +107,7 @@ impl<'c> Survey<'c> {
         let mut keys = view.keys().peekable();
         while keys.peek().is_some() {
             let (mut images, mut tasks) = (Vec::new(), Vec::new());
-            for key in keys.by_ref().take(config.page) {
+            for key in keys.by_ref().take(self.page) {
                 match key? {
                     Key::Image(id) => images.extend(share.has(&id.0).then(|| id.to_string())),
                     Key::Task(id) => tasks.extend(share.has(&id.0).then(|| id.to_string())),
@@ -241,7 +244,7 @@ pub async fn compare(
         change.tell(names, &mut findings);
         change.note_flaw(&mut flaws);
     };
-    Survey::new(config, now)
+    Survey::new(config, config.page, now)
         .of(&Share::ALL, &mut db, view, found)
         .await?;
     // No registry has such a row as it is.

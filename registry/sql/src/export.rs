@@ -82,7 +82,12 @@ impl Export {
                     (true, false) => Err("another import has taken its registry since"),
                 }
             }
-            Some(_) => Err("it is in use by the nodes of another cluster"),
+            Some(_) => match ledger::note(&mut db, cipher, CLOSED).await {
+                Ok(Some(why)) if why.starts_with(FILLING) => {
+                    Err("it has a part of another registry, whose export or restore has not ended")
+                }
+                _ => Err("it is in use by the nodes of another cluster"),
+            },
             None => {
                 let mut is_empty = true;
                 for table in ["images", "tasks"]
@@ -218,7 +223,7 @@ impl Export {
             it.db.begin_snapshot().await?;
             let tell =
                 |change: Changed| change.tell(["the registry", "the database"], &mut findings);
-            Survey::new(&it.config, now)
+            Survey::new(&it.config, it.page, now)
                 .of(&Share::ALL, &mut it.db, source, tell)
                 .await?;
             it.db.commit().await.map(|()| findings)

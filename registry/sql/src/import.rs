@@ -78,7 +78,7 @@ impl Import {
 
     /// Compares it with every row. Gives what differs, and the rows that break the rules.
     pub async fn compare(&mut self) -> Result<[Vec<Finding>; 2]> {
-        let Checked { behind, flaws } = insist(&mut self.session, None, Session::check).await?;
+        let Checked { behind, flaws } = self.session.check().await?;
         Ok([behind, flaws])
     }
 

@@ -40,7 +40,7 @@ pub(crate) struct Session {
     /// That of the mirror, for those who read.
     pub(crate) mark: Arc<Mutex<Mark>>,
     /// Records that are asked for at once: fewer after a connection was lost, since they may be too large to come in time.
-    page: usize,
+    pub(crate) page: usize,
 }
 
 /// Commands on their way, over all tries.
@@ -118,7 +118,8 @@ impl Session {
             // The moment is that of the first read behind this lock.
             let head = ledger::head(&mut self.db, true).await?;
             self.follow(&head).await?;
-            let most = self.page * PAGES_AT_ONCE;
+            // More than the history has would be too much for the nodes that follow.
+            let most = (self.page * PAGES_AT_ONCE).min(self.page.max(self.config.history as usize));
             let touches = ledger::inbox(&mut self.db, most).await?;
             let is_last = touches.len() < most;
             let (draft, changed) = self.take_over(&touches).await?;

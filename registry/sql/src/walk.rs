@@ -8,6 +8,7 @@ use crate::{
     glance::among,
     schema::{IMAGE, TASK},
     share::Share,
+    target::Dialect,
     value::cells,
 };
 
@@ -72,19 +73,28 @@ impl Walk {
 
     async fn rows(&mut self, db: &mut Connection, table: &str) -> Result<Option<Vec<String>>> {
         let ((time, id), most) = (self.after.clone(), self.page as u64);
+        // SQLite takes bytes for an id. They sort behind all text, and as text they would lead back.
+        let is_text = match db.dialect() {
+            Dialect::Sqlite => "typeof(id) = 'text'",
+            Dialect::MySql => "1 = 1",
+        };
         let (sql, values) = match &self.way {
-            // An empty id is one, too.
-            Way::ById(share) => (
-                format!(
-                    "SELECT NULL, id FROM {table} WHERE {} AND id >= ? AND (id > ? OR ?) ORDER BY id LIMIT ?",
-                    share.of("id")
-                ),
-                cells![&*id, &*id, time == NEVER, most],
-            ),
+            Way::ById(share) => {
+                // An empty id is one, too, and MySQL sorts some before that.
+                let (behind, values) = match time == NEVER {
+                    true => ("", cells![most]),
+                    false => ("AND id > ?", cells![&*id, most]),
+                };
+                let within = share.of("id");
+                let sql = format!(
+                    "SELECT NULL, id FROM {table} WHERE {within} AND {is_text} {behind} ORDER BY id LIMIT ?"
+                );
+                (sql, values)
+            }
             Way::OldestFirst | Way::WithRecords => (
                 format!(
                     "SELECT CAST(created_at AS CHAR), id FROM {table} WHERE created_at >= ? AND (created_at > ? OR id > ?) \
-                     ORDER BY created_at, id LIMIT ?"
+                     AND {is_text} ORDER BY created_at, id LIMIT ?"
                 ),
                 cells![&*time, &*time, &*id, most],
             ),
@@ -94,7 +104,7 @@ impl Walk {
             self.after = (row.word(), row.word());
             ids.push(self.after.1.clone());
         }
-        // An id that is no text, which SQLite takes, is never passed.
+        // Text that is no UTF-8 may never be passed.
         Ok((self.after != (time, id)).then_some(ids))
     }
 
