@@ -283,8 +283,13 @@ async fn fill<T>(
     let (dir, memory) = scratch.place();
     let restored = restore(&dir)?;
     let tables = Mirror::open(&dir.join(glimpse_registry::TABLES), memory)?;
-    let export = export::copied(database, cluster_id, &tables.view(), scratch).await?;
-    Ok((export, restored))
+    match export::copied(database, cluster_id, &tables.view(), scratch).await {
+        Err(moving::Error::Findings(findings, export::REFUSED)) => Err(moving::Error::Findings(
+            findings,
+            "the database does not take these, and has to be made anew: restore to a replicated registry, change them there, and export that",
+        )),
+        export => Ok((export?, restored)),
+    }
 }
 
 /// Writes a backup of what a node has that does not run, its whole log included: for a cluster of which most nodes

@@ -39,9 +39,7 @@ const CHECKS: &[(&str, Examine)] = &[
     ("cache", |admin| {
         Box::pin(async { Ok(workers::prefetcher::examine(&admin.app)) })
     }),
-    ("registry", |admin| {
-        Box::pin(async { Ok(workers::registry_auditor::examine(&admin.app).await?) })
-    }),
+    ("registry", |admin| Box::pin(registry(admin))),
     ("audit", |admin| {
         Box::pin(async { Ok(found_by(admin, &[StoreAuditor::NAME])) })
     }),
@@ -128,6 +126,26 @@ async fn node(admin: &Admin) -> Examined {
         admin.app.outages(),
         "bring it back; work on it waits until then",
     ));
+    Ok(found)
+}
+
+/// What its auditor finds; and of a database, whether it is still as a node needs it at its start.
+async fn registry(admin: &Admin) -> Examined {
+    let mut found = workers::registry_auditor::examine(&admin.app).await?;
+    if let Ok(Some(database)) = admin.app.config.registry.database() {
+        // Its future is bound to one thread.
+        let runtime = tokio::runtime::Handle::current();
+        let identify = move || runtime.block_on(glimpse_sql::identify(&database));
+        if let Ok(Err(glimpse_sql::Error::Schema(wrong))) =
+            tokio::task::spawn_blocking(identify).await
+        {
+            found.push(Finding::new(
+                "the database",
+                wrong,
+                "no node starts on it until that is put right",
+            ));
+        }
+    }
     Ok(found)
 }
 

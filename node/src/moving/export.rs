@@ -16,7 +16,7 @@ const NEAR: Duration = Duration::from_millis(100);
 /// Rounds after which it is given up to get nearer.
 const MOST_ROUNDS: usize = 20;
 
-const REFUSED: &str = "the database does not take these: change them, and run this again; the registry goes on as it was";
+pub(crate) const REFUSED: &str = "the database does not take these: change them, and run this again; the registry goes on as it was";
 
 /// How far it is to go.
 #[derive(Clone, Copy, PartialEq, Eq)]

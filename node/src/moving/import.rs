@@ -138,7 +138,7 @@ pub(crate) async fn run(
 }
 
 /// Stores of files in which this node finds nothing of the oldest images, and which no other node is named to have.
-fn unreached(config: &Config, view: &View) -> Result<Vec<Finding>> {
+pub(crate) fn unreached(config: &Config, view: &View) -> Result<Vec<Finding>> {
     let images = view.images_from(0, config.registry.page)?;
     let mut is_found = BTreeMap::new();
     for location in images.iter().flat_map(|image| &image.locations) {

@@ -4,12 +4,12 @@ use std::{path::Path, sync::Arc};
 
 use glimpse_registry::{audit::Audit, image::Timestamp, mirror::Mirror, moving::CLOSED};
 use glimpse_replication::Clock as _;
-use glimpse_sql::{Config as Database, FILLING, Finding};
+use glimpse_sql::{Config as Database, Finding};
 
 use super::{Said, Scene, Secrets, object};
 use crate::{
     backup,
-    cli::output::{plain, say},
+    cli::output::plain,
     clock::SystemClock,
     data_dir::read_store_roots,
     moving::{Error, Result, Scratch},
@@ -26,10 +26,9 @@ pub(super) async fn read(database: &Database, scratch: &Scratch) -> Result<(Mirr
     Ok((copy, flaws))
 }
 
-fn note_closed(why: Option<String>) {
-    if let Some(why) = why {
-        say(&format!("it is closed: {}", plain(&why)));
-    }
+/// No node serves a registry that is closed.
+fn closed(why: Option<String>) -> Option<Finding> {
+    why.map(|why| Finding::new("the registry", format!("it is closed: {why}")))
 }
 
 pub(super) async fn check(scene: &Scene) -> Result<Said> {
@@ -40,12 +39,11 @@ pub(super) async fn check(scene: &Scene) -> Result<Said> {
             scratch.mirror()?,
             Arc::new(SystemClock::default()),
         );
-        let findings = findings.await?;
-        note_closed(glimpse_sql::closed(&database).await?);
+        let mut findings = findings.await?;
+        findings.extend(closed(glimpse_sql::closed(&database).await?));
         return Ok(Said::Findings(findings, "findings"));
     }
     let (_, copy) = scene.node()?.snapshot(&scratch)?;
-    note_closed(copy.view().note(CLOSED)?);
     let stores = config.stores.iter().map(|store| store.name.clone());
     let mut audit = Audit::new(
         &copy.view(),
@@ -55,6 +53,7 @@ pub(super) async fn check(scene: &Scene) -> Result<Said> {
         if let Some(flaws) = audit.advance(usize::MAX)? {
             let flaws = flaws.into_iter().filter(|flaw| !flaw.remedy.is_routine());
             let findings = flaws.map(|flaw| Finding::new(flaw.subject, flaw.wrong));
+            let findings = findings.chain(closed(copy.view().note(CLOSED)?));
             return Ok(Said::Findings(findings.collect(), "findings"));
         }
     }
@@ -82,13 +81,11 @@ pub(super) async fn backup(scene: &Scene, file: &Path) -> Result<Said> {
         ),
         None => scene.node()?.snapshot(&scratch)?,
     };
-    if let Some(why) = copy
-        .view()
-        .note(CLOSED)?
-        .filter(|why| why.starts_with(FILLING))
-    {
+    if let Some(why) = copy.view().note(CLOSED)? {
+        // Else a job that nobody thinks of would go on saving what is of no use.
         return Err(Error::Refused(format!(
-            "{why}: it has only a part of the registry"
+            "it is closed, so a backup would not have all: {}",
+            plain(&why)
         )));
     }
     let (view, stores) = (copy.view(), read_store_roots(&node.data_dir)?);

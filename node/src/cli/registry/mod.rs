@@ -89,7 +89,7 @@ enum Action {
         #[command(flatten)]
         secrets: Secrets,
     },
-    /// Write all metadata to a file, while it is in use
+    /// Write all metadata to a file, while it is in use; refused where the registry has moved away
     Backup {
         /// Must not exist yet
         file: PathBuf,

@@ -42,7 +42,7 @@ pub(super) struct ExportArgs {
     /// Then close the replicated registry for good, and open the database
     #[arg(long)]
     cut_over: bool,
-    /// Only say whether the database can be used, and what would be carried
+    /// Only say whether the database can be used, and what there is; records that it does not take show in a real run
     #[arg(long, conflicts_with = "cut_over")]
     dry_run: bool,
     #[command(flatten)]
@@ -65,7 +65,8 @@ pub(super) async fn import(scene: &Scene, args: &ImportArgs) -> Result<Said> {
     let from = scene.at(&args.from, &args.secrets)?;
     if args.dry_run {
         let scratch = Scratch::new(&scene.config)?;
-        let (copy, flaws) = looks::read(&from, &scratch).await?;
+        let (copy, mut flaws) = looks::read(&from, &scratch).await?;
+        flaws.extend(import::unreached(&scene.config, &copy.view())?);
         let next = "nothing was changed; run this without --dry-run";
         return Ok(Said::Thing(
             json!({"carried": object(copy.view().counts()?), "flaws": lines(&flaws), "next": next}),
