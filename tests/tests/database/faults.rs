@@ -1,5 +1,8 @@
 //! Servers that go, go back, fill up, or are set up otherwise than usual.
 
+use std::sync::Arc;
+
+use futures_util::future::join_all;
 use glimpse_tests::{Database, MariaDb, Setup, SmallDisk, TestAuthority, eventually};
 use serde_json::json;
 
@@ -54,7 +57,44 @@ async fn wherever_the_connection_is_cut_each_call_is_done_once_and_answered() {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn a_show_and_a_page_take_one_statement_each() {
+async fn a_write_that_loses_a_deadlock_is_done_again_and_only_so_often() {
+    let database = Arc::new(Database::mysql().migrated());
+    let setup = Setup::new().on(&database).set("registry.retries", 3);
+    let node = setup.set("registry.timeout", "60s").start().await;
+    let (client, rival) = (node.client(), Arc::clone(&database));
+    let id = client.created(json!({})).await;
+    // It has the image, and wants the head once the node has that and waits. Who has written less loses.
+    let rival = tokio::task::spawn_blocking(move || {
+        rival.sql(
+            "CREATE TABLE weight (n INT); BEGIN; INSERT INTO weight SELECT seq FROM seq_1_to_1000; \
+             SELECT 1 FROM images FOR UPDATE; DO GET_LOCK(DATABASE(), 0);\nDELIMITER //\n\
+             WHILE NOT EXISTS (SELECT 1 FROM information_schema.innodb_lock_waits JOIN information_schema.innodb_trx \
+             ON trx_id = blocking_trx_id WHERE trx_mysql_thread_id = CONNECTION_ID()) DO DO SLEEP(0.2); END WHILE//\n\
+             SELECT 1 FROM glimpse_head FOR UPDATE// COMMIT//",
+        )
+    });
+    let has_image = async || (database.sql("SELECT IS_FREE_LOCK(DATABASE())") == "0").then_some(());
+    eventually("the rival", has_image).await;
+
+    client.tag(&id, "once").await.expect(204);
+    rival.await.unwrap();
+
+    // As if it lost each time. MyISAM keeps what is rolled back.
+    database.sql(
+        "CREATE TABLE tries (n INT) ENGINE = MyISAM;\nDELIMITER //\n\
+         CREATE TRIGGER loses BEFORE INSERT ON image_tags FOR EACH ROW BEGIN \
+         INSERT INTO tries VALUES (1); SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213; END//",
+    );
+    client.tag(&id, "never").await.expect(503);
+    assert_eq!(
+        database.sql("SELECT COUNT(*) FROM tries; SELECT value FROM image_tags"),
+        "4\nonce"
+    );
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn a_show_and_a_page_take_one_statement_each_and_a_node_two_connections() {
     let database = Database::mysql().migrated();
     let line = Cutter::to(database.ports()[0]).await;
     let node = Setup::new()
@@ -63,9 +103,14 @@ async fn a_show_and_a_page_take_one_statement_each() {
         .start()
         .await;
     let client = node.client();
-    for _ in 0..25 {
-        client.created(json!({"os": "a", "tags": ["t"]})).await;
-    }
+    join_all((0..25).map(|_| client.created(json!({"os": "a", "tags": ["t"]})))).await;
+    join_all((0..25).map(|_| client.list(""))).await;
+    let connections = "SELECT COUNT(*) FROM information_schema.processlist WHERE db = DATABASE() AND user = 'image'";
+    // That of the node's first look may not have gone yet.
+    eventually("two connections", async || {
+        (database.sql(connections) == "2").then_some(())
+    })
+    .await;
     let show = format!("/v2/images/{}", client.created(json!({})).await);
 
     for path in ["/v2/images?limit=25", &show] {

@@ -1,6 +1,6 @@
 //! What only a Galera of three has. One test kills a server, so these run last, one at a time.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 use futures_util::future::join_all;
 use glimpse_tests::{Database, Node, Setup, eventually};
@@ -47,6 +47,42 @@ async fn a_node_without_causal_reads_may_read_late_and_loses_no_update() {
     join_all(nodes.iter().map(counts)).await;
 
     assert_eq!(database.sql("SELECT min_ram FROM images"), "30");
+}
+
+#[tokio::test]
+#[ignore = "needs Galera: cargo xtask test --servers --stage database"]
+async fn a_write_that_fails_its_certification_is_done_again() {
+    let database = Database::mysql().migrated();
+    let nodes = join_all(
+        database.ports()[..2]
+            .iter()
+            .map(|port| at(&database, *port).start()),
+    )
+    .await;
+    let lost = || {
+        database.sql(
+            "SELECT SUM(variable_value) FROM information_schema.global_status \
+             WHERE variable_name IN ('wsrep_local_cert_failures', 'wsrep_local_bf_aborts')",
+        )
+    };
+    let (before, made) = (lost(), Cell::new(0));
+
+    eventually("a write that loses", async || {
+        let create = async |node: &Node| node.client().created(json!({})).await;
+        made.set(
+            made.get()
+                + join_all(nodes.iter().cycle().take(8).map(create))
+                    .await
+                    .len(),
+        );
+        (lost() != before).then_some(())
+    })
+    .await;
+
+    assert_eq!(
+        database.sql("SELECT COUNT(*) FROM images"),
+        made.get().to_string()
+    );
 }
 
 #[tokio::test]

@@ -1,9 +1,10 @@
 //! From a database to the replicated registry and back, and what else is done to a registry as a whole.
 
-use glimpse_tests::{Client, Database, Node, Output, Setup, eventually, free_port};
+use glimpse_tests::{Client, Database, Node, Output, Setup, command, eventually, free_port};
 use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
 
-use crate::{assert_sound, id, new_image, on_both, readiness, started};
+use crate::{assert_sound, cutter::Cutter, findings, id, new_image, on_both, readiness, started};
 
 on_both!(
     all_comes_along_there_and_back_and_only_one_home_answers,
@@ -144,6 +145,8 @@ async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Data
     readiness(&new, 200).await;
 
     assert_closed(&old, "has moved").await;
+    refused(&old, &["backup", "stale"], "has moved").await;
+    assert!(findings(&old).await.contains("it is closed"));
     assert_fenced(&database);
     assert_equal(&new, "this", &url).await;
     assert_sound(&new).await;
@@ -189,6 +192,8 @@ async fn all_comes_along_there_and_back_and_only_one_home_answers(database: Data
     }
 
     assert_closed(&new, "has moved").await;
+    refused(&new, &["backup", "stale"], "has moved").await;
+    assert!(findings(&new).await.contains("it is closed"));
     assert_equal(&new, &url, "this").await;
     assert_eq!(all(&old.client()).await, before);
     assert_eq!(
@@ -229,6 +234,15 @@ async fn a_database_that_was_closed_can_be_opened_again_as_it_was(database: Data
     let kept = old.client().created(json!({})).await;
     old.client().upload(&kept, "data").await.expect(204);
     let import = ["import", "--from", &database.url(), "--cut-over"];
+    let foreseen = registry(
+        &Setup::new().prepare(),
+        &[&import[..3], &["--dry-run"]].concat(),
+    )
+    .await;
+    assert!(
+        foreseen["flaws"].to_string().contains("none of its files"),
+        "{foreseen}"
+    );
     let elsewhere = refused(&Setup::new().prepare(), &import, "--accept-flaws").await;
     assert!(
         elsewhere.stdout.contains("none of its files"),
@@ -378,8 +392,13 @@ async fn compare_passes_over_no_row_wherever_its_pages_end(database: Database) {
 
     database.sql("UPDATE image_properties SET value = 'b'; UPDATE image_tags SET value = 'u'");
     database.sql(&new_image("", "queued", "2020-01-01 00:00:00"));
-    // To SQLite that is no text, and behind all text.
-    database.sql(&new_image("odd", "queued", "2020-01-01 00:00:00").replace("'odd'", "X'7a'"));
+    // To SQLite these are no text, and behind all text.
+    for bytes in ["X'2d'", "X'2e'", "X'2f'", "X'7a'"] {
+        database.sql(&new_image("odd", "queued", "2020-01-01 00:00:00").replace("'odd'", bytes));
+    }
+    // To MySQL that is before the empty one.
+    database.sql(&new_image("\t", "queued", "2020-01-01 00:00:00"));
+    expected.push(r#"images, id "\t""#.to_owned());
 
     let said = node
         .command(&["registry", "compare", "before", "this"])
@@ -457,6 +476,16 @@ async fn what_the_database_does_not_take_is_named_and_the_registry_goes_on() {
 
     let output = refused(&node, &export, "does not take these").await;
 
+    registry(&node, &["backup", "twins"]).await;
+    let (file, other) = (node.folder().join("twins"), Database::mysql());
+    let restore = ["restore", file.to_str().unwrap()];
+    refused(&Setup::new().on(&other).prepare(), &restore, "made anew").await;
+    refused(
+        &node,
+        &["export", "--to", &other.url()],
+        "restore has not ended",
+    )
+    .await;
     assert!(
         output.stdout.starts_with(&format!("image/{twins}: "))
             && output.stdout.ends_with("\n1 findings\n"),
@@ -468,6 +497,81 @@ async fn what_the_database_does_not_take_is_named_and_the_registry_goes_on() {
         .expect(200);
     assert_eq!(registry(&node, &export).await["records_written"], 1);
     assert_eq!(database.sql("SELECT COUNT(*) FROM images"), "3");
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn an_import_takes_its_secrets_from_files_tells_its_progress_and_goes_on_where_it_was_killed()
+{
+    let (database, secrets) = (Database::mysql(), tempfile::tempdir().unwrap());
+    let [key, password] = ["a key of 16 byte", "imagepass"].map(|secret| {
+        let file = secrets.path().join(secret.len().to_string());
+        std::fs::write(&file, secret).unwrap();
+        file.to_str().unwrap().to_owned()
+    });
+    let mut old = Setup::new()
+        .on(&database)
+        .set("registry.encryption_key_file", &*key)
+        .prepare();
+    registry(&old, &["migrate"]).await;
+    old.restart().await;
+    let kept = old.client().active(json!({}), "data").await;
+    old.stop().await;
+    database.sql(
+        "INSERT INTO images (id, status, created_at, deleted, min_disk, min_ram, visibility) \
+         SELECT UUID(), 'queued', '2024-01-01', 0, 0, 0, 'public' FROM seq_1_to_300",
+    );
+    let line = Cutter::to(database.ports()[0]).await;
+    let url = database.url_at(line.port).replace(":imagepass", "");
+    let import = [
+        "import",
+        "--from",
+        &url,
+        "--password-file",
+        &password,
+        "--encryption-key-file",
+        &key,
+    ];
+    let mut new = beside(&old).set("registry.page", 1).prepare();
+    refused(&new, &import[..3], "--password-file").await;
+    refused(&new, &import[..5], "another key").await;
+    let mut messages = line.messages();
+    let mut more_messages = || line.messages() - std::mem::replace(&mut messages, line.messages());
+
+    let words = [&["registry", "--config", "glimpse.toml"], &import[..]].concat();
+    database.sql("CREATE TRIGGER slowly AFTER DELETE ON glimpse_inbox FOR EACH ROW DO SLEEP(0.03)");
+    let mut killed = command(new.folder(), &words, &[]).spawn().unwrap();
+    let mut said = BufReader::new(killed.stderr.take().unwrap()).lines();
+    while !said
+        .next_line()
+        .await
+        .unwrap()
+        .expect("progress")
+        .ends_with(" images taken over")
+    {}
+    killed.kill().await.unwrap();
+    let taken_over =
+        || database.sql("SELECT name, version FROM glimpse_records WHERE name LIKE 'image/%'");
+    let before = taken_over();
+    assert!((2..301).contains(&before.lines().count()), "{before}");
+    database.sql("DROP TRIGGER slowly");
+    registry(&new, &import).await;
+    let whole = more_messages();
+    registry(&new, &[&import[..], &["--cut-over"]].concat()).await;
+
+    let (after, rest) = (taken_over(), more_messages());
+    assert!(
+        before
+            .lines()
+            .all(|it| after.lines().any(|line| line == it))
+    );
+    assert!(rest < whole / 4, "{rest} after {whole}");
+    new.restart().await;
+    assert_eq!(new.client().list_all("").await.len(), 301);
+    assert_eq!(
+        new.client().download(&kept).await.expect(200).text(),
+        "data"
+    );
 }
 
 #[tokio::test]

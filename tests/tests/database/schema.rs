@@ -6,6 +6,7 @@ use serde_json::json;
 use crate::{assert_sound, id, new_image, on_both, started};
 
 on_both!(
+    the_doctor_finds_a_trigger_that_is_gone,
     a_database_that_is_not_as_it_must_be_is_refused_by_what_is_wrong,
     all_that_was_there_before_the_migration_is_served_newest_first,
     a_node_that_has_lost_its_mirror_or_missed_too_much_reads_all_anew,
@@ -211,4 +212,17 @@ async fn the_data_directory_of_another_registry_is_refused() {
         assert_eq!(node.wait_for_exit().await.code(), Some(1));
         node.logs(words).await;
     }
+}
+
+async fn the_doctor_finds_a_trigger_that_is_gone(database: Database) {
+    let (node, database) = started(database).await;
+    assert_eq!(node.command(&["doctor"]).await.code, Some(0));
+
+    database.sql("DROP TRIGGER glimpse_images_update");
+
+    let said = node.command(&["doctor"]).await;
+    assert!(
+        said.code == Some(1) && said.stdout.contains("glimpse_images_update"),
+        "{said:?}"
+    );
 }

@@ -132,7 +132,7 @@ async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
          SELECT id, CONCAT('p', seq), 'v', created_at, deleted FROM images, seq_1_to_3; \
          INSERT INTO image_members (image_id, `member`, can_share, created_at, deleted) SELECT id, 'm', 0, created_at, deleted FROM images"
     ));
-    let old = reference.neighbour(&database).await;
+    let mut old = reference.neighbour(&database).await;
     let mut new = reference.setup().prepare();
     let ours = [&old, &new].map(|node| node.client_of(&Persona::admin()));
     let (acknowledged, mut random) = (Acknowledged::default(), StdRng::seed_from_u64(seed));
@@ -195,16 +195,21 @@ async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
     assert_equal(&new, "this", &url).await;
     assert_eq!(registry(&old, &["check"]).await, json!({"findings": []}));
     assert_kept(&ours[0], &acknowledged, 1).await;
-    assert_kept(&reference.client, &acknowledged, 7).await;
-    assert_eq!(
-        reference
-            .client
-            .download(&with_data)
-            .await
-            .expect(200)
-            .text(),
-        "old data"
-    );
-    reference.client.created(json!({})).await;
+    let serves_all = async |every| {
+        assert_kept(&reference.client, &acknowledged, every).await;
+        let data = reference.client.download(&with_data).await;
+        assert_eq!(data.expect(200).text(), "old data");
+        reference.client.created(json!({})).await
+    };
+    let late = serves_all(7).await;
+
+    // Once more into an empty database, whose tables then take the place of the reference's.
+    old.stop().await;
+    registry(&new, &["reopen", "--yes"]).await;
+    let empty = Database::mysql();
+    registry(&new, &["export", "--to", &empty.url(), "--cut-over"]).await;
+    database.sql(&empty.dump());
+    reference.client.show(&late).await.expect(404);
+    serves_all(11).await;
     assert!(reference.manage(&["check"]).await.contains("up to date"));
 }
