@@ -135,7 +135,11 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         process::rss_anon(process.pid()) as f64 / f64::from(1 << 20)
     };
     // The first time the database gets its records; the second time it is as one that nodes have served.
-    for what in ["that no node has seen", "that has its records"] {
+    // The first node of the first time stays a member there, and keeps its name.
+    for (what, name) in [
+        ("that no node has seen", "move-0"),
+        ("that has its records", "move-3"),
+    ] {
         let port = process::free_port()?;
         let member = |name, port| {
             Site::new(
@@ -144,7 +148,7 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
                 &format!("[cluster]\nlisten = \"127.0.0.1:{port}\"\n"),
             )
         };
-        let first = member("move-0", port)?;
+        let first = member(name, port)?;
         let others = [
             member("move-1", process::free_port()?)?,
             member("move-2", process::free_port()?)?,
@@ -166,7 +170,7 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
             process::run(&mut other.command(&[
                 "cluster",
                 "join",
-                &format!("move-0@127.0.0.1:{port}"),
+                &format!("{name}@127.0.0.1:{port}"),
             ]))?;
             running.push(other.serve()?);
         }
