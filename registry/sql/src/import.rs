@@ -8,7 +8,7 @@ use glimpse_registry::{
     command::{Bounds, Command, CommandId, Envelope},
     mirror::{Mark, Mirror},
     moving::CLOSED,
-    outcome::Outcome,
+    outcome::{Outcome, Rejection},
 };
 use glimpse_replication::Clock;
 use tokio::time::Instant;
@@ -129,8 +129,13 @@ impl Import {
             it.write(&mut batch, None).await
         })
         .await?;
-        let Some(Outcome::Rejected(why)) = outcomes.first() else {
-            return Ok(());
+        let why = match outcomes.first() {
+            // Its own words are those for a node that joins.
+            Some(Outcome::Rejected(Rejection::NodeNameTaken)) => {
+                "one of them has its name; take another node.name".to_owned()
+            }
+            Some(Outcome::Rejected(why)) => why.to_string(),
+            _ => return Ok(()),
         };
         Err(Error::InTheWay(format!(
             "this node cannot become one of its nodes: {why}"

@@ -615,6 +615,10 @@ async fn three_nodes_follow_their_registry_with_what_lies_on_their_disks() {
     let import = ["import", "--from", &url, "--cut-over"];
     refused(&Setup::new().prepare(), &import, "cluster.listen").await;
     let member = format!("127.0.0.1:{}", free_port());
+    let namesake = Setup::new()
+        .set("node.name", "node-0")
+        .set("cluster.listen", &*member);
+    refused(&namesake.prepare(), &import, "another node.name").await;
     let mut new = Setup::new()
         .set("node.name", "new")
         .set("cluster.listen", &*member)
