@@ -83,6 +83,8 @@ impl From<sqlx::Error> for Error {
 fn of_mysql(number: u16, message: &str) -> fn(String) -> Error {
     match number {
         1020 | 1205 | 1213 | 1412 => Error::Conflict,
+        // Seen on Galera amid conflicts, of a trigger that was sound: its parsing seems to have been broken off.
+        1064 | 1710 if message.contains("has an error in its body") => Error::Conflict,
         1021 | 1114 => Error::Full,
         // Errors of the operating system, passed on.
         3 | 1026 | 1030 | 1180 if message.contains("No space left") => Error::Full,
