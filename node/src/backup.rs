@@ -283,13 +283,9 @@ async fn fill<T>(
     let (dir, memory) = scratch.place();
     let restored = restore(&dir)?;
     let tables = Mirror::open(&dir.join(glimpse_registry::TABLES), memory)?;
-    match export::copied(database, cluster_id, &tables.view(), scratch).await {
-        Err(moving::Error::Findings(findings, export::REFUSED)) => Err(moving::Error::Findings(
-            findings,
-            "the database does not take these, and has to be made anew: restore to a replicated registry, change them there, and export that",
-        )),
-        export => Ok((export?, restored)),
-    }
+    let if_refused = "the database does not take these, and has to be made anew: restore to a replicated registry, change them there, and export that";
+    let export = export::copied(database, cluster_id, &tables.view(), scratch, if_refused).await?;
+    Ok((export, restored))
 }
 
 /// Writes a backup of what a node has that does not run, its whole log included: for a cluster of which most nodes

@@ -16,7 +16,7 @@ const NEAR: Duration = Duration::from_millis(100);
 /// Rounds after which it is given up to get nearer.
 const MOST_ROUNDS: usize = 20;
 
-pub(crate) const REFUSED: &str = "the database does not take these: change them, and run this again; the registry goes on as it was";
+const REFUSED: &str = "the database does not take these: change them, and run this again; the registry goes on as it was";
 
 /// How far it is to go.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -72,7 +72,7 @@ pub(crate) async fn run(
     if done.is_over || (until == Until::Looked && readiness != Readiness::Open) {
         return Ok(done);
     }
-    let mut export = copied(to, &cluster_id, &source, scratch).await?;
+    let mut export = copied(to, &cluster_id, &source, scratch, REFUSED).await?;
     done.times.push(("copying_and_comparing", begun.elapsed()));
     for _ in 0..MOST_ROUNDS {
         let begun = Instant::now();
@@ -110,17 +110,19 @@ async fn cut_over(mut node: Client, mut export: Export, why: &str) -> Result<()>
     })
 }
 
-/// An export that has stored all of a registry at one moment, and found each row to be as it.
+/// An export that has stored all of a registry at one moment, and found each row to be as it. `if_refused`: what to do
+/// about records that the database does not take.
 pub(crate) async fn copied(
     to: &glimpse_sql::Config,
     cluster_id: &str,
     source: &View,
     scratch: &Scratch,
+    if_refused: &'static str,
 ) -> Result<Export> {
     let ((path, memory), clock) = (scratch.place(), Arc::new(SystemClock::default()));
     let mut export = Export::begin(to, cluster_id, source, (&path, memory), clock).await?;
     export.copy(source).await?;
-    unless(export.refused(), REFUSED)?;
+    unless(export.refused(), if_refused)?;
     let advice = "the rows are not as the registry; the database stays closed";
     unless(export.compare(source).await?, advice)?;
     Ok(export)

@@ -35,7 +35,7 @@ use crate::{
 };
 
 /// What the note begins with that closes the database; its end tells one run from another.
-pub const FILLING: &str = "an export into this database has not ended";
+pub(crate) const FILLING: &str = "an export into this database has not ended";
 
 /// What a database is to a registry that is to move there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

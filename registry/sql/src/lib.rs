@@ -45,7 +45,7 @@ pub use crate::{
     cipher::Cipher,
     compare::{Finding, compare, differences, read},
     error::Error,
-    export::{Export, FILLING, Readiness},
+    export::{Export, Readiness},
     home::{MIRROR, open},
     import::{Import, reopen},
     migrate::{Migrated, closed, identify, migrate, remove, require_glance},
