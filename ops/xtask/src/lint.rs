@@ -7,11 +7,15 @@ use crate::{
     workspace::Workspace,
 };
 
+/// Cargo builds for one caller at a time in each profile, and other stages run meanwhile.
+const PROFILE: &str = "--profile=lint";
+
 /// Formatting, clippy and documentation with warnings denied, licences and duplicates.
 pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     command::run(workspace.cargo().args(["fmt", "--all", "--check"]))?;
     command::run(workspace.cargo().args([
         "clippy",
+        PROFILE,
         "--workspace",
         "--all-targets",
         "--",
@@ -21,6 +25,7 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, Str
     // The tests of schedules, which take the place of the others.
     command::run(workspace.cargo().args([
         "clippy",
+        PROFILE,
         "--package",
         "glimpse-cache",
         "--all-targets",
@@ -35,6 +40,7 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, Str
             .cargo()
             .args([
                 "doc",
+                PROFILE,
                 "--workspace",
                 "--no-deps",
                 "--document-private-items",

@@ -1,6 +1,7 @@
 //! `cargo xtask`: what someone who works on Glimpse runs. Here and not in shell scripts, so that a
 //! Rust toolchain is all that the two commands of the README ask for.
 
+mod aside;
 mod clients;
 mod command;
 mod database;
@@ -20,7 +21,7 @@ mod workspace;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{Args, Parser, Subcommand};
 
 use workspace::Workspace;
 
@@ -38,24 +39,7 @@ struct Arguments {
 #[derive(Subcommand)]
 enum Task {
     /// Run test stages; without options those that need no servers
-    Test {
-        /// Run only this stage (may be given again)
-        #[arg(long, value_name = "NAME")]
-        stage: Vec<String>,
-        /// Run the stages that need root, Debian and real servers
-        #[arg(long)]
-        servers: bool,
-        /// Lift the budgets: many more kill rounds, power-cut points, seeds and fuzz cases
-        #[arg(long)]
-        full: bool,
-        /// Let this part of a stage be left out where it cannot run: qemu, browser, full-disk, chaos, site, history (may be
-        /// given again)
-        #[arg(long, value_name = "NAME")]
-        allow_gap: Vec<String>,
-        /// Print the stages and stop
-        #[arg(long)]
-        list: bool,
-    },
+    Test(Test),
     /// Run whole clusters with faults in one thread each, from seeds
     Simulate {
         /// How many; each is another cluster with other faults
@@ -81,20 +65,36 @@ enum Task {
     },
 }
 
+#[derive(Args)]
+struct Test {
+    /// Run only this stage (may be given again)
+    #[arg(long, value_name = "NAME")]
+    stage: Vec<String>,
+    /// Run the stages that need root, Debian and real servers
+    #[arg(long)]
+    servers: bool,
+    /// Run the stages of both kinds
+    #[arg(long, conflicts_with = "servers")]
+    all: bool,
+    /// Lift the budgets: many more kill rounds, power-cut points, seeds and fuzz cases
+    #[arg(long)]
+    full: bool,
+    /// Let this part of a stage be left out where it cannot run: qemu, browser, full-disk, chaos, site, history (may be
+    /// given again)
+    #[arg(long, value_name = "NAME")]
+    allow_gap: Vec<String>,
+    /// Print the stages and stop
+    #[arg(long)]
+    list: bool,
+}
+
 fn main() -> ExitCode {
     let done = match Arguments::parse().task {
-        Task::Test { list: true, .. } => {
+        Task::Test(Test { list: true, .. }) => {
             stage::print_list();
             Ok(true)
         }
-        Task::Test {
-            stage,
-            servers,
-            full,
-            allow_gap,
-            list: false,
-        } => Workspace::find()
-            .and_then(|workspace| stage::run(&workspace, &stage, servers, full, &allow_gap)),
+        Task::Test(test) => Workspace::find().and_then(|workspace| stage::run(&workspace, &test)),
         Task::Simulate {
             seeds,
             seed,

@@ -33,6 +33,8 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     let mut others = rust_tests::crates(workspace);
     others.arg("--").args(names);
     others.args(["--include-ignored", "--nocapture"]);
+    // Each bug that is found is a panic.
+    others.env("RUST_BACKTRACE", "0");
     command::run_tests(&mut others, 4, &names)?;
     Ok(Outcome::Passed)
 }

@@ -9,6 +9,9 @@ use std::{
 
 use crate::{command, workspace::Workspace};
 
+/// Installs something where it is not there yet, and tells its place. Two may call it at once.
+pub(crate) type Tool = fn(&Workspace) -> Result<PathBuf, String>;
+
 /// Version of cargo-deny that deny.toml is written for.
 const CARGO_DENY: &str = "0.20.2";
 
@@ -100,6 +103,7 @@ pub(crate) fn tempest(workspace: &Workspace) -> Result<PathBuf, String> {
 
 /// A Python environment with these packages below the target directory, made once.
 fn venv(workspace: &Workspace, name: &str, packages: &[&str]) -> Result<PathBuf, String> {
+    let _alone = workspace.lock(name)?;
     let folder = workspace.target.join(name);
     let installed = folder.join("installed");
     let wanted = packages.join("\n");

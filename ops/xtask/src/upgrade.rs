@@ -9,7 +9,7 @@ use std::{
 use crate::{
     command, rust_tests,
     stage::{Budget, Outcome},
-    workspace::{NODE, Workspace},
+    workspace::Workspace,
 };
 
 /// The commit of the earlier program: the last one that clusters may run whose nodes are updated to this one.
@@ -20,13 +20,11 @@ const VERSION: &str = "0.0.1";
 
 /// Builds the earlier program and runs both as one cluster.
 pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
-    let mut looked_for = git(&workspace.root);
-    looked_for.args(["cat-file", "-e", &format!("{BEFORE}^{{commit}}")]);
-    if !command::succeeds(&mut looked_for) {
+    if !has_history(workspace) {
         let why = format!("this checkout does not have commit {BEFORE}");
         return Ok(Outcome::Gaps(vec![("history", why)]));
     }
-    let before = build(workspace)?;
+    let before = before(workspace)?;
     workspace.build()?;
     for (program, is_before) in [(&before, true), (&workspace.binary(), false)] {
         let told = command::output(Command::new(program).arg("--version"))?;
@@ -41,8 +39,15 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, Str
     Ok(Outcome::Passed)
 }
 
-/// The earlier program. It is built beside this one, whose dependencies are mostly its own.
-fn build(workspace: &Workspace) -> Result<PathBuf, String> {
+fn has_history(workspace: &Workspace) -> bool {
+    let commit = format!("{BEFORE}^{{commit}}");
+    command::succeeds(git(&workspace.root).args(["cat-file", "-e", &commit]))
+}
+
+/// The earlier program, built once: in a target directory of its own, since other stages run meanwhile, and without
+/// optimization, since it is given little to do.
+pub(crate) fn before(workspace: &Workspace) -> Result<PathBuf, String> {
+    let _alone = workspace.lock("before")?;
     let folder = workspace.folder("before")?;
     let (source, binary) = (folder.join("source"), folder.join(BEFORE));
     if binary.exists() {
@@ -56,28 +61,33 @@ fn build(workspace: &Workspace) -> Result<PathBuf, String> {
     clone.args(["clone", "--quiet", "--shared", "--no-checkout", "."]);
     command::run(clone.arg(&source))?;
     command::run(git(&source).args(["checkout", "--quiet", "--force", "--detach", BEFORE]))?;
-    // In one target directory cargo knows crates by their names and versions: of the same ones it would take either
-    // program for the other.
     let manifest = source.join("Cargo.toml");
-    let renamed = fs::read_to_string(&manifest).and_then(|text| {
-        let version = format!("version = {VERSION:?}");
-        fs::write(&manifest, text.replacen("version = \"0.1.0\"", &version, 1))
+    let changed = fs::read_to_string(&manifest).and_then(|text| {
+        let text = text.replacen("version = \"0.1.0\"", &format!("version = {VERSION:?}"), 1);
+        let without_profiles = text.split("[profile.").next().unwrap_or_default();
+        fs::write(
+            &manifest,
+            format!("{without_profiles}[profile.dev]\ndebug = false\n"),
+        )
     });
-    renamed.map_err(|error| format!("{}: {error}", manifest.display()))?;
+    changed.map_err(|error| format!("{}: {error}", manifest.display()))?;
     let mut cargo = workspace.cargo();
-    cargo
-        .current_dir(&source)
-        .arg("build")
-        .args(NODE)
-        .arg("--target-dir")
-        .arg(&workspace.target);
+    cargo.current_dir(&source).args([
+        "build",
+        "--quiet",
+        "--bin",
+        "glimpse",
+        "--target-dir",
+        "target",
+    ]);
     command::run(&mut cargo)?;
-    let built = workspace.binary();
+    let built = source.join("target/debug/glimpse");
     // In two steps, so that half a program never has its name.
     let new = folder.join("new");
     fs::copy(&built, &new)
         .and_then(|_| fs::rename(&new, &binary))
         .map_err(|error| format!("{}: {error}", built.display()))?;
+    fs::remove_dir_all(&source).ok();
     Ok(binary)
 }
 

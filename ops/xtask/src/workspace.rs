@@ -2,6 +2,7 @@
 
 use std::{
     cell::OnceCell,
+    fs::File,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -24,7 +25,7 @@ pub(crate) struct Workspace {
 
 /// What cargo is to build for the node. With any test among it, it chooses the dependencies' features as for all tests, for
 /// which they are built.
-pub(crate) const NODE: [&str; 5] = ["--workspace", "--bin", "glimpse", "--test", "bounds"];
+const NODE: [&str; 5] = ["--workspace", "--bin", "glimpse", "--test", "bounds"];
 
 /// The crates whose tests ask a node from outside.
 const BLACK_BOX: [&str; 2] = ["glimpse-tests", "glimpse-bench"];
@@ -104,6 +105,13 @@ impl Workspace {
         std::fs::create_dir_all(&folder)
             .map_err(|error| format!("{}: {error}", folder.display()))?;
         Ok(folder)
+    }
+
+    /// Waits until nobody else has the lock of this name, and holds it for as long as the file is open.
+    pub(crate) fn lock(&self, name: &str) -> Result<File, String> {
+        let path = self.folder("locks")?.join(name);
+        let locked = File::create(&path).and_then(|file| file.lock().map(|()| file));
+        locked.map_err(|error| format!("{}: {error}", path.display()))
     }
 
     /// A path below the root.
