@@ -182,7 +182,11 @@ impl Opened {
         let piece = |(index, within): (u32, Range<usize>)| async move {
             let (chunk, was_held) = match reader.at_hand(index) {
                 Some(chunk) => (chunk, true),
-                None => (Box::pin(reader.chunk(index)).await?, false),
+                None => {
+                    // It may only have to be verified first.
+                    let was_held = reader.held(index..index + 1) == 1;
+                    (Box::pin(reader.chunk(index)).await?, was_held)
+                }
             };
             reader.count_served(within.len(), was_held);
             Ok::<_, Failure>(chunk.slice(within))

@@ -215,3 +215,18 @@ async fn a_read_that_waits_for_the_link_keeps_no_other_waiting_and_fails_alone()
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_chunk_that_is_held_is_a_hit_also_where_it_is_verified_first() {
+    let (origin, id) = upstream().await;
+    let setup = edge_of(&url(&origin), &[]).set("cache.audit_interval", "0s");
+    let edge = setup.start().await;
+    let mut nbd = connect(&edge).await.opened(&id).await;
+
+    for length in [512, 4096] {
+        nbd.read(0, length).await.unwrap();
+    }
+
+    assert_eq!(edge.metric("edge_served_bytes_total").await, 4608.0);
+    assert_eq!(edge.metric("edge_hit_bytes_total").await, 4096.0);
+}
