@@ -123,9 +123,14 @@ impl Database {
 
     /// The same of statements that have to fail; why they have.
     pub fn refusal(&self, statements: &str) -> String {
+        let refusal = self.refusal_if_any(statements);
+        refusal.unwrap_or_else(|| panic!("not refused: {statements}"))
+    }
+
+    /// The same of statements that may fail.
+    pub fn refusal_if_any(&self, statements: &str) -> Option<String> {
         let output = output(&mut self.shell(), statements);
-        assert!(!output.status.success(), "{statements}");
-        String::from_utf8_lossy(&output.stderr).into_owned()
+        (!output.status.success()).then(|| String::from_utf8_lossy(&output.stderr).into_owned())
     }
 
     fn shell(&self) -> Command {

@@ -11,7 +11,8 @@ use sqlx::{
 
 use crate::{
     Config,
-    error::{Error, Result},
+    error::{Error, MISREAD, Result},
+    schema,
     target::{Dialect, Place, Target},
     times,
     value::{Cell, Row, marks},
@@ -71,6 +72,8 @@ pub(crate) struct Connection {
     open: Option<Open>,
     /// `max_allowed_packet`
     packet: usize,
+    /// What the server has said of a trigger that it has [`MISREAD`], until it is made to read it again.
+    misread: Option<String>,
 }
 
 impl Connection {
@@ -82,6 +85,7 @@ impl Connection {
             causal_reads: config.causal_reads,
             open: None,
             packet: SQLITE_PACKET,
+            misread: None,
         }
     }
 
@@ -201,6 +205,13 @@ impl Connection {
         if self.open.is_some() && self.script("ROLLBACK").await.is_err() {
             self.open = None;
         }
+        if let Some(said) = self.misread.take() {
+            let tables = schema::tables_with_trigger(&said).join(", ");
+            tracing::warn!(said, tables, "the server is made to read triggers again");
+            // Of InnoDB's tables this only closes what the server holds open, and unlike FLUSH it needs no global right.
+            // Where it fails, the next try comes here again.
+            drop(self.script(&format!("REPAIR LOCAL TABLE {tables}")).await);
+        }
     }
 
     /// Ends the session in order, so that SQLite leaves one whole file.
@@ -287,6 +298,11 @@ impl Connection {
     fn judge<T>(&mut self, result: Result<T>) -> Result<T> {
         if matches!(result, Err(Error::Lost(_) | Error::ReadOnly(_))) {
             self.hang_up();
+        }
+        if let Err(Error::Conflict(said)) = &result
+            && said.contains(MISREAD)
+        {
+            self.misread = Some(said.clone());
         }
         result
     }

@@ -60,6 +60,10 @@ pub enum Error {
     Fault(#[from] Fault),
 }
 
+/// What MariaDB says of a sound trigger after a statement was killed while it opened the table, as Galera kills those that
+/// lose a conflict. It keeps the table open like that, and refuses whoever writes to it next.
+pub(crate) const MISREAD: &str = "has an error in its body";
+
 /// Shorthand.
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -83,8 +87,7 @@ impl From<sqlx::Error> for Error {
 fn of_mysql(number: u16, message: &str) -> fn(String) -> Error {
     match number {
         1020 | 1205 | 1213 | 1412 => Error::Conflict,
-        // Seen on Galera amid conflicts, of a trigger that was sound: its parsing seems to have been broken off.
-        1064 | 1710 if message.contains("has an error in its body") => Error::Conflict,
+        1064 if message.contains(MISREAD) => Error::Conflict,
         1021 | 1114 => Error::Full,
         // Errors of the operating system, passed on.
         3 | 1026 | 1030 | 1180 if message.contains("No space left") => Error::Full,

@@ -94,6 +94,34 @@ async fn a_write_that_loses_a_deadlock_is_done_again_and_only_so_often() {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn a_trigger_that_the_server_has_misread_is_read_again_for_everybody() {
+    let (node, database) = started(Database::mysql()).await;
+    // So long that the time of a statement is over while the server reads it.
+    database.sql(&format!(
+        "DELIMITER //\nCREATE TRIGGER lengthy BEFORE DELETE ON images FOR EACH ROW BEGIN {} END//",
+        "DO 1;".repeat(5000)
+    ));
+    let write = "UPDATE images SET min_ram = min_ram + 1";
+    node.client().created(json!({})).await;
+    eventually("the server misreads it", async || {
+        database.refusal_if_any(
+            "FLUSH TABLE images; SET max_statement_time = 0.002; SELECT 1 FROM images",
+        );
+        let refusal = database.refusal_if_any(write)?;
+        assert!(refusal.contains("has an error in its body"), "{refusal}");
+        Some(())
+    })
+    .await;
+    database.refusal(write);
+
+    node.client().created(json!({})).await;
+
+    database.sql(write);
+    assert_sound(&node).await;
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn a_show_and_a_page_take_one_statement_each_and_a_node_two_connections() {
     let database = Database::mysql().migrated();
     let line = Cutter::to(database.ports()[0]).await;
