@@ -10,6 +10,7 @@ use glimpse_replication::{
     Config, LogIndex, MemberChange, Unavailable,
     testing::{Answered, Cluster, Durable, ListMachine, Random, config, crash_points, seed},
 };
+use tokio::sync::oneshot::error::TryRecvError;
 
 /// What is known of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,14 +86,17 @@ impl Client {
             .extend(self.cluster.change_members(at, &change));
     }
 
-    /// All nodes vote.
+    /// All nodes vote, and no change is on its way that would end that.
     fn is_whole(&mut self) -> bool {
+        self.changes
+            .retain_mut(|answered| matches!(answered.try_recv(), Err(TryRecvError::Empty)));
         let size = self.cluster.members.len();
         let Some(leader) = self.cluster.leader() else {
             return false;
         };
         let status = self.cluster.core(leader).unwrap().status();
-        !status.changing && status.members.iter().filter(|one| one.votes).count() == size
+        let voters = status.members.iter().filter(|one| one.votes).count();
+        self.changes.is_empty() && !status.changing && voters == size
     }
 
     fn make_whole(&mut self) {
@@ -152,10 +156,8 @@ impl Client {
                     Fate::Acknowledged(index)
                 }
                 Ok(Err(Unavailable::NoLeader)) => Fate::Refused,
-                Ok(Err(_)) | Err(tokio::sync::oneshot::error::TryRecvError::Closed) => {
-                    Fate::Unknown
-                }
-                Err(tokio::sync::oneshot::error::TryRecvError::Empty) => return true,
+                Ok(Err(_)) | Err(TryRecvError::Closed) => Fate::Unknown,
+                Err(TryRecvError::Empty) => return true,
             };
             false
         });
@@ -170,8 +172,8 @@ impl Client {
                     *answered_before += 1;
                     false
                 }
-                Ok(Err(_)) | Err(tokio::sync::oneshot::error::TryRecvError::Closed) => false,
-                Err(tokio::sync::oneshot::error::TryRecvError::Empty) => true,
+                Ok(Err(_)) | Err(TryRecvError::Closed) => false,
+                Err(TryRecvError::Empty) => true,
             });
     }
 

@@ -246,19 +246,6 @@ const WORDS: [(&str, &str, &str); 5] = [
     ("{VISIBILITY}", "VARCHAR(9)", "ENUM('private', 'public', 'shared', 'community')"),
 ];
 
-/// The table of our trigger that this message names; where it names none, all that have triggers.
-pub(crate) fn tables_with_trigger(message: &str) -> Vec<&'static str> {
-    let is_named = |table: &&Table| {
-        let triggers = table.triggers(Dialect::MySql);
-        triggers.iter().any(|(name, _)| message.contains(name))
-    };
-    let all = GLANCE.iter().filter(|table| table.touches.is_some());
-    match all.clone().find(is_named) {
-        Some(table) => vec![table.name],
-        None => all.map(|table| table.name).collect(),
-    }
-}
-
 impl Table {
     /// What makes it, unless it is there.
     pub(crate) fn create(&self, dialect: Dialect) -> String {

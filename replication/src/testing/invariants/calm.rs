@@ -6,16 +6,20 @@ use super::Seen;
 
 #[derive(Debug, Default)]
 pub(super) struct Calm {
-    /// By node: its run and term.
-    terms: BTreeMap<u64, (u64, u64)>,
+    /// By node: its run and term, and whether it was alone.
+    terms: BTreeMap<u64, (u64, u64, bool)>,
 }
 
 impl Calm {
     pub(super) fn check(&mut self, node: &Seen<'_>) {
-        let before = self.terms.insert(node.id, (node.run, node.term));
-        let began = before.is_some_and(|(run, term)| run == node.run && term < node.term);
+        let now = (node.run, node.term, node.alone);
+        let Some((run, term, was_alone)) = self.terms.insert(node.id, now) else {
+            return;
+        };
+        let began = run == node.run && term < node.term;
+        // A sole voter may elect itself and commit a change that adds others, all in one turn.
         assert!(
-            !began || node.heard || node.alone,
+            !began || node.heard || node.alone || was_alone,
             "PreVote: node {} began term {} without a word from anybody",
             node.id,
             node.term
