@@ -288,6 +288,7 @@ fn script(action: &str, folder: &Path, port: u16, more: &str) -> Command {
         .arg(action)
         .env("SERVERS_DIR", folder)
         .env("MARIADB_PORT", port.to_string())
+        .env("MARIADB_NODES", "1")
         .env("MARIADB_MORE", more);
     script
 }

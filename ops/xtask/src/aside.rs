@@ -2,6 +2,7 @@
 //! stages that look at no clock are run. Most others wait much of their time, yet must not be kept waiting themselves.
 
 use std::{
+    fmt::Display,
     fs::{self, File},
     process::{Command, Stdio},
     thread::JoinHandle,
@@ -40,8 +41,19 @@ impl Aside {
     }
 
     /// Waits for its end.
-    pub(crate) fn finish(self) -> Result<Done, String> {
-        (self.0.join()).map_err(|_| "the work beside the stages has panicked")?
+    pub(crate) fn finish(self) -> Done {
+        let done = (self.0.join()).unwrap_or_else(|_| Err("it has panicked".to_owned()));
+        done.unwrap_or_else(|why| Done::broken_off(String::new(), why))
+    }
+}
+
+impl Done {
+    fn broken_off(output: String, why: impl Display) -> Self {
+        Self {
+            output,
+            rows: format!("the stages beside the others FAILED: {why}\n"),
+            failed: true,
+        }
     }
 }
 
@@ -61,8 +73,11 @@ fn run(workspace: &Workspace, arguments: &[String]) -> Result<Done, String> {
     };
     let (status, log) = run().map_err(|error| format!("{}: {error}", path.display()))?;
     let log = String::from_utf8_lossy(&log);
-    let (output, rows) = (log.rsplit_once(HEAD))
-        .ok_or_else(|| format!("see {}: it ended with {status}", path.display()))?;
+    let Some((output, rows)) = log.rsplit_once(HEAD) else {
+        return Ok(Done::broken_off(log.into_owned(), status));
+    };
+    // Now already: the others may take an hour more.
+    println!("\nmeanwhile:\n{rows}");
     Ok(Done {
         output: output.to_owned(),
         rows: rows.to_owned(),

@@ -66,12 +66,12 @@ struct Stage {
     kind: Kind,
     /// What it is the first to need, and takes long to install.
     tool: Option<Tool>,
-    /// Longest time it should take with an empty target directory; passing it is reported.
+    /// Longest time it should take with an empty target directory; passing it is reported, unless the stage is patient.
     minutes: u64,
     run: fn(&Workspace, Budget) -> Result<Outcome, String>,
 }
 
-/// In the order of running: what fails soonest and cheapest first.
+/// In the order of running, but for the patient ones: what fails soonest and cheapest first.
 const STAGES: &[Stage] = &[
     Stage {
         name: "lint",
@@ -316,7 +316,7 @@ pub(crate) fn run(workspace: &Workspace, test: &Test) -> Result<bool, String> {
         rows.push(row);
     }
 
-    let aside = aside.finish()?;
+    let aside = aside.finish();
     print!("{}{HEAD}{}", aside.output, aside.rows);
     for row in &rows {
         println!("{:<12} {:<8} {}", row.name, seconds(row.took), row.result);

@@ -5,6 +5,7 @@ use std::{
     ffi::{OsStr, OsString},
     path::{Path, PathBuf},
     process::Command,
+    sync::Mutex,
 };
 
 use crate::{command, workspace::Workspace};
@@ -47,7 +48,8 @@ pub(crate) fn cargo_deny(workspace: &Workspace) -> Result<PathBuf, String> {
         .arg("--root")
         .arg(&folder)
         .arg("--target-dir")
-        .arg(folder.join("build"));
+        .arg(folder.join("build"))
+        .env("CARGO_PROFILE_DEV_DEBUG", "false");
     command::run(&mut install)?;
     Ok(tool)
 }
@@ -246,6 +248,9 @@ fn unpack_qemu(folder: &Path) -> Result<(), String> {
 
 /// Installs Debian packages, which needs root.
 fn apt(packages: &[&str]) -> Result<(), String> {
+    // Tools are also installed beside the stages, and a second apt fails rather than wait.
+    static ALONE: Mutex<()> = Mutex::new(());
+    let _alone = ALONE.lock();
     let wanted = packages.join(" ");
     if !rustix::process::geteuid().is_root() {
         return Err(format!(
