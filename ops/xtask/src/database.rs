@@ -112,6 +112,6 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     command::run_tests(&mut shared, 3, &["nodes", "moves"])?;
     api(&galera, "mysql", FEW_AREAS)?;
     let mut last = tests(&galera, "database", "1");
-    command::run_tests(last.args(["--ignored", "galera::"]), 2, &[])?;
+    command::run_tests(last.args(["--ignored", "galera::"]), 4, &[])?;
     Ok(Outcome::Passed)
 }

@@ -12,10 +12,9 @@ use sqlx::{
 use crate::{
     Config,
     error::{Error, MISREAD, Result},
-    schema,
     target::{Dialect, Place, Target},
     times,
-    value::{Cell, Row, marks},
+    value::{Cell, Row, cells, marks},
 };
 
 /// Values of one statement at most: SQLite's bound is 32,766, that of MySQL 65,535.
@@ -24,6 +23,10 @@ const MOST_VALUES: usize = 8192;
 const MOST_BYTES: usize = 1 << 20;
 /// SQLite's bound on a value.
 const SQLITE_PACKET: usize = 1_000_000_000;
+
+/// Galera may roll a transaction back without a word, if it loses a conflict while a statement is being prepared. Its savepoint
+/// goes with it, and without `autocommit` the statements after that wait in a new one, which is never committed.
+const WITNESS: &str = "SAVEPOINT witness";
 
 enum Open {
     Sqlite(SqliteConnection),
@@ -72,6 +75,9 @@ pub(crate) struct Connection {
     open: Option<Open>,
     /// `max_allowed_packet`
     packet: usize,
+    is_galera: bool,
+    /// A transaction is under way that has the [`WITNESS`].
+    is_witnessed: bool,
     /// What the server has said of a trigger that it has [`MISREAD`], until it is made to read it again.
     misread: Option<String>,
 }
@@ -85,6 +91,8 @@ impl Connection {
             causal_reads: config.causal_reads,
             open: None,
             packet: SQLITE_PACKET,
+            is_galera: false,
+            is_witnessed: false,
             misread: None,
         }
     }
@@ -140,6 +148,7 @@ impl Connection {
             })
         };
         self.open = Some(within(self.timeout, connecting).await?);
+        (self.is_galera, self.is_witnessed) = (false, false);
         let set_up = self.set_up().await;
         set_up.inspect_err(|_| self.open = None)
     }
@@ -162,11 +171,12 @@ impl Connection {
         for mut row in self.query(said, &[]).await? {
             match (row.word().as_str(), row.word().as_str()) {
                 ("max_allowed_packet", bytes) => self.packet = bytes.parse().unwrap_or(self.packet),
-                ("wsrep_on", "ON") if self.causal_reads => {
-                    self.script("SET SESSION wsrep_sync_wait = 1").await?;
-                }
+                ("wsrep_on", "ON") => self.is_galera = true,
                 _ => {}
             }
+        }
+        if self.is_galera && self.causal_reads {
+            self.script("SET SESSION wsrep_sync_wait = 1").await?;
         }
         Ok(())
     }
@@ -174,14 +184,19 @@ impl Connection {
     /// Begins a transaction that writes.
     pub(crate) async fn begin(&mut self, sees: Sees) -> Result<()> {
         self.connect().await?;
-        self.script(match (self.dialect(), sees) {
+        let begin = match (self.dialect(), sees) {
             (Dialect::Sqlite, _) => "BEGIN IMMEDIATE",
             (Dialect::MySql, Sees::EachCommit) => "BEGIN",
             (Dialect::MySql, Sees::OneMoment) => {
                 "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; BEGIN"
             }
-        })
-        .await
+        };
+        if !self.is_galera {
+            return self.script(begin).await;
+        }
+        self.is_witnessed = true;
+        let begin = format!("SET autocommit = 0; {begin}; {WITNESS}");
+        self.script(&begin).await
     }
 
     /// Begins one that reads one moment, and keeps nobody waiting.
@@ -197,21 +212,49 @@ impl Connection {
     }
 
     pub(crate) async fn commit(&mut self) -> Result<()> {
-        self.script("COMMIT").await
+        if !self.is_witnessed {
+            return self.script("COMMIT").await;
+        }
+        let done = self.script(&format!("RELEASE {WITNESS}; COMMIT")).await;
+        // Apart: that this fails must not look as if the commit had.
+        self.roll_back().await;
+        done
     }
 
     /// Ends a transaction without its changes, one way or another.
     pub(crate) async fn roll_back(&mut self) {
-        if self.open.is_some() && self.script("ROLLBACK").await.is_err() {
+        let end = match std::mem::take(&mut self.is_witnessed) {
+            true => "ROLLBACK; SET autocommit = 1",
+            false => "ROLLBACK",
+        };
+        if self.open.is_some() && self.script(end).await.is_err() {
             self.open = None;
         }
         if let Some(said) = self.misread.take() {
-            let tables = schema::tables_with_trigger(&said).join(", ");
-            tracing::warn!(said, tables, "the server is made to read triggers again");
-            // Of InnoDB's tables this only closes what the server holds open, and unlike FLUSH it needs no global right.
             // Where it fails, the next try comes here again.
-            drop(self.script(&format!("REPAIR LOCAL TABLE {tables}")).await);
+            let outcome = self.reread_triggers(&said).await;
+            tracing::warn!(
+                said,
+                ?outcome,
+                "the server was asked to read triggers again"
+            );
         }
+    }
+
+    /// Has the server close the table of the trigger that it has named, or of all if it has named none; which these are.
+    async fn reread_triggers(&mut self, said: &str) -> Result<Vec<String>> {
+        let sql = "SELECT DISTINCT event_object_table FROM information_schema.triggers \
+                   WHERE trigger_schema = DATABASE() AND ? IN ('', trigger_name)";
+        let name = (said.strip_prefix("Trigger '")).and_then(|rest| rest.split('\'').next());
+        let rows = self.query(sql, &cells![name.unwrap_or_default()]).await?;
+        let tables: Vec<String> = rows.into_iter().map(|mut row| row.word()).collect();
+        for table in &tables {
+            // InnoDB has nothing to repair; unlike FLUSH this needs no global right.
+            let table = table.replace('`', "``");
+            self.script(&format!("REPAIR LOCAL TABLE `{table}`"))
+                .await?;
+        }
+        Ok(tables)
     }
 
     /// Ends the session in order, so that SQLite leaves one whole file.
@@ -237,6 +280,11 @@ impl Connection {
         let done =
             async { on!(open, it => Ok(bound!(sql, values).execute(it).await?.rows_affected())) };
         let done = within(timeout, done).await;
+        let is_final = |error: &Error| error.is_of_values() || matches!(error, Error::Refused(_));
+        if self.is_witnessed && done.as_ref().is_err_and(is_final) {
+            // Not if the transaction is gone: then a key may be the winner's, and a row be without its parent.
+            (self.script(&format!("RELEASE {WITNESS}; {WITNESS}"))).await?;
+        }
         self.judge(done)
     }
 

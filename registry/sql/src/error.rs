@@ -87,6 +87,8 @@ impl From<sqlx::Error> for Error {
 fn of_mysql(number: u16, message: &str) -> fn(String) -> Error {
     match number {
         1020 | 1205 | 1213 | 1412 => Error::Conflict,
+        // The savepoint is gone, and so is its transaction.
+        1305 => Error::Conflict,
         1064 if message.contains(MISREAD) => Error::Conflict,
         1021 | 1114 => Error::Full,
         // Errors of the operating system, passed on.

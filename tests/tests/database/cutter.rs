@@ -1,4 +1,4 @@
-//! A line to a database server that is cut at a chosen message of its clients.
+//! A line to a database server that is cut at a chosen message of its clients, or ends their transaction there.
 
 use std::sync::Arc;
 
@@ -28,7 +28,12 @@ struct State {
     again: Option<(usize, bool)>,
     is_down: bool,
     messages: usize,
+    /// Commands that still pass before a [`ROLLBACK`] is slipped in.
+    rollback: Option<usize>,
 }
+
+/// As a packet: its length, its number, and `COM_QUERY`.
+const ROLLBACK: &[u8] = b"\x09\0\0\0\x03ROLLBACK";
 
 impl Cutter {
     pub async fn to(server: u16) -> Self {
@@ -60,6 +65,11 @@ impl Cutter {
         self.state.lock().at_commit = Some(arrives);
     }
 
+    /// Rolls a transaction back behind its client's back, after so many commands. That counts as a cut.
+    pub fn roll_back_after(&self, commands: usize) {
+        self.state.lock().rollback = Some(commands);
+    }
+
     /// Whether it was, since this was last asked.
     pub fn was_cut(&self) -> bool {
         std::mem::take(&mut self.state.lock().was_cut)
@@ -82,6 +92,17 @@ impl Cutter {
 }
 
 impl State {
+    fn rolls_back(&mut self, message: &[u8]) -> bool {
+        // Those of a login have other numbers.
+        let is_command = message.get(3) == Some(&0);
+        let Some(left) = self.rollback.take_if(|_| is_command) else {
+            return false;
+        };
+        self.rollback = left.checked_sub(1);
+        self.was_cut |= left == 0;
+        left == 0
+    }
+
     /// `Some`: it is cut here; whether the message arrives.
     fn cuts(&mut self, message: &[u8]) -> Option<bool> {
         self.messages += 1;
@@ -116,6 +137,10 @@ async fn pass(mut client: TcpStream, server: u16, state: Arc<Mutex<State>>) -> s
                     return Ok(());
                 }
                 is_last |= cut.is_some();
+                if state.lock().rolls_back(message) {
+                    server.write_all(ROLLBACK).await?;
+                    assert_ne!(server.read(&mut down).await?, 0);
+                }
                 server.write_all(message).await?;
             }
             read = server.read(&mut down) => {

@@ -87,6 +87,30 @@ async fn a_write_that_fails_its_certification_is_done_again() {
 
 #[tokio::test]
 #[ignore = "needs Galera: cargo xtask test --servers --stage database"]
+async fn a_transaction_that_is_rolled_back_without_a_word_is_done_again_whole() {
+    let database = Database::mysql().migrated();
+    let line = Cutter::to(database.ports()[0]).await;
+    let node = at(&database, line.port).start().await;
+    let (client, mut made) = (node.client(), 0);
+
+    for commands in 0..40 {
+        line.roll_back_after(commands);
+        while !line.was_cut() {
+            let id = client.created(json!({"os": "a", "tags": ["t"]})).await;
+            client.remove(&id).await.expect(204);
+            made += 1;
+        }
+    }
+
+    for table in ["images", "image_tags", "image_properties"] {
+        let rows = database.sql(&format!("SELECT COUNT(*), MIN(deleted) FROM {table}"));
+        assert_eq!(rows, format!("{made}|1"), "{table}");
+    }
+    assert_sound(&node).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Galera: cargo xtask test --servers --stage database"]
 async fn when_a_server_is_killed_each_write_is_done_once_at_another() {
     let database = Database::mysql().migrated();
     let [first, second, third] = database.ports().try_into().expect("three servers");
