@@ -211,6 +211,14 @@ impl Connection {
         .await
     }
 
+    /// Fails if the transaction is gone (see [`WITNESS`]), so that what was read since its locks may be of a later moment.
+    pub(crate) async fn confirm(&mut self) -> Result<()> {
+        if !self.is_witnessed {
+            return Ok(());
+        }
+        self.script(&format!("RELEASE {WITNESS}; {WITNESS}")).await
+    }
+
     pub(crate) async fn commit(&mut self) -> Result<()> {
         if !self.is_witnessed {
             return self.script("COMMIT").await;
@@ -281,9 +289,9 @@ impl Connection {
             async { on!(open, it => Ok(bound!(sql, values).execute(it).await?.rows_affected())) };
         let done = within(timeout, done).await;
         let is_final = |error: &Error| error.is_of_values() || matches!(error, Error::Refused(_));
-        if self.is_witnessed && done.as_ref().is_err_and(is_final) {
+        if done.as_ref().is_err_and(is_final) {
             // Not if the transaction is gone: then a key may be the winner's, and a row be without its parent.
-            (self.script(&format!("RELEASE {WITNESS}; {WITNESS}"))).await?;
+            self.confirm().await?;
         }
         self.judge(done)
     }

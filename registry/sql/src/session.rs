@@ -172,6 +172,7 @@ impl Session {
         }
         for (mark, outcomes) in &mut batch.doubts {
             if ledger::has(&mut self.db, *mark).await? {
+                self.db.confirm().await?;
                 self.db.roll_back().await;
                 return Ok(std::mem::take(outcomes));
             }
@@ -331,6 +332,7 @@ impl Session {
     async fn read_page(&mut self, draft: &mut Draft, place: &mut Place) -> Result<bool> {
         let cipher = self.config.cipher.as_ref();
         let is_full = ledger::read_page(&mut self.db, cipher, draft, place, self.page).await?;
+        self.db.confirm().await?;
         self.widen();
         Ok(is_full)
     }
