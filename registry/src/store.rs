@@ -452,7 +452,8 @@ impl StateMachine for Store {
         }
         self.wait()?;
         let mut now = self.shared.now.write();
-        if now.meta().applied == now.base().applied() {
+        // A mirror also changes between two versions.
+        if now.meta().applied == now.base().applied() && now.count_unwritten() == 0 {
             return Ok(());
         }
         let changes = now.freeze()?;

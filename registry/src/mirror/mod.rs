@@ -15,6 +15,7 @@ pub use self::draft::Draft;
 use crate::{
     OpenError, View,
     image::Timestamp,
+    machine::Change,
     snapshot,
     state::State,
     store::{Reader, Remember, Store},
@@ -132,6 +133,18 @@ impl Mirror {
         self.0.settle()
     }
 
+    /// Makes or removes notes that the database does not hear of. They take no version.
+    pub fn put_own_notes(
+        &mut self,
+        notes: impl IntoIterator<Item = (String, Option<String>)>,
+    ) -> Result<(), Fault> {
+        let mut draft = self.draft()?;
+        for (key, note) in notes {
+            draft.carry_out(Change::PutNote(key, note))?;
+        }
+        self.publish(draft)
+    }
+
     /// Begins to write what is published to the disk. What is lost before is fetched again.
     pub fn begin_checkpoint(&mut self) -> Result<(), Fault> {
         self.0.begin_checkpoint()
@@ -152,5 +165,25 @@ impl State {
     /// `None`: these tables are no mirror.
     pub(crate) fn mark(&self) -> Result<Option<Mark>, Fault> {
         self.get(META, MARK_KEY)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_checkpoint_writes_notes_that_took_no_version() {
+        let folder = tempfile::tempdir().unwrap();
+        let open = || Mirror::open(&folder.path().join("mirror"), 1 << 20).unwrap();
+        let (mut mirror, note) = (open(), Some("note".to_owned()));
+
+        mirror
+            .put_own_notes([("key".to_owned(), note.clone())])
+            .unwrap();
+        mirror.checkpoint().unwrap();
+
+        drop(mirror);
+        assert_eq!(open().view().note("key").unwrap(), note);
     }
 }
