@@ -169,15 +169,22 @@ pub fn inspect(path: &Path) -> Result<(Head, Summary), BackupError> {
     Ok((head, summary))
 }
 
+/// What of a backup the new cluster does without.
+pub struct Restored {
+    /// What the old one was about to delete.
+    pub spared: Vec<PendingDelete>,
+    /// Deleted rows that its database does not take.
+    pub left_out: Vec<glimpse_sql::Finding>,
+}
+
 /// Makes the data directory of a node that begins a new cluster with the registry of a backup, and gives it the
-/// stores. Says what the old one was about to delete, which the new one will not. `database`: the empty one in which the
-/// registry is to be. Blocks.
+/// stores. `database`: the empty one in which the registry is to be. Blocks.
 pub async fn restore(
     config: &Config,
     database: Option<&glimpse_sql::Config>,
     path: &Path,
     now: Duration,
-) -> Result<Vec<PendingDelete>, BackupError> {
+) -> Result<Restored, BackupError> {
     let root = &config.node.data_dir;
     let there = DataDir::look(root)?.map(|(identity, _)| identity.cluster_id);
     if there.is_some() && database.is_none() {
@@ -267,10 +274,12 @@ pub async fn restore(
     for (store, place) in &places {
         owner(&head.cluster_id, store).pass_on(place, &owner(&cluster_id, store))?;
     }
+    let mut left_out = Vec::new();
     if let Some((export, _scratch)) = filled {
+        left_out = export.left_out().to_vec();
         export.open().await.map_err(|cause| failed(cause.into()))?;
     }
-    Ok(spared)
+    Ok(Restored { spared, left_out })
 }
 
 /// Gives an empty database the registry that `restore` makes in a directory, and leaves it closed.

@@ -60,6 +60,8 @@ pub trait StateView {
     fn usage(&self, owner: Option<&str>) -> Result<Usage, Fault>;
     /// The metadata definitions.
     fn metadefs(&self) -> &dyn MetadefView;
+    /// Whether there is a note under that key.
+    fn has_note(&self, key: &str) -> Result<bool, Fault>;
     /// Nodes and duties.
     fn cluster(&self) -> Result<Cluster, Fault>;
     /// What an owner has by its records; `None`: more than `most` images.

@@ -29,6 +29,14 @@ use crate::{
 /// Key of the note that closes a registry; it says why, for people.
 pub const CLOSED: &str = "closed";
 
+/// What the keys of notes begin with that hold the deleted rows of a database, for the way back. The rest is a [`Key`].
+pub const REMAINS: &str = "remains/";
+
+/// Key of that note of an image or a task. An image's goes when its id is freed.
+pub fn remains_of(owner: &Key) -> String {
+    format!("{REMAINS}{owner}")
+}
+
 const FOLLOWING: &str = "following the registry";
 
 /// Records as they are at one moment; `None`: there is none any more.

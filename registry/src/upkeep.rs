@@ -6,6 +6,7 @@
 
 use std::ops::Bound;
 
+use glimpse_replication::Fault;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -105,18 +106,28 @@ impl View {
 
     /// Notes whose keys begin like that, with the rest of their keys, `limit` at most.
     pub fn notes_under(&self, prefix: &str, limit: usize) -> Result<Vec<(String, String)>> {
+        Ok(self
+            .notes(prefix, "")?
+            .take(limit)
+            .collect::<Result<_, _>>()?)
+    }
+
+    /// The same one by one: all whose rest is `from` or later.
+    pub fn notes(
+        &self,
+        prefix: &str,
+        from: &str,
+    ) -> Result<impl Iterator<Item = Result<(String, String), Fault>> + use<'_>> {
         let (prefix, table) = (tables::note_key(prefix), tables::META);
-        let span = (Bound::Included(&*prefix), Bound::Unbounded);
-        let mut found = Vec::new();
+        let start = [&*prefix, from.as_bytes()].concat();
+        // No text has that byte.
+        let end = [&*prefix, &[0xff]].concat();
+        let span = (Bound::Included(&*start), Bound::Excluded(&*end));
         let rows = self.state().rows(table, span, Direction::Ascending)?;
-        for entry in rows.take(limit) {
+        Ok(rows.map(move |entry| {
             let (key, note) = entry?;
-            let Some(rest) = key.strip_prefix(&*prefix) else {
-                break;
-            };
-            let rest = String::from_utf8_lossy(rest).into_owned();
-            found.push((rest, decode(table.reading(), &note)?));
-        }
-        Ok(found)
+            let rest = String::from_utf8_lossy(key.strip_prefix(&*prefix).unwrap_or(&key));
+            Ok((rest.into_owned(), decode(table.reading(), &note)?))
+        }))
     }
 }

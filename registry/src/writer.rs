@@ -215,6 +215,11 @@ impl StateView for Present<'_> {
         recount::totals(self.state)
     }
 
+    fn has_note(&self, key: &str) -> Result<bool, Fault> {
+        let note = self.state.row(tables::META, &tables::note_key(key))?;
+        Ok(note.is_some())
+    }
+
     fn may_purge(&self, id: ImageId, before: Timestamp) -> Result<bool, Fault> {
         recount::may_purge(self.state, id, before)
     }

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     api::timestamp,
-    backup::{self, BackupError},
+    backup::{self, BackupError, Restored},
     clock::SystemClock,
     config::Config,
     outbound::shown,
@@ -143,7 +143,11 @@ pub(super) async fn restore(
     let root = &config.node.data_dir;
     let root = std::path::absolute(root).unwrap_or_else(|_| root.clone());
     let restored = backup::restore(config, database, file, SystemClock::default().wall()).await;
-    if let Ok(spared) = &restored {
+    if let Ok(Restored { spared, left_out }) = &restored {
+        for row in left_out {
+            let said = format!("left out: {}: {}\n", row.subject, row.wrong);
+            print(said.as_bytes(), 0);
+        }
         for pending in spared {
             let said = format!(
                 "was to be deleted, and is left alone: {}\n",

@@ -6,7 +6,7 @@ use std::{
 };
 
 use glimpse_registry::{View, moving::CLOSED};
-use glimpse_sql::{Export, Readiness};
+use glimpse_sql::{Export, Finding, Readiness};
 
 use super::{Error, Result, Scratch, socket::Client, unless};
 use crate::clock::SystemClock;
@@ -33,6 +33,8 @@ pub(crate) struct Exported {
     pub(crate) counts: Vec<(&'static str, u64)>,
     /// Records that the database had not, or had otherwise.
     pub(crate) written: u64,
+    /// Deleted rows that it does not take.
+    pub(crate) left_out: Vec<Finding>,
     /// How long its steps took.
     pub(crate) times: Vec<(&'static str, Duration)>,
     /// The database is the registry now.
@@ -62,7 +64,7 @@ pub(crate) async fn run(
     }
     let readiness = Export::look(to, &cluster_id, &source).await?;
     let mut done = Exported {
-        counts: source.counts()?,
+        counts: glimpse_sql::counts(&source)?,
         is_over: closed.is_some() && readiness == Readiness::Open,
         ..Exported::default()
     };
@@ -83,6 +85,7 @@ pub(crate) async fn run(
     }
     done.is_over = until == Until::CutOver || closed.is_some();
     done.written = export.written();
+    done.left_out = export.left_out().to_vec();
     if done.is_over {
         let begun = Instant::now();
         cut_over(node, export, &why).await?;

@@ -77,7 +77,7 @@ pub(crate) async fn run(
     if has_closed && tables.exists() {
         // It was broken off at its very end.
         let whole = Mirror::open(&tables, memory)?;
-        done.counts = whole.view().counts()?;
+        done.counts = glimpse_sql::counts(&whole.view())?;
         whole.stand_alone(&tables, raft_id, rand::random())?;
         data_dir.end_import()?;
         done.is_over = true;
@@ -108,7 +108,7 @@ pub(crate) async fn run(
     }
     let unreached = unreached(config, &import.view())?;
     done.flaws.extend(unreached.clone());
-    done.counts = import.view().counts()?;
+    done.counts = import.counts()?;
     if myself.is_none() && import.view().cluster()?.live().next().is_some() {
         let why = "the nodes on this database know each other: this one needs node.name and cluster.listen to reach them";
         return Err(Error::Refused(why.to_owned()));
@@ -128,8 +128,9 @@ pub(crate) async fn run(
         config.node.name
     );
     let begun = Instant::now();
-    let whole = import.close(&why).await?;
-    done.counts = whole.view().counts()?;
+    import.close(&why).await?;
+    done.counts = import.counts()?;
+    let whole = import.into_mirror();
     whole.stand_alone(&mirror, raft_id, rand::random())?;
     data_dir.end_import()?;
     done.times.push(("cutting_over", begun.elapsed()));

@@ -91,7 +91,15 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     command::run_tests(
         &mut nodes,
         40,
-        &["beside", "faults", "kills", "moves", "rows", "under_fire"],
+        &[
+            "beside",
+            "faults",
+            "kills",
+            "moves",
+            "remains",
+            "rows",
+            "under_fire",
+        ],
     )?;
     api(&single, "sqlite", AREAS)?;
     api(&single, "mysql", AREAS)?;
@@ -100,16 +108,19 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     let galera = mariadb(workspace, "3")?;
     conformance(&galera)?;
     let mut shared = tests(&galera, "database", "2");
-    let names = [
-        "nodes::",
-        budget.of(("moves::all_comes_along", "moves::")),
-        "under_fire::",
-    ];
+    let names: &[&str] = budget.of((
+        &[
+            "nodes::",
+            "moves::all_comes_along",
+            "remains::the_database_of_before",
+        ][..],
+        &["nodes::", "moves::", "remains::", "under_fire::"],
+    ));
     shared
         .args(["--ignored", "--skip", "on_sqlite"])
-        .args(&names[..budget.of((2, 3))])
+        .args(names)
         .env("GLIMPSE_REFERENCE", &reference);
-    command::run_tests(&mut shared, 3, &["nodes", "moves"])?;
+    command::run_tests(&mut shared, 4, &["nodes", "moves", "remains"])?;
     api(&galera, "mysql", FEW_AREAS)?;
     let mut last = tests(&galera, "database", "1");
     command::run_tests(last.args(["--ignored", "galera::"]), 4, &[])?;

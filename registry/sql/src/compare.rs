@@ -25,9 +25,11 @@ use crate::{
     glance::{
         Changed, Loaded, Subjects,
         cache::{self, CACHED, Notes},
+        remains::lacking,
     },
     ledger,
     migrate::{check_head, check_key, connect, names, verify_glance},
+    remains::{self, Keeper, Sweep},
     schema::{IMAGE, METADEFS, TASK},
     share::Share,
     walk::{Walk, Way, without_rows},
@@ -196,6 +198,10 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
         draft.adopt(&key, note, now)?;
     }
     mirror.publish(draft)?;
+    let (mut keeper, mut next) = (Keeper::of(mirror, config)?, Sweep::START);
+    while let Some(at) = next {
+        next = keeper.sweep(&mut db, mirror, &at, config.page).await?;
+    }
     let mut findings = orphans(&mut db, &Share::ALL).await?;
     findings.extend(flaws(&mirror.view())?);
     db.close().await;
@@ -256,6 +262,14 @@ pub async fn compare(
     for (key, after) in cache_changes(view, &cache::load(&mut db).await?)? {
         let before = view.record_of(&key)?;
         Changed { key, before, after }.tell(names, &mut findings);
+    }
+    // One way only: a database also keeps the rows of what a registry has deleted without a trace.
+    let mut page = remains::page(view, None, config.page)?;
+    while let Some((last, _)) = page.last() {
+        let room = MOST.saturating_sub(findings.len());
+        let lacks = lacking(&mut db, config.cipher.as_ref(), &page).await?;
+        findings.extend(lacks.iter().take(room).map(|it| it.finding(names[0])));
+        page = remains::page(view, Some(last), config.page)?;
     }
     db.close().await;
     Ok(findings)

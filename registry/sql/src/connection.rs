@@ -127,6 +127,14 @@ impl Connection {
         }
     }
 
+    /// A condition for who pages by ids. SQLite takes bytes for one: they sort behind all text, and as text they would lead back.
+    pub(crate) const fn id_is_no_blob(&self) -> &'static str {
+        match self.dialect() {
+            Dialect::Sqlite => "typeof(id) <> 'blob'",
+            Dialect::MySql => "1 = 1",
+        }
+    }
+
     /// Connects unless it is connected. Statements never do: half a transaction must not go on in another session.
     pub(crate) async fn connect(&mut self) -> Result<()> {
         if self.open.is_some() {

@@ -10,7 +10,7 @@ use std::{
 use glimpse_registry::{
     View,
     mirror::{FLAW, Mark},
-    moving::{CLOSED, Records},
+    moving::{CLOSED, REMAINS, Records},
     record::{Key, Record},
 };
 use glimpse_replication::Clock;
@@ -27,6 +27,7 @@ use crate::{
     ledger,
     migrate::{again, connect, key_print, migrate, names, verify_glance},
     put::{Put, note},
+    remains,
     session::Session,
     share::Share,
     target::Place,
@@ -57,6 +58,7 @@ pub struct Export {
     source: Mark,
     /// What the database does not take, and why.
     refused: BTreeMap<Key, String>,
+    left_out: Vec<Finding>,
     written: u64,
 }
 
@@ -156,6 +158,7 @@ impl Export {
             why,
             source: source.mark(),
             refused: BTreeMap::new(),
+            left_out: Vec::new(),
             written: 0,
         })
     }
@@ -179,7 +182,12 @@ impl Export {
         Vec::from_iter(refused.map(|(key, why)| Finding::new(key.to_string(), why)))
     }
 
-    /// Makes all records those of the source.
+    /// Deleted rows that the database has not taken. They stop nothing.
+    pub fn left_out(&self) -> &[Finding] {
+        &self.left_out
+    }
+
+    /// Makes all records those of the source, and stores the rows that it has kept for the way back.
     pub async fn copy(&mut self, source: &View) -> Result<()> {
         let (own, page) = (self.session.mirror.view(), self.session.config.page);
         let is_metadef = |key: &Key| matches!(key, Key::Namespace(_) | Key::ResourceType(_));
@@ -207,6 +215,7 @@ impl Export {
             self.carry(source.records(some)?).await?;
             (self.session.config.progress)("records carried", seen);
         }
+        self.copy_remains(source).await?;
         let notes = cache_notes(source)?;
         let store = async |it: &mut Session| {
             it.db.begin(Sees::EachCommit).await?;
@@ -214,6 +223,20 @@ impl Export {
             it.db.commit().await
         };
         insist(&mut self.session, None, store).await
+    }
+
+    async fn copy_remains(&mut self, source: &View) -> Result<()> {
+        let (session, guard, mut seen) = (&mut self.session, holding(&self.why), 0);
+        let mut page = remains::page(source, None, session.page)?;
+        while let Some((last, _)) = page.last() {
+            let left = session.put_remains(&page, &guard).await?;
+            (self.left_out).extend(left.iter().map(|it| it.finding("the registry")));
+            self.left_out.truncate(MOST);
+            seen += page.len() as u64;
+            (session.config.progress)("images and tasks given their deleted rows", seen);
+            page = remains::page(source, Some(last), session.page)?;
+        }
+        Ok(())
     }
 
     /// In what the rows differ from the source, of which they are to be a [`Export::copy`].
@@ -239,9 +262,8 @@ impl Export {
         }: Records,
     ) -> Result<()> {
         self.source = mark;
-        records.retain(
-            |(key, _)| !matches!(key, Key::Note(key) if key == CLOSED || key.starts_with(FLAW)),
-        );
+        let stays = |key: &str| key == CLOSED || key.starts_with(FLAW) || key.starts_with(REMAINS);
+        records.retain(|(key, _)| !matches!(key, Key::Note(key) if stays(key)));
         let (own, mut first) = (self.session.mirror.view(), Vec::new());
         for (key, record) in &mut records {
             if let Some(Record::Cluster(cluster)) = record {

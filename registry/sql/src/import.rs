@@ -24,6 +24,7 @@ use crate::{
     ledger,
     migrate::{connect, identify},
     put::note,
+    remains::{COUNTED_AS, Keeper, Sweep},
     session::{Batch, Session},
     target::Dialect,
     writes::insist,
@@ -32,6 +33,9 @@ use crate::{
 /// Key of the note that says which import has closed a database. It stays in the registry that came of it, which knows its
 /// database by it.
 pub(crate) const IMPORTED_BY: &str = "imported-by";
+
+/// Key of a note of the mirror alone: the version from which on records may have deleted rows that it lacks.
+const FOLLOWED: &str = "remains-followed";
 
 /// Who catches up in so little time is as near as it gets. No key: writers wait for one more such round.
 const NEAR: Duration = Duration::from_millis(50);
@@ -42,6 +46,7 @@ const MOST_ROUNDS: usize = 20;
 pub struct Import {
     session: Session,
     name: String,
+    remains: Keeper,
 }
 
 impl Import {
@@ -53,10 +58,20 @@ impl Import {
         (path, memory): (&Path, usize),
         clock: Arc<dyn Clock>,
     ) -> Result<Self> {
-        Self::has_closed(config, name).await?;
+        let has_closed = Self::has_closed(config, name).await?;
         let session = begin(config, &identify(config).await?, path, memory, clock).await?;
-        let name = name.to_owned();
-        Ok(Self { session, name })
+        let mut import = Self {
+            remains: Keeper::of(&session.mirror, config)?,
+            name: name.to_owned(),
+            session,
+        };
+        let followed = import.view().note(FOLLOWED)?.filter(|_| has_closed);
+        match followed.and_then(|version| version.parse().ok()) {
+            // All writers wait, and the run that has closed it has swept.
+            Some(version) => import.remains.place = (version, String::new()),
+            None => import.sweep().await?,
+        }
+        Ok(import)
     }
 
     /// Whether the import of that name has closed the database.
@@ -76,9 +91,16 @@ impl Import {
         self.session.mirror.view()
     }
 
-    /// Compares it with every row. Gives what differs, and the rows that break the rules.
+    /// As [`crate::counts`] when it last caught up, at no cost.
+    pub fn counts(&self) -> Result<Vec<(&'static str, u64)>> {
+        Ok([self.view().counts()?, vec![(COUNTED_AS, self.remains.rows)]].concat())
+    }
+
+    /// Compares it with every row. Gives what differs, and the rows that break the rules. Deleted rows that differ are taken anew:
+    /// Glance may have purged them.
     pub async fn compare(&mut self) -> Result<[Vec<Finding>; 2]> {
         let Checked { behind, flaws } = self.session.check().await?;
+        self.sweep().await?;
         Ok([behind, flaws])
     }
 
@@ -99,13 +121,48 @@ impl Import {
         }
         for _ in 0..MOST_ROUNDS {
             let begun = Instant::now();
-            session.catch_up().await?;
-            session.mirror.checkpoint()?;
+            self.follow().await?;
+            self.note_followed(Some(self.remains.place.0))?;
+            self.session.mirror.checkpoint()?;
             if begun.elapsed() < NEAR {
                 break;
             }
         }
         Ok(())
+    }
+
+    /// Fetches what is new, once.
+    async fn follow(&mut self) -> Result<()> {
+        self.session.catch_up().await?;
+        let remains = &mut self.remains;
+        let follow = async |it: &mut Session| {
+            it.db.connect().await?;
+            remains.follow(&mut it.db, &mut it.mirror, it.page).await
+        };
+        insist(&mut self.session, None, follow).await
+    }
+
+    /// Looks at all deleted rows, and follows between their pages.
+    async fn sweep(&mut self) -> Result<()> {
+        let mut next = Sweep::START;
+        while let Some(at) = next {
+            self.follow().await?;
+            let remains = &mut self.remains;
+            let page = async |it: &mut Session| {
+                it.db.connect().await?;
+                remains
+                    .sweep(&mut it.db, &mut it.mirror, &at, it.page)
+                    .await
+            };
+            next = insist(&mut self.session, None, page).await?;
+            self.session.widen();
+        }
+        Ok(())
+    }
+
+    fn note_followed(&mut self, version: Option<u64>) -> Result<()> {
+        let note = (FOLLOWED.to_owned(), version.map(|it| it.to_string()));
+        Ok(self.session.mirror.put_own_notes([note])?)
     }
 
     /// Makes the node that is to have the registry known to those on the database.
@@ -142,8 +199,8 @@ impl Import {
         )))
     }
 
-    /// Closes the database, whose nodes are told `why`, and gives the mirror with all that was ever committed there.
-    pub async fn close(mut self, why: &str) -> Result<Mirror> {
+    /// Closes the database, whose nodes are told `why`, and fetches the last of what was committed there.
+    pub async fn close(&mut self, why: &str) -> Result<()> {
         let (session, guard) = (&mut self.session, |view: &View| may_close(view, &self.name));
         if session.db.dialect() == Dialect::MySql {
             // What Glance has written last is adopted while the nodes still write.
@@ -152,9 +209,14 @@ impl Import {
         }
         let notes = [note(CLOSED, Some(why)), note(IMPORTED_BY, Some(&self.name))];
         session.put(&notes, Mark::default(), &guard).await?;
-        session.catch_up().await?;
+        self.follow().await?;
         self.session.db.close().await;
-        Ok(self.session.mirror)
+        self.note_followed(None)
+    }
+
+    /// What it has: all, once it has closed the database.
+    pub fn into_mirror(self) -> Mirror {
+        self.session.mirror
     }
 }
 

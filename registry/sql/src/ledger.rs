@@ -181,10 +181,7 @@ pub(crate) async fn read_page(
     place: &mut Place,
     most: usize,
 ) -> Result<bool> {
-    let sql = "SELECT name, version, record FROM glimpse_records WHERE version >= ? AND (version > ? OR name > ?) \
-               ORDER BY version, name LIMIT ?";
-    let values = cells![place.0, place.0, &*place.1, most as u64];
-    let rows = db.query(sql, &values).await?;
+    let rows = behind(db, "name, version, record", place, most).await?;
     let is_full = rows.len() == most;
     for row in rows {
         let entry = entry(row, cipher)?;
@@ -192,6 +189,33 @@ pub(crate) async fn read_page(
         draft.put(&entry.key, entry.record, entry.version)?;
     }
     Ok(is_full)
+}
+
+/// The keys of the records behind a place, which it moves.
+pub(crate) async fn changed_keys(
+    db: &mut Connection,
+    place: &mut Place,
+    most: usize,
+) -> Result<Vec<Key>> {
+    let mut keys = Vec::new();
+    for mut row in behind(db, "version, name", place, most).await? {
+        *place = (row.number(), row.word());
+        keys.push(place.1.parse()?);
+    }
+    Ok(keys)
+}
+
+async fn behind(
+    db: &mut Connection,
+    columns: &str,
+    (version, name): &Place,
+    most: usize,
+) -> Result<Vec<Row>> {
+    let sql = format!(
+        "SELECT {columns} FROM glimpse_records WHERE version >= ? AND (version > ? OR name > ?) ORDER BY version, name LIMIT ?"
+    );
+    let values = cells![*version, *version, &**name, most as u64];
+    db.query(&sql, &values).await
 }
 
 /// The note under a key.

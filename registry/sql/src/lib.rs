@@ -11,6 +11,7 @@
 //!
 //! A mirror that has all is a whole registry, so the way out (`import`) is to follow as a node does, close the database, and keep
 //! the mirror. The way in (`export`) stores the records of another registry in a database that is closed meanwhile (`put`).
+//! Deleted rows, which no record stands for, travel beside them (`remains`).
 //!
 //! [`Mirror`]: glimpse_registry::mirror::Mirror
 
@@ -29,6 +30,7 @@ mod ledger;
 mod migrate;
 mod put;
 mod reads;
+mod remains;
 mod schema;
 mod session;
 mod share;
@@ -49,6 +51,7 @@ pub use crate::{
     home::{MIRROR, open},
     import::{Import, reopen},
     migrate::{Migrated, closed, identify, migrate, remove, require_glance},
+    remains::counts,
     target::{Dialect, Target},
 };
 

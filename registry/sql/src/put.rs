@@ -2,7 +2,7 @@
 
 use glimpse_registry::{
     View,
-    mirror::{Draft, Mark},
+    mirror::Mark,
     moving::CLOSED,
     record::{Key, Record},
 };
@@ -10,9 +10,13 @@ use glimpse_registry::{
 use crate::{
     error::Result,
     fence,
-    glance::{Changed, Subjects},
+    glance::{
+        Changed, Subjects,
+        remains::{Lack, Remains},
+    },
     ledger,
     migrate::again,
+    remains,
     session::Session,
     target::Dialect,
     writes::insist,
@@ -65,30 +69,58 @@ impl Session {
             next_row: of.next_row.max(own.next_row),
             last_sequence: of.last_sequence.max(own.last_sequence),
         };
-        let is_sqlite = self.db.dialect() == Dialect::Sqlite;
-        if is_sqlite {
-            fence::lower(&mut self.db).await?;
-        }
-        let last_touch = ledger::last_touch(&mut self.db).await?;
+        let last_touch = self.pass_fence().await?;
         let rows = self
             .load(Subjects::of_changes(&changes, false), true)
             .await?;
         let cipher = self.config.cipher.as_ref();
         rows.store(&mut self.db, &self.config, &changes, mark.time)
             .await?;
-        ledger::strike_own(&mut self.db, last_touch).await?;
         for change in &changes {
             draft.put(&change.key, change.after.clone(), mark.version)?;
         }
         // Nothing is forgotten here: versions jump, and a node that follows would seem far behind.
         let records = changes.iter().map(|it| (&it.key, it.after.clone()));
         ledger::advance(&mut self.db, cipher, records, mark).await?;
-        if is_sqlite && is_closed(&draft)? {
-            fence::raise(&mut self.db).await?;
-        }
+        self.leave_fence(last_touch, &draft.view()).await?;
         self.db.commit().await?;
         self.publish(draft, mark)?;
         Ok(changes.len())
+    }
+
+    /// Stores deleted rows, in one transaction; those that the database has not taken.
+    pub(crate) async fn put_remains<'r>(
+        &mut self,
+        kept: &'r [(Key, Remains)],
+        guard: Guard<'_>,
+    ) -> Result<Vec<Lack<'r>>> {
+        let put = async |it: &mut Self| {
+            it.lock().await?;
+            let view = it.mirror.view();
+            guard(&view)?;
+            let last_touch = it.pass_fence().await?;
+            let left = remains::restore(&mut it.db, it.config.cipher.as_ref(), kept).await?;
+            it.leave_fence(last_touch, &view).await?;
+            it.db.commit().await.map(|()| left)
+        };
+        insist(self, None, put).await
+    }
+
+    /// Lets this transaction write Glance's tables, also in SQLite. Gives the last row of the inbox.
+    async fn pass_fence(&mut self) -> Result<Option<i64>> {
+        if self.db.dialect() == Dialect::Sqlite {
+            fence::lower(&mut self.db).await?;
+        }
+        ledger::last_touch(&mut self.db).await
+    }
+
+    /// Leaves no trace of that, where the registry is now as `view` has it.
+    async fn leave_fence(&mut self, last_touch: Option<i64>, view: &View) -> Result<()> {
+        ledger::strike_own(&mut self.db, last_touch).await?;
+        if self.db.dialect() == Dialect::Sqlite && view.note(CLOSED)?.is_some() {
+            fence::raise(&mut self.db).await?;
+        }
+        Ok(())
     }
 
     /// Shuts Glance out. Once this returns, all that it has committed is in the inbox or adopted.
@@ -107,8 +139,4 @@ impl Session {
     pub(crate) async fn catch_up(&mut self) -> Result<()> {
         insist(self, None, async |it| it.refresh(None).await).await
     }
-}
-
-fn is_closed(draft: &Draft) -> Result<bool> {
-    Ok(draft.view().note(CLOSED)?.is_some())
 }

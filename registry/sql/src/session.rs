@@ -345,7 +345,8 @@ impl Session {
         Ok(())
     }
 
-    fn widen(&mut self) {
+    /// After a page that has come in time.
+    pub(crate) fn widen(&mut self) {
         self.page = (self.page + self.page.div_ceil(8)).min(self.config.page);
     }
 

@@ -8,7 +8,6 @@ use crate::{
     glance::among,
     schema::{IMAGE, TASK},
     share::Share,
-    target::Dialect,
     value::cells,
 };
 
@@ -73,11 +72,7 @@ impl Walk {
 
     async fn rows(&mut self, db: &mut Connection, table: &str) -> Result<Option<Vec<String>>> {
         let ((time, id), most) = (self.after.clone(), self.page as u64);
-        // SQLite takes bytes for an id. They sort behind all text, and as text they would lead back.
-        let is_text = match db.dialect() {
-            Dialect::Sqlite => "typeof(id) = 'text'",
-            Dialect::MySql => "1 = 1",
-        };
+        let is_text = db.id_is_no_blob();
         let (sql, values) = match &self.way {
             Way::ById(share) => {
                 // An empty id is one, too, and MySQL sorts some before that.

@@ -6,7 +6,9 @@ use super::{
 };
 use crate::{
     image::{Image, Upload},
+    moving::remains_of,
     outcome::Outcome,
+    record::Key,
     task::{STAGING, Task},
     upkeep::UpkeepCommand,
 };
@@ -42,6 +44,10 @@ impl<V: StateView> Draft<'_, V> {
                 for id in ids {
                     if self.view.may_purge(*id, *before)? {
                         self.changes.push(Change::RemoveTombstone(*id));
+                        let remains = remains_of(&Key::Image(*id));
+                        if self.view.has_note(&remains)? {
+                            self.changes.push(Change::PutNote(remains, None));
+                        }
                     }
                 }
             }

@@ -8,6 +8,7 @@ mod galera;
 mod kills;
 mod moves;
 mod nodes;
+mod remains;
 mod rows;
 mod schema;
 mod under_fire;

@@ -42,7 +42,7 @@ async fn write(sides: &[&Client], acknowledged: &Acknowledged) {
         .await;
         let id = made.json()["id"].as_str().unwrap().to_owned();
         acknowledged.borrow_mut().push((id.clone(), 0));
-        let change = json!([{"op": "replace", "path": "/min_ram", "value": 1}]);
+        let change = json!([{"op": "replace", "path": "/min_ram", "value": 1}, {"op": "replace", "path": "/tags", "value": []}]);
         ask(
             "PATCH",
             &format!("/v2/images/{id}"),
@@ -103,6 +103,21 @@ async fn assert_kept(client: &Client, acknowledged: &Acknowledged, every: usize)
             "{id}"
         );
     }
+}
+
+fn deleted_rows(database: &Database) -> u64 {
+    let tables = [
+        "images",
+        "image_properties",
+        "image_tags",
+        "image_members",
+        "image_locations",
+    ];
+    let counts = tables.map(|it| format!("(SELECT COUNT(*) FROM {it} WHERE deleted = 1)"));
+    database
+        .sql(&format!("SELECT {}", counts.join(" + ")))
+        .parse()
+        .unwrap()
 }
 
 #[tokio::test]
@@ -170,6 +185,8 @@ async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
     eventually("the new node", answers).await;
 
     assert_equal(&new, "this", &url).await;
+    let deleted = deleted_rows(&database);
+    assert_eq!(registry(&new, &["stats"]).await["deleted_rows"], deleted);
     assert!(reference.client.create(json!({})).await.status >= 500);
     assert_kept(&ours[1], &acknowledged, 1).await;
     assert_sound(&new).await;
@@ -208,6 +225,7 @@ async fn no_acknowledged_write_is_lost_on_the_way_there_and_back() {
     registry(&new, &["reopen", "--yes"]).await;
     let empty = Database::mysql();
     registry(&new, &["export", "--to", &empty.url(), "--cut-over"]).await;
+    assert_eq!(deleted_rows(&empty), deleted);
     database.sql(&empty.dump());
     reference.client.show(&late).await.expect(404);
     serves_all(11).await;

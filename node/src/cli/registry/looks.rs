@@ -66,7 +66,9 @@ pub(super) async fn stats(scene: &Scene) -> Result<Said> {
     let scratch = Scratch::new(&scene.config)?;
     let (_, copy) = scene.node()?.snapshot(&scratch)?;
     let changes = [("changes", copy.applied())].into_iter();
-    Ok(Said::Thing(object(changes.chain(copy.view().counts()?))))
+    Ok(Said::Thing(object(
+        changes.chain(glimpse_sql::counts(&copy.view())?),
+    )))
 }
 
 pub(super) async fn backup(scene: &Scene, file: &Path) -> Result<Said> {
@@ -92,7 +94,9 @@ pub(super) async fn backup(scene: &Scene, file: &Path) -> Result<Said> {
     let written = backup::write(file, &cluster_id, &node.name, stores, &view);
     let bytes = written.map_err(|error| Error::Refused(error.to_string()))?;
     Ok(Said::Thing(object(
-        [("bytes", bytes)].into_iter().chain(view.counts()?),
+        [("bytes", bytes)]
+            .into_iter()
+            .chain(glimpse_sql::counts(&view)?),
     )))
 }
 

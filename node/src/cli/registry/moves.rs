@@ -69,7 +69,7 @@ pub(super) async fn import(scene: &Scene, args: &ImportArgs) -> Result<Said> {
         flaws.extend(import::unreached(&scene.config, &copy.view())?);
         let next = "nothing was changed; run this without --dry-run";
         return Ok(Said::Thing(
-            json!({"carried": object(copy.view().counts()?), "flaws": lines(&flaws), "next": next}),
+            json!({"carried": object(glimpse_sql::counts(&copy.view())?), "flaws": lines(&flaws), "next": next}),
         ));
     }
     if !scene.config.cluster.bootstrap.is_empty() {
@@ -115,7 +115,8 @@ pub(super) async fn export(scene: &Scene, args: &ExportArgs) -> Result<Said> {
         }
     };
     Ok(Said::Thing(json!({
-        "carried": object(done.counts), "records_written": done.written, "seconds": seconds(done.times), "cut_over": done.is_over, "next": next,
+        "carried": object(done.counts), "records_written": done.written, "left_out": lines(&done.left_out),
+        "seconds": seconds(done.times), "cut_over": done.is_over, "next": next,
     })))
 }
 

@@ -7,6 +7,7 @@
 pub(crate) mod cache;
 mod images;
 mod metadefs;
+pub(crate) mod remains;
 mod tasks;
 
 use std::collections::{BTreeMap, HashSet};

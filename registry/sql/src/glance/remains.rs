@@ -1,0 +1,368 @@
+//! The *remains* of an image or a task: its rows that are marked as deleted, and not purged yet. No rule reads them, so they are
+//! taken as they are, column by column, but for their own ids and fractions of seconds.
+
+use std::collections::BTreeMap;
+
+use glimpse_registry::record::Key;
+
+use super::among;
+use crate::{
+    cipher::Cipher,
+    connection::Connection,
+    error::Result,
+    target::Dialect,
+    times,
+    value::{Cell, Row, cells},
+};
+
+/// A row, by [`Table::columns`]. Both dialects take text for a number.
+type Values = Vec<Option<String>>;
+
+/// By the names of their tables.
+pub(crate) type Remains = BTreeMap<String, Vec<Values>>;
+
+/// A table that has such rows.
+pub(crate) struct Table {
+    pub(crate) name: &'static str,
+    /// The table of their owners, and the column that says which.
+    owner: (&'static str, &'static str),
+    /// What finds all rows that may be remains. `None`: those of their owners do.
+    marked: Option<&'static str>,
+    /// Registries keep values in this order, so it never changes. `deleted_at` and `deleted` come last.
+    columns: &'static [&'static str],
+    /// What tells remains from the rows that a record stands for; `t` is the row, `o` that of its owner.
+    condition: &'static str,
+    /// So many of the first columns stay when a deleted row is revived, or deleted once more. `None`: that never happens.
+    identity: Option<usize>,
+}
+
+const IMAGES: &str = "images";
+const TASKS: &str = "tasks";
+const LOCATIONS: &str = "image_locations";
+
+/// What went with an image whose delete is delayed is still in its record (`Rows::living`).
+const OF_A_CHILD: &str =
+    "t.deleted = 1 AND (o.status <> 'pending_delete' OR COALESCE(t.deleted_at < o.deleted_at, 1))";
+
+/// In SQLite anybody can make a row with another spelling of an id. What it has is not the image's.
+const NO_OLDER_TWIN: &str = "NOT EXISTS (SELECT 1 FROM images e WHERE e.id IN (lower(o.id), upper(o.id)) AND +e.created_at < o.created_at)";
+
+/// Each after those that it refers to.
+#[rustfmt::skip]
+pub(crate) const TABLES: &[Table] = &[
+    Table {
+        name: IMAGES,
+        owner: (IMAGES, "id"),
+        marked: Some("(deleted = 1 OR status = 'deleted')"),
+        columns: &[
+            "status", "name", "visibility", "protected", "os_hidden", "owner", "disk_format", "container_format", "min_disk", "min_ram",
+            "size", "virtual_size", "checksum", "os_hash_algo", "os_hash_value", "created_at", "updated_at", "deleted_at", "deleted",
+        ],
+        condition: "(t.deleted = 1 OR t.status = 'deleted') AND t.status <> 'pending_delete'",
+        identity: None,
+    },
+    Table {
+        name: "image_properties",
+        owner: (IMAGES, "image_id"),
+        marked: Some("deleted = 1"),
+        columns: &["name", "value", "created_at", "updated_at", "deleted_at", "deleted"],
+        condition: OF_A_CHILD,
+        identity: Some(1),
+    },
+    Table {
+        name: "image_tags",
+        owner: (IMAGES, "image_id"),
+        marked: Some("deleted = 1"),
+        columns: &["value", "created_at", "updated_at", "deleted_at", "deleted"],
+        condition: OF_A_CHILD,
+        identity: None,
+    },
+    Table {
+        name: "image_members",
+        owner: (IMAGES, "image_id"),
+        marked: Some("deleted = 1"),
+        columns: &["`member`", "status", "can_share", "created_at", "updated_at", "deleted_at", "deleted"],
+        condition: OF_A_CHILD,
+        identity: Some(1),
+    },
+    Table {
+        name: LOCATIONS,
+        owner: (IMAGES, "image_id"),
+        marked: Some("deleted = 1"),
+        columns: &["value", "created_at", "meta_data", "status", "updated_at", "deleted_at", "deleted"],
+        condition: "t.deleted = 1 AND (o.status <> 'pending_delete' OR t.status <> 'pending_delete')",
+        identity: Some(2),
+    },
+    Table {
+        name: TASKS,
+        owner: (TASKS, "id"),
+        // Not by its index, for which SQLite would sort all rows for each page.
+        marked: Some("deleted + 0 = 1"),
+        columns: &[
+            "type", "status", "owner", "image_id", "request_id", "user_id", "expires_at", "created_at", "updated_at", "deleted_at", "deleted",
+        ],
+        condition: "t.deleted = 1",
+        identity: None,
+    },
+    Table {
+        name: "task_info",
+        owner: (TASKS, "task_id"),
+        marked: None,
+        columns: &["input", "result", "message"],
+        condition: "o.deleted = 1",
+        identity: None,
+    },
+];
+
+/// Before the id of any row, be that a number or a UUID.
+pub(crate) const BEFORE_ALL: &str = "0";
+
+/// A row of some remains that a database has not.
+pub(crate) struct Lack<'r> {
+    pub(crate) owner: &'r Key,
+    pub(crate) table: &'static Table,
+    values: &'r Values,
+}
+
+fn is_time(column: &str) -> bool {
+    column.ends_with("_at")
+}
+
+/// A location that is none is under an earlier key, and stays as it is.
+fn is_url(text: &str) -> bool {
+    text.contains("://")
+}
+
+impl Table {
+    /// Whose its next deleted rows are, behind the id `after`, which it moves. `None`: there are no more.
+    pub(crate) async fn owners(
+        &self,
+        db: &mut Connection,
+        after: &mut String,
+        most: usize,
+    ) -> Result<Option<Vec<Key>>> {
+        let Some(marked) = self.marked else {
+            return Ok(None);
+        };
+        let (name, (_, owner), is_plain) = (self.name, self.owner, db.id_is_no_blob());
+        let sql = format!(
+            "SELECT id, {owner} FROM {name} WHERE {marked} AND id > ? AND {is_plain} ORDER BY id LIMIT ?"
+        );
+        let (before, mut owners) = (after.clone(), Vec::new());
+        for mut row in db.query(&sql, &cells![&*before, most as u64]).await? {
+            *after = row.word();
+            owners.extend(self.key(&row.word()));
+        }
+        Ok((*after != before).then_some(owners))
+    }
+
+    fn key(&self, id: &str) -> Option<Key> {
+        match self.owner.0 {
+            IMAGES => id.parse().ok().map(Key::Image),
+            _ => id.parse().ok().map(Key::Task),
+        }
+    }
+
+    /// The id in a key, if that is of one of its owners.
+    fn id(&self, key: &Key) -> Option<String> {
+        match (self.owner.0, key) {
+            (IMAGES, Key::Image(id)) => Some(id.to_string()),
+            (TASKS, Key::Task(id)) => Some(id.to_string()),
+            _ => None,
+        }
+    }
+
+    /// All rows of some owners, each with whether it is of their remains.
+    async fn load(
+        &self,
+        db: &mut Connection,
+        cipher: Option<&Cipher>,
+        owners: impl Iterator<Item = &Key>,
+    ) -> Result<BTreeMap<Key, Vec<(bool, Values)>>> {
+        let ids = Vec::from_iter(owners.filter_map(|key| self.id(key)));
+        let mut all = BTreeMap::<_, Vec<_>>::new();
+        if ids.is_empty() {
+            return Ok(all);
+        }
+        let columns = self.columns.iter().map(|column| match is_time(column) {
+            true => format!("CAST(t.{column} AS CHAR)"),
+            false => format!("t.{column}"),
+        });
+        let (columns, (list, values)) = (Vec::from_iter(columns).join(", "), among(db, &ids));
+        let (name, (owners, owner), condition) = (self.name, self.owner, self.condition);
+        let is_served = match (db.dialect(), owners) {
+            (Dialect::Sqlite, IMAGES) => NO_OLDER_TWIN,
+            _ => "1 = 1",
+        };
+        let sql = format!(
+            "SELECT o.id, {condition}, {columns} FROM {owners} o JOIN {name} t ON t.{owner} = o.id WHERE o.id {list} AND {is_served}"
+        );
+        for mut row in db.query(&sql, &values).await? {
+            if let Some(key) = self.key(&row.word()) {
+                let found = (row.flag(), self.values(row, cipher));
+                all.entry(key).or_default().push(found);
+            }
+        }
+        Ok(all)
+    }
+
+    /// The cipher, if that column is under it.
+    fn cipher_of<'c>(&self, column: &str, cipher: Option<&'c Cipher>) -> Option<&'c Cipher> {
+        cipher.filter(|_| (self.name, column) == (LOCATIONS, "value"))
+    }
+
+    fn values(&self, mut row: Row, cipher: Option<&Cipher>) -> Values {
+        let value = |column: &&str| {
+            let text = row.text()?;
+            if is_time(column) {
+                let time = times::parse(&text).unwrap_or_default();
+                return Some(times::text(time, Dialect::MySql));
+            }
+            let cipher = self.cipher_of(column, cipher);
+            let opened = cipher.and_then(|it| it.open_url(&text));
+            opened.filter(|url| is_url(url)).or(Some(text))
+        };
+        self.columns.iter().map(value).collect()
+    }
+
+    /// Whether a row of the remains is one of the `others` now, since it has been revived or deleted again.
+    fn is_superseded(&self, kept: &Values, others: &BTreeMap<Values, usize>) -> bool {
+        let Some(identity) = self.identity.and_then(|count| kept.get(..count)) else {
+            return false;
+        };
+        let from_there = others.range(identity.to_vec()..).map(|(row, _)| row);
+        from_there
+            .take_while(|row| row.starts_with(identity))
+            .any(|row| row.last_chunk::<2>() != kept.last_chunk())
+    }
+}
+
+impl Lack<'_> {
+    /// Its values, then the id of its owner.
+    fn cells(&self, db: &Connection, cipher: Option<&Cipher>) -> Vec<Cell> {
+        let cell = |(column, value): (&&str, &Option<String>)| {
+            let Some(text) = value else { return Cell::Null };
+            match self
+                .table
+                .cipher_of(column, cipher)
+                .filter(|_| is_url(text))
+            {
+                Some(cipher) => cipher.seal_url(text).into(),
+                None if is_time(column) => db.time(times::parse(text).unwrap_or_default()),
+                None => text.as_str().into(),
+            }
+        };
+        let own = self.table.columns.iter().zip(self.values).map(cell);
+        own.chain([self.table.id(self.owner).into()]).collect()
+    }
+}
+
+/// The remains of those of some images and tasks that have any.
+pub(crate) async fn load(
+    db: &mut Connection,
+    cipher: Option<&Cipher>,
+    owners: &[Key],
+) -> Result<BTreeMap<Key, Remains>> {
+    let mut all = BTreeMap::<_, Remains>::new();
+    for table in TABLES {
+        for (key, rows) in table.load(db, cipher, owners.iter()).await? {
+            let rows = rows.into_iter();
+            let mut rows = Vec::from_iter(rows.filter_map(|(is_of, row)| is_of.then_some(row)));
+            rows.sort();
+            if !rows.is_empty() {
+                let remains = all.entry(key).or_default();
+                remains.insert(table.name.to_owned(), rows);
+            }
+        }
+    }
+    Ok(all)
+}
+
+/// What a database lacks of some remains, table by table. Nothing of an image that has no row there: its record tells that.
+pub(crate) async fn lacking<'r>(
+    db: &mut Connection,
+    cipher: Option<&Cipher>,
+    kept: &'r [(Key, Remains)],
+) -> Result<Vec<Lack<'r>>> {
+    let (mut kept, mut lacks) = (Vec::from_iter(kept), Vec::new());
+    for table in TABLES {
+        let mut there = table.load(db, cipher, kept.iter().map(|it| &it.0)).await?;
+        if table.name == IMAGES {
+            kept.retain(|(key, _)| matches!(key, Key::Task(_)) || there.contains_key(key));
+        }
+        for (owner, remains) in &kept {
+            // Two rows may be alike in all but their ids.
+            let mut others = BTreeMap::<Values, usize>::new();
+            for (_, row) in there.remove(owner).unwrap_or_default() {
+                *others.entry(row).or_default() += 1;
+            }
+            let mut absent = Vec::new();
+            for values in remains.get(table.name).into_iter().flatten() {
+                match others.get_mut(values) {
+                    None => absent.push(values),
+                    Some(1) => drop(others.remove(values)),
+                    Some(count) => *count -= 1,
+                }
+            }
+            absent.retain(|kept| !table.is_superseded(kept, &others));
+            lacks.extend(absent.into_iter().map(|values| Lack {
+                owner,
+                table,
+                values,
+            }));
+        }
+    }
+    Ok(lacks)
+}
+
+/// Writes rows in their order, until one fails.
+pub(crate) async fn store(
+    db: &mut Connection,
+    cipher: Option<&Cipher>,
+    lacks: &[Lack<'_>],
+) -> Result<()> {
+    for table in TABLES {
+        let own = lacks.iter().filter(|it| it.table.name == table.name);
+        let rows = Vec::from_iter(own.map(|it| it.cells(db, cipher)));
+        if table.name == IMAGES {
+            // Its record has made a bare one, to keep the id taken.
+            let set = table.columns.join(" = ?, ");
+            let sql = format!("UPDATE images SET {set} = ? WHERE id = ? AND status = 'deleted'");
+            for row in rows {
+                db.execute(&sql, &row).await?;
+            }
+        } else {
+            let (name, columns, owner) = (table.name, table.columns.join(", "), table.owner.1);
+            let head = format!("INSERT INTO {name} ({columns}, {owner})");
+            db.insert(&head, rows, "").await?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Registries and backups that exist have their values in this order.
+    #[test]
+    fn columns_stay_in_their_places() {
+        let end = "updated_at deleted_at deleted";
+        let expected = [
+            format!(
+                "status name visibility protected os_hidden owner disk_format container_format min_disk min_ram size virtual_size checksum \
+                 os_hash_algo os_hash_value created_at {end}"
+            ),
+            format!("name value created_at {end}"),
+            format!("value created_at {end}"),
+            format!("`member` status can_share created_at {end}"),
+            format!("value created_at meta_data status {end}"),
+            format!("type status owner image_id request_id user_id expires_at created_at {end}"),
+            "input result message".to_owned(),
+        ];
+        assert_eq!(
+            Vec::from_iter(TABLES.iter().map(|it| it.columns.join(" "))),
+            expected
+        );
+    }
+}
