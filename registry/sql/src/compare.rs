@@ -268,7 +268,7 @@ pub async fn compare(
     while let Some((last, _)) = page.last() {
         let room = MOST.saturating_sub(findings.len());
         let lacks = lacking(&mut db, config.cipher.as_ref(), &page).await?;
-        findings.extend(lacks.iter().take(room).map(|it| it.finding(names[0])));
+        findings.extend(lacks.iter().take(room).map(|it| it.finding(names[1])));
         page = remains::page(view, Some(last), config.page)?;
     }
     db.close().await;

@@ -230,7 +230,7 @@ impl Export {
         let mut page = remains::page(source, None, session.page)?;
         while let Some((last, _)) = page.last() {
             let left = session.put_remains(&page, &guard).await?;
-            (self.left_out).extend(left.iter().map(|it| it.finding("the registry")));
+            (self.left_out).extend(left.iter().map(|it| it.finding("the database")));
             self.left_out.truncate(MOST);
             seen += page.len() as u64;
             (session.config.progress)("images and tasks given their deleted rows", seen);

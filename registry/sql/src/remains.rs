@@ -217,9 +217,12 @@ async fn takes(db: &mut Connection, cipher: Option<&Cipher>, rows: &[Lack<'_>]) 
 }
 
 impl Lack<'_> {
-    /// For people. `keeper`: the name of the registry that has it.
-    pub(crate) fn finding(&self, keeper: &str) -> Finding {
-        let wrong = format!("a deleted row of {} is only in {keeper}", self.table.name);
+    /// For people. `database`: the name of the one that lacks it.
+    pub(crate) fn finding(&self, database: &str) -> Finding {
+        let wrong = format!(
+            "a deleted row of {} is missing or differs in {database}",
+            self.table.name
+        );
         Finding::new(self.owner.to_string(), wrong)
     }
 }

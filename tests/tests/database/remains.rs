@@ -145,8 +145,8 @@ async fn what_is_purged_before_the_cut_over_stays_behind_and_a_later_purge_is_a_
     assert_eq!(
         node.command(&words).await.stdout,
         format!(
-            "image/{gone}: a deleted row of images is only in A\n\
-             image/{living}: a deleted row of image_locations is only in A\n2 differences\n"
+            "image/{gone}: a deleted row of images is missing or differs in B\n\
+             image/{living}: a deleted row of image_locations is missing or differs in B\n2 differences\n"
         )
     );
 }
@@ -197,9 +197,11 @@ async fn deleted_rows_that_a_database_does_not_take_are_named_and_stop_nothing()
     let said = registry(&node, &["export", "--to", &to.url(), "--cut-over"]).await;
 
     let expected = [
-        format!("image/{gone}: a deleted row of image_properties is only in the registry"),
-        format!("task/{task}: a deleted row of tasks is only in the registry"),
-        format!("task/{task}: a deleted row of task_info is only in the registry"),
+        format!(
+            "image/{gone}: a deleted row of image_properties is missing or differs in the database"
+        ),
+        format!("task/{task}: a deleted row of tasks is missing or differs in the database"),
+        format!("task/{task}: a deleted row of task_info is missing or differs in the database"),
     ];
     assert_eq!(said["left_out"], json!(expected));
     assert_eq!(said["cut_over"], true);

@@ -111,7 +111,7 @@ pub(super) async fn export(scene: &Scene, args: &ExportArgs) -> Result<Said> {
         }
         (false, true) => "nothing was changed; run this without --dry-run",
         (false, false) => {
-            "all is copied and compared. Start a node on the database, which is not ready yet; then run this with --cut-over"
+            "all but what left_out names is copied and compared. Start a node on the database, which is not ready yet; then run this with --cut-over"
         }
     };
     Ok(Said::Thing(json!({
