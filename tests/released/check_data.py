@@ -1,0 +1,188 @@
+"""Checks that a build opens the data of every release completely, finishes pending work and keeps new writes."""
+
+import argparse
+import shutil
+import sys
+import time
+
+import dataset
+import ports
+from dataset import DATA, ID, IMAGE, UPLOAD_OFFSET
+from nodes import Node, poll, start_cluster, wait_until
+from queries import EDGE_QUERIES, observe, sha256
+from releases import all_releases
+from results import Results, StepError
+from sandbox import open_sandbox
+
+
+def is_download(query):
+    return "/file" in query
+
+
+def expect_responses(results, node, fixture, selected=lambda query: True):
+    recorded = node.sandbox.release.load(f"expected/{fixture}.json")
+    queries = list(filter(selected, recorded))
+    if not queries:
+        raise StepError(f"expected/{fixture}.json has no query for this step")
+    for query in queries:
+        # A failure shows only the first differences, so the status is compared first.
+        expected = {"status": recorded[query]["status"]} | recorded[query]
+        results.expect(query, expected, observe(node, query))
+
+
+def expect_data(results, node, path, data):
+    expected = {"status": 200, "sha256": sha256(data)}
+    results.expect(f"the data of {path}", expected, observe(node, f"admin GET {path}/file"))
+
+
+def expect_new_image(results, node):
+    """Uploads and downloads a new image, and returns its path and data."""
+    image = node.call("POST", "/v2/images", {"name": "new", **dataset.RAW}, "alice")
+    path, data = f"/v2/images/{image['id']}", dataset.content("new", dataset.MIB + 7)
+    node.call("PUT", path + "/file", data, "alice", dataset.OCTET_STREAM)
+    expect_data(results, node, path, data)
+    return path, data
+
+
+def expect_durable_write(results, node):
+    path, data = expect_new_image(results, node)
+    node.kill()
+    expect_data(results, node.start(), path, data)
+
+
+def expect_registry_state(results, node):
+    """Checks the state that listings do not show: a paused worker, a used id and a restorable image."""
+    results.expect("the updater is paused", [{"paused": True}], node.admin("/workers/updater").body)
+    reuse = node.request("POST", "/v2/images", {"id": ID["deleted"]})
+    results.expect("the id of the deleted image cannot be reused", 409, reuse.status)
+    node.call("POST", IMAGE["kept"] + "/actions/restore")
+    expect_data(results, node, IMAGE["kept"], DATA["kept"])
+
+
+def expect_pending_work(results, node):
+    """Checks the pin and the registry state, then finishes the open upload and imports the staged data."""
+    results.expect("the image is still pinned", True, poll(lambda: dataset.is_pinned(node)))
+    expect_registry_state(results, node)
+
+    upload = IMAGE["resumable"] + "/uploads/current"
+    offset = {"Upload-Offset": str(UPLOAD_OFFSET)}
+    results.expect("the open upload", {"status": 204, "headers": offset}, observe(node, f"alice HEAD {upload}"))
+    headers = offset | {"Content-Type": "application/partial-upload", "Upload-Complete": "?1"}
+    node.call("PATCH", upload, DATA["resumable"][UPLOAD_OFFSET:], "alice", headers)
+    expect_data(results, node, IMAGE["resumable"], DATA["resumable"])
+
+    node.call("POST", IMAGE["staged"] + "/import", dataset.GLANCE_DIRECT, "alice")
+    wait_until("the staged image is active", lambda: node.call("GET", IMAGE["staged"])["status"] == "active")
+    expect_data(results, node, IMAGE["staged"], DATA["staged"])
+
+
+def check_node(results, sandbox, fixture):
+    sandbox.release.unpack(fixture)
+    node = Node(sandbox, fixture, "sqlite.toml" if fixture == "sqlite" else "node.toml").start()
+    expect_responses(results, node, fixture)
+    expect_pending_work(results, node)
+    expect_durable_write(results, node)
+
+
+def check_stores(results, sandbox, _):
+    """A backup may omit the cache and the manifests, so the stores alone must supply every byte."""
+    sandbox.release.unpack("stopped")
+    for folder in ("cache", "manifests"):
+        shutil.rmtree(sandbox.root / "stopped/data" / folder)
+    expect_responses(results, Node(sandbox, "stopped").start(), "stopped", is_download)
+
+
+def check_snapshot(results, sandbox, fixture):
+    sandbox.release.unpack(fixture)
+    node, snapshot = Node(sandbox, "stopped"), sandbox.root / "images.snapshot"
+    node.run("cluster", "snapshot", "inspect", snapshot)
+    node.run("cluster", "snapshot", "restore", snapshot, "--config", node.config)
+    expect_responses(results, node.start(), "stopped")
+    expect_registry_state(results, node)
+    expect_durable_write(results, node)
+
+
+def check_cluster(results, sandbox, fixture):
+    sandbox.release.unpack(fixture)
+    first, second, third = nodes = start_cluster(sandbox)
+    for node in nodes:
+        expect_responses(results, node, fixture, lambda query: not is_download(query))
+    # Nothing has been downloaded yet, so the second copies must supply the data. The pinned image has only one copy.
+    first.stop()
+    wait_until("the remaining nodes have a quorum", lambda: second.request("GET", IMAGE["plain"]).status == 200)
+    expect_responses(results, second, fixture, lambda query: is_download(query) and ID["pinned"] not in query)
+    expect_responses(results, first.start(), fixture, is_download)
+    expect_pending_work(results, first)
+    expect_data(results, third, *expect_new_image(results, second))
+
+
+def expect_offline_service(results, edge, recorded_at):
+    if time.time() <= recorded_at:
+        date = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(recorded_at))
+        results.fail(
+            f"the offline checks cannot run: the system clock is earlier than the fixture ({date}), "
+            "and an edge discards its cached authorizations when the clock goes back. Correct the clock."
+        )
+        return
+    edge.wait_for("the edge reports that it is offline", lambda: b"\nedge_offline 1" in edge.admin("/metrics").body)
+    expect_responses(results, edge, "edge")
+    refused = edge.request("GET", IMAGE["plain"] + "/file", user="bob")
+    results.expect("a user without a cached authorization is refused", 503, refused.status)
+
+
+def check_edge(results, sandbox, fixture):
+    sandbox.release.unpack(fixture)
+    recorded_at = (sandbox.root / "edge/data/edge/RIGHTS").stat().st_mtime
+    with ports.bind(ports.UPSTREAM_PORT):
+        edge = Node(sandbox, fixture, "edge.toml").start()
+        shown = edge.run("edge", "bootset", "show", ID["plain"], "--config", edge.config, check=False)
+        results.expect(f"the exit code of `edge bootset show` {shown.stderr.strip()}", 0, shown.returncode)
+        expect_offline_service(results, edge, recorded_at)
+        edge.stop()
+    sandbox.release.unpack("stopped")
+    Node(sandbox, "stopped", port=ports.UPSTREAM_PORT).start()
+    edge.start()
+    for query in EDGE_QUERIES:
+        user, method, path = query.split()
+        cache_status = edge.request(method, path, user=user).headers.get("Cache-Status", "")
+        results.expect(f"{path} is cached", "edge; hit", cache_status[:9])
+    expect_responses(results, edge, fixture)
+    expect_new_image(results, edge)
+
+
+def check_dump(results, sandbox, fixture):
+    sandbox.release.unpack(fixture)
+    node = dataset.load_dump(sandbox)
+    expect_responses(results, node, fixture)
+    expect_new_image(results, node)
+
+
+CHECKS = {
+    "stopped": check_node,
+    "killed": check_node,
+    "stores": check_stores,
+    "snapshot": check_snapshot,
+    "sqlite": check_node,
+    "cluster": check_cluster,
+    "edge": check_edge,
+    "dump": check_dump,
+}
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--binary", required=True, metavar="PATH", help="the glimpse binary to check")
+    parser.add_argument("fixtures", nargs="*", metavar="FIXTURE", help=f"any of {', '.join(CHECKS)}; default: all")
+    arguments = parser.parse_args()
+    if unknown := [fixture for fixture in arguments.fixtures if fixture not in CHECKS]:
+        parser.error(f"unknown fixture {unknown[0]}; choose from {', '.join(CHECKS)}")
+    results = Results()
+    for release in all_releases():
+        for fixture in arguments.fixtures or CHECKS:
+            with results.section(f"{release.name} {fixture}"), open_sandbox(arguments.binary, release) as sandbox:
+                CHECKS[fixture](results, sandbox, fixture)
+    return results.finish()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,117 @@
+"""Creates the fixtures of a release and records the responses that the release gives for them."""
+
+import time
+
+import dataset
+from dataset import DATA, ID, IMAGE
+from nodes import Node, start_cluster, wait_until
+from ports import UPSTREAM_PORT
+from queries import EDGE_QUERIES, node_queries, observe, sha256
+from results import StepError
+from sandbox import open_sandbox
+
+# The cluster fixture is recorded once no image record has changed for this long.
+QUIET_SECONDS = 5
+
+
+def observe_all(node):
+    responses = {query: observe(node, query) for query in node_queries(node)}
+    for name, data in DATA.items():
+        response = responses[f"admin GET {IMAGE[name]}/file"]
+        if response["status"] == 200 and response["sha256"] != sha256(data):
+            raise StepError(f"the download of image {name} differs from its upload")
+    return responses
+
+
+def record_killed(sandbox):
+    node = Node(sandbox, "killed").start()
+    dataset.populate(node)
+    node.stop()
+    dataset.add_late_changes(node.start())
+    sandbox.release.save("expected/killed.json", observe_all(node))
+    registry = node.admin("/status").body["registry"]
+    if registry["durable"] + 5 > registry["applied"]:
+        raise StepError(f"the tables are not behind the Raft log, so the fixture would test no replay: {registry}")
+    node.kill()
+    sandbox.release.pack("killed")
+
+
+def record_stopped(sandbox):
+    """Records the stopped node and the fixtures that derive from it: edge, snapshot and dump."""
+    release = sandbox.release
+    node = Node(sandbox, "stopped", port=UPSTREAM_PORT).start()
+    dataset.populate(node)
+    edge = Node(sandbox, "edge", "edge.toml").start()
+    dataset.simulate_boot(edge, "alice")
+    edge.admin("/boot-sets/learn", "POST")
+    release.save("expected/edge.json", {query: observe(edge, query) for query in EDGE_QUERIES})
+    edge.stop()
+    release.save("expected/stopped.json", observe_all(node))
+    node.run("cluster", "snapshot", "save", sandbox.root / "images.snapshot", "--config", node.config)
+    node.stop()
+    release.pack("edge")
+    release.pack("stopped")
+    release.pack("snapshot", "images.snapshot", "stopped/data/images", "stopped/second")
+    record_dump(sandbox)
+
+
+def without_local_fields(value):
+    """Removes the timestamps and versions that each site assigns itself."""
+    if isinstance(value, dict):
+        local = ("created_at", "updated_at", "ETag")
+        return {key: without_local_fields(item) for key, item in value.items() if key not in local}
+    return [without_local_fields(item) for item in value] if isinstance(value, list) else value
+
+
+def record_dump(sandbox):
+    node = Node(sandbox, "stopped", AUTH__MODE="none").start()
+    node.run("replicate", "dump", node.url, sandbox.root / "dump", "--members")
+    node.stop()
+    sandbox.release.pack("dump")
+    responses = observe_all(dataset.load_dump(sandbox))
+    stable = {query: value for query, value in responses.items() if "/v2/images/" in query or "sort=name" in query}
+    sandbox.release.save("expected/dump.json", without_local_fields(stable))
+
+
+def record_sqlite(sandbox):
+    node = Node(sandbox, "sqlite", "sqlite.toml")
+    node.run("registry", "migrate", "--config", node.config)
+    dataset.populate(node.start())
+    sandbox.release.save("expected/sqlite.json", observe_all(node))
+    node.stop()
+    sandbox.release.pack("sqlite")
+
+
+def wait_until_quiet(node):
+    last_listing, changed_at = None, 0
+
+    def is_quiet():
+        nonlocal last_listing, changed_at
+        listing = node.call("GET", "/v2/images?visibility=all")
+        if listing != last_listing:
+            last_listing, changed_at = listing, time.monotonic()
+        return time.monotonic() - changed_at >= QUIET_SECONDS
+
+    wait_until("the image records stop changing", is_quiet)
+
+
+def record_cluster(sandbox):
+    nodes = start_cluster(sandbox)
+    dataset.populate(nodes[0])
+
+    def count_copies(name):
+        return sum((node.folder / "data/images" / ID[name]).exists() for node in nodes)
+
+    replicated = [name for name in DATA if name not in ("staged", "resumable", "pinned", "kept", "late")]
+    wait_until("each image has two copies", lambda: all(count_copies(name) == 2 for name in replicated))
+    wait_until_quiet(nodes[0])
+    sandbox.release.save("expected/cluster.json", observe_all(nodes[0]))
+    for node in nodes:
+        node.stop()
+    sandbox.release.pack("cluster")
+
+
+def record_fixtures(binary, release):
+    for record in (record_killed, record_stopped, record_sqlite, record_cluster):
+        with open_sandbox(binary, release) as sandbox:
+            record(sandbox)

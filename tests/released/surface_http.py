@@ -1,0 +1,113 @@
+"""Lists the routes of the API and admin listeners, and the metrics."""
+
+import re
+from functools import partial
+
+from dataset import simulate_boot
+from inventory import json_paths
+from nodes import Node, s3_store
+from ports import UPSTREAM_PORT
+
+METHODS = ("get", "put", "post", "patch", "delete", "head", "options")
+NODE_ADMIN_REQUESTS = (
+    "GET /live",
+    "GET /ready",
+    "GET /metrics",
+    "GET /status",
+    "POST /reload",
+    "POST /snapshot",
+    "GET /doctor",
+    "GET /workers",
+    "GET /workers/cleaner",
+    "POST /workers/cleaner/run",
+    "POST /workers/cleaner/pause",
+    "POST /workers/cleaner/resume",
+    "POST /workers/store-auditor/set?rate=64MiB",
+    "POST /workers/store-auditor/set?items_per_second=10",
+    "POST /workers/store-auditor/set?window=",
+    "POST /workers/reaper/set?dry_run=false",
+    # The reaper has nothing to confirm, so the status is 409. An unknown action gets 404.
+    "POST /workers/reaper/confirm",
+)
+EDGE_ADMIN_REQUESTS = (
+    "GET /live",
+    "GET /ready",
+    "GET /metrics",
+    "GET /status",
+    "POST /boot-sets/learn",
+    "GET /boot-sets",
+)
+
+
+def add_api_routes(inventory, node):
+    """Adds each operation of the OpenAPI document with its parameters, body types and success statuses."""
+    document = node.call("GET", "/openapi.json")
+
+    def resolve(value):
+        if "$ref" not in value:
+            return value
+        target = document
+        for name in value["$ref"].split("/")[1:]:
+            target = target[name]
+        return target
+
+    for path, item in document["paths"].items():
+        for method, operation in item.items():
+            if method in METHODS:
+                parameters = map(resolve, item.get("parameters", []) + operation.get("parameters", []))
+                facts = {f"{one['in']} {one['name'].lower()}" for one in parameters if one["in"] != "path"}
+                facts |= {f"body {kind}" for kind in resolve(operation.get("requestBody", {})).get("content", {})}
+                facts |= {f"status {code}" for code in operation["responses"] if code.startswith("2")}
+                inventory.add(f"route {method.upper()} {path}", facts)
+    inventory.add("api versions", (version["id"] for version in node.request("GET", "/versions").body["versions"]))
+
+
+def read_metrics(node):
+    """Maps the name of each metric to its type and label names."""
+    metrics, name = {}, ""
+    for line in node.admin("/metrics").body.decode().splitlines():
+        if header := re.match(r"# TYPE (\S+) (\S+)", line):
+            name = header[1] + ("_total" if header[2] == "counter" else "")
+            metrics[name] = {header[2]}
+        elif not line.startswith("#"):
+            metrics[name] |= {f"label {label}" for label in re.findall(r'[{,](\w+)="', line)}
+    return metrics
+
+
+def add_metrics(inventory, role, node):
+    for name in read_metrics(node):
+        # A label appears with the first sample, which a node may count after it has sent the response.
+        inventory.add_eventually(f"metric of {role} {name}", lambda name=name: read_metrics(node).get(name, ()))
+
+
+def collect_store_metric(sandbox, inventory):
+    """Adds store_up, which only a remote store has."""
+    node = Node(sandbox, "s3", STORES=s3_store(sandbox.unreachable_url())).spawn()
+    node.wait_for("the metric store_up appears", lambda: b"\nstore_up{" in node.admin("/metrics").body)
+    inventory.add("metric of a node store_up", read_metrics(node)["store_up"])
+
+
+def wait_for_cleaner_pass(node):
+    """Call this before pausing the cleaner: if it has not finished a pass by then, it never reports `last_pass`."""
+    node.wait_for("the cleaner has finished a pass", lambda: node.admin("/workers/cleaner").body[0]["report"]["passes"])
+
+
+def admin_facts(node, request):
+    method, path = request.split()
+    status, headers, body = node.admin(path, method)
+    facts = {f"status {status}", f"type {headers.get('Content-Type', '').partition(';')[0]}"}
+    return facts if isinstance(body, bytes) else facts | set(json_paths(body))
+
+
+def collect_admin_routes(sandbox, inventory):
+    sandbox.release.unpack("stopped")
+    node = Node(sandbox, "stopped", port=UPSTREAM_PORT, AUTH__MODE="none").start()
+    doctor_requests = [f"POST /doctor/{check}" for check in node.admin("/doctor").body]
+    for request in (*doctor_requests, *NODE_ADMIN_REQUESTS):
+        if request == "POST /workers/cleaner/pause":
+            wait_for_cleaner_pass(node)
+        inventory.add_eventually(f"admin route of a node {request}", partial(admin_facts, node, request))
+    edge = Node(sandbox, "edge", "edge.toml", AUTH__MODE="none").start()
+    simulate_boot(edge, "admin")
+    for request in EDGE_ADMIN_REQUESTS:
+        inventory.add_eventually(f"admin route of an edge {request}", partial(admin_facts, edge, request))
