@@ -1,4 +1,4 @@
-//! Our own side: the release binary on a data directory, and the filling of a large registry.
+//! Our own side: the binary under test on a data directory, and the filling of a large registry.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,7 +35,7 @@ pub(crate) struct Glimpse {
 }
 
 impl Glimpse {
-    /// Starts the release binary on `data`, with every setting at its default but the addresses.
+    /// Starts the binary on `data`, with every setting at its default but the addresses.
     pub(crate) fn start(options: &Options, data: &Path) -> Result<Self> {
         Self::start_with(options, data, "")
     }

@@ -86,7 +86,7 @@ pub(crate) struct Options {
     #[arg(long, default_value = "target/bench")]
     dir: PathBuf,
     /// The server binary.
-    #[arg(long, default_value = "target/release/glimpse")]
+    #[arg(long, default_value = "target/dist/glimpse")]
     glimpse: PathBuf,
 }
 

@@ -245,9 +245,12 @@ pub(crate) fn free_ports() -> Result<[u16; 2]> {
     Ok([free_port()?, free_port()?])
 }
 
-/// A free port on loopback.
+/// Reserves a loopback port until this process exits: the socket stays bound, and `SO_REUSEADDR` lets a server listen there.
 pub(crate) fn free_port() -> Result<u16> {
-    Ok(std::net::TcpListener::bind(("127.0.0.1", 0))?
-        .local_addr()?
-        .port())
+    let socket = tokio::net::TcpSocket::new_v4()?;
+    socket.bind(([127, 0, 0, 1], 0).into())?;
+    socket.set_reuseaddr(true)?;
+    let port = socket.local_addr()?.port();
+    std::mem::forget(socket);
+    Ok(port)
 }

@@ -90,10 +90,16 @@ weight = 50
 """
 
 
+RESERVED = []
+
+
 def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
+    """Reserves a port until this process exits: the socket stays bound, and SO_REUSEADDR lets a server listen there."""
+    reservation = socket.socket()
+    reservation.bind(("127.0.0.1", 0))
+    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    RESERVED.append(reservation)
+    return reservation.getsockname()[1]
 
 
 class Service:

@@ -7,8 +7,8 @@ from pathlib import Path
 from results import StepError
 
 HERE = Path(__file__).resolve().parent
-# Folders with these prefixes hold tools and caches, not releases.
-OTHER_FOLDERS = (".", "_", "public_api")
+# Folders with these prefixes hold caches, not releases.
+OTHER_FOLDERS = (".", "_")
 
 
 def all_releases():

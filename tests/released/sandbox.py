@@ -2,6 +2,7 @@
 
 import contextlib
 import ctypes
+import fcntl
 import os
 import shutil
 import signal
@@ -35,9 +36,7 @@ def open_sandbox(binary, release):
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
     with contextlib.ExitStack() as stack:
-        stack.enter_context(ports.file_lock(f"{release.work_dir}.lock"))
-        for port in (*ports.CLUSTER_PORTS, ports.UPSTREAM_PORT):
-            stack.enter_context(ports.port_lock(port))
+        fcntl.flock(stack.enter_context(open(f"{release.work_dir}.lock", "a")), fcntl.LOCK_EX)
         sandbox = Sandbox(os.path.abspath(binary), release, stack.enter_context(contextlib.ExitStack()))
         sandbox.reset()
         yield sandbox

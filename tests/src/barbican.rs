@@ -10,7 +10,7 @@ use std::{
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::{Answer, Client, Keystone, eventually, keystone::variable, node::free_port};
+use crate::{Answer, Client, Keystone, eventually, free_port, keystone::variable};
 
 /// A Barbican. Killed when dropped; it ends by itself when this process does.
 pub struct Barbican {

@@ -27,7 +27,8 @@ pub struct Client {
 impl Client {
     /// A client of the server at `base` (`http://host:port`), without an identity.
     pub fn new(base: &str) -> Self {
-        Self::built(base, |builder| builder)
+        // By default reqwest would parse the system's CA certificates for each client.
+        Self::built(base, |builder| builder.tls_certs_only([]))
     }
 
     /// A client of the server at `base` (`https://host:port`) that trusts this certificate only.

@@ -50,7 +50,9 @@ impl Random {
     /// Bytes without a pattern.
     pub fn bytes(&mut self, length: usize) -> Bytes {
         let mut bytes = vec![0; length];
-        self.source.fill(&mut bytes[..]);
+        // BLAKE3's output stream is compiled with optimization; the generic `fill` of rand would not be.
+        let key: [u8; 32] = self.source.random();
+        (blake3::Hasher::new_keyed(&key).finalize_xof()).fill(&mut bytes);
         // By these two they would be a partition table, which is refused as unsafe.
         if let Some([first @ 0x55, 0xaa]) = bytes.get_mut(510..512) {
             *first = 0;

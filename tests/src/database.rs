@@ -9,7 +9,10 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::node::{binary, clean, free_ports};
+use crate::{
+    node::{binary, clean},
+    ports::free_ports,
+};
 
 /// An empty database; gone when dropped.
 pub struct Database(Place);

@@ -15,7 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::{Client, Setup, eventually, node::free_port};
+use crate::{Client, Setup, eventually, free_port};
 
 /// The password of everybody but the administrator.
 pub const PASSWORD: &str = "a password";

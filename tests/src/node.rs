@@ -2,11 +2,8 @@
 
 use std::{
     fs::{File, OpenOptions},
-    net::TcpListener,
-    os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
-    sync::atomic::{AtomicU16, Ordering},
     time::{Duration, Instant},
 };
 
@@ -18,6 +15,7 @@ use toml::{Table, Value};
 use crate::{
     Client, Database, Persona, Raw,
     command::{Output, glimpse},
+    free_port,
 };
 
 /// How long anything may take that a test waits for. Long, since it is met only by failures.
@@ -476,7 +474,6 @@ impl Node {
 
     /// Starts it again on the same data and waits until `/ready` has that status.
     pub async fn restart_until(&mut self, status: u16) {
-        assert!(self.process.is_none(), "the node is still running");
         let deadline = Instant::now() + PATIENCE;
         self.spawn();
         let admin = self.admin();
@@ -501,7 +498,6 @@ impl Node {
 
     /// Starts it and kills it after that time, wherever its start has got to.
     pub async fn restart_cut_short(&mut self, after: Duration) {
-        assert!(self.process.is_none(), "the node is still running");
         self.spawn();
         sleep(after).await;
         self.kill();
@@ -538,16 +534,18 @@ impl Node {
     /// Waits for the process to end by itself.
     pub async fn wait_for_exit(&mut self) -> ExitStatus {
         let deadline = Instant::now() + PATIENCE;
-        let mut child = self.process.take().expect("a started node");
         loop {
+            // The child stays in `self` while it runs, so that `drop` kills it if this future is cancelled.
+            let child = self.process.as_mut().expect("a started node");
             if let Some(status) = child.try_wait().expect("wait") {
+                self.process = None;
                 return status;
             }
-            if Instant::now() > deadline {
-                child.kill().ok();
-                child.wait().ok();
-                panic!("the node did not end:\n{}", self.log());
-            }
+            assert!(
+                Instant::now() < deadline,
+                "the node did not end:\n{}",
+                self.log()
+            );
             sleep(Duration::from_millis(5)).await;
         }
     }
@@ -597,6 +595,7 @@ impl Node {
 
     /// Starts it again and does not wait.
     pub fn spawn(&mut self) {
+        assert!(self.process.is_none(), "the node is still running");
         let path = self.folder().join("glimpse.toml");
         write_config(&path, &self.setup, self.api, self.admin);
         let child = command(&self.setup, &path, &self.log_path()).spawn();
@@ -672,6 +671,7 @@ pub(crate) fn binary() -> PathBuf {
     path
 }
 
+/// The node stays in the test's process group, so that Ctrl-C or a timeout that ends the test ends the node too.
 fn command(setup: &Setup, config: &Path, log: &Path) -> Command {
     let output: File = OpenOptions::new()
         .create(true)
@@ -695,10 +695,7 @@ fn command(setup: &Setup, config: &Path, log: &Path) -> Command {
         )
         .stdin(Stdio::null())
         .stdout(output.try_clone().expect("a handle"))
-        .stderr(output)
-        // A test that is interrupted from the terminal must not leave half its nodes alive, nor
-        // must the terminal's signals reach nodes whose death the test wants to time itself.
-        .process_group(0);
+        .stderr(output);
     command
 }
 
@@ -734,27 +731,6 @@ fn write_config(path: &Path, setup: &Setup, api: u16, admin: u16) {
         table.entry(key).or_insert_with(|| value.into());
     }
     std::fs::write(path, toml::to_string(&config).expect("TOML")).expect("the config is written");
-}
-
-/// A port that nobody listens on, outside the range from which outgoing connections take theirs.
-pub fn free_port() -> u16 {
-    free_ports(1)
-}
-
-/// The first of so many in a row.
-pub(crate) fn free_ports(count: u16) -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    const FIRST: u16 = 11_000;
-    const COUNT: u16 = 20_000;
-    let start = u16::try_from(std::process::id() * 61 % u32::from(COUNT)).unwrap_or(0);
-    for _ in 0..COUNT {
-        let step = NEXT.fetch_add(count, Ordering::Relaxed) % COUNT;
-        let port = FIRST + (start + step) % COUNT;
-        if (port..port + count).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok()) {
-            return port;
-        }
-    }
-    panic!("no free port");
 }
 
 fn path_value(path: &Path) -> Value {

@@ -2,7 +2,7 @@
 
 use std::{path::Path, process::Command};
 
-use crate::{Client, Keystone, PASSWORD, Script, node::free_ports};
+use crate::{Client, Keystone, PASSWORD, Script, ports::free_ports};
 
 /// Both of them. They end when dropped, or with this process.
 pub struct Swift {

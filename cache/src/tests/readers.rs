@@ -96,7 +96,7 @@ proptest! {
     }
 }
 
-/// `cargo test --release -p glimpse-cache -- --ignored --nocapture hit`
+/// `cargo test --profile dist -p glimpse-cache -- --ignored --nocapture hit`
 #[tokio::test]
 #[ignore = "a measurement"]
 async fn what_a_hit_costs() {

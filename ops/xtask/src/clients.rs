@@ -1,4 +1,4 @@
-//! Stage `clients`: the clients people use, against the release binary.
+//! Stage `clients`: the clients people use, against a running node.
 
 use std::ffi::OsStr;
 

@@ -1,8 +1,10 @@
-//! Stage `database`: nodes on SQLite, on a real MariaDB and on a Galera of three, and beside the reference service.
+//! Stages `database-mariadb` and `database-galera`: nodes on SQLite, MariaDB and Galera, also alongside Glance.
+
+use std::process::Command;
 
 use crate::{
     command,
-    rust_tests::black_box,
+    rust_tests::{black_box, run_with_tools},
     stage::{Budget, Outcome},
     stores::Servers,
     tools,
@@ -47,41 +49,61 @@ pub(crate) fn mariadb(workspace: &Workspace, servers: &str) -> Result<Servers, S
     Servers::start(workspace, &["tests/servers/mariadb.sh"], &settings)
 }
 
-pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
-    if !rustix::process::geteuid().is_root() {
-        let why = "its servers and its full disk need root".to_owned();
-        return Ok(Outcome::Gaps(vec![("database", why)]));
+fn root_gap() -> Option<Outcome> {
+    let reason = "its servers and its full disk need root".to_owned();
+    (!rustix::process::geteuid().is_root()).then(|| Outcome::Gaps(vec![("database", reason)]))
+}
+
+/// `cargo test` of one test program against these servers.
+fn tests(workspace: &Workspace, servers: &Servers, program: &str, threads: &str) -> Command {
+    let mut tests = black_box(workspace);
+    tests
+        .args(["--test", program, "--", "--test-threads", threads])
+        .envs(servers.variables.clone());
+    tests
+}
+
+/// Runs these areas of the API tests on a metadata backend; with `--full`, all areas.
+fn api(
+    workspace: &Workspace,
+    budget: Budget,
+    servers: &Servers,
+    backend: &str,
+    areas: &[&str],
+) -> Result<(), String> {
+    let on_backend = || {
+        let mut api = tests(workspace, servers, "api", "8");
+        api.env("GLIMPSE_TEST_REGISTRY", backend);
+        api
+    };
+    let (mut api, areas) = (on_backend(), budget.of((areas, &[])));
+    let skipped = OF_THE_REPLICATED
+        .iter()
+        .chain(OF_CASE.iter().filter(|_| backend == "mysql"));
+    api.args(areas)
+        .args(skipped.flat_map(|name| ["--skip", name]));
+    command::run_tests(&mut api, budget.of((15, 600)), areas)?;
+    match budget {
+        Budget::Usual => Ok(()),
+        Budget::Full => run_with_tools(&mut on_backend()),
+    }
+}
+
+fn conformance(workspace: &Workspace, servers: &Servers) -> Result<(), String> {
+    let mut tests = tests(workspace, servers, "conformance", "3");
+    command::run_tests(tests.arg("--ignored"), 3, &["mysql"])
+}
+
+pub(crate) fn mariadb_and_sqlite(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+    if let Some(gap) = root_gap() {
+        return Ok(gap);
     }
     workspace.build()?;
-    tools::sqlite()?;
+    tools::program("sqlite3", "sqlite3")?;
     let reference = tools::reference(workspace)?;
-    let tests = |servers: &Servers, program: &str, threads: &str| {
-        let mut tests = black_box(workspace);
-        tests
-            .args(["--test", program, "--", "--test-threads", threads])
-            .envs(servers.variables.clone());
-        tests
-    };
-    let api = |servers: &Servers, home: &str, areas: &[&str]| {
-        let (mut api, areas) = (tests(servers, "api", "8"), budget.of((areas, &[])));
-        api.args(areas).env("GLIMPSE_TEST_REGISTRY", home);
-        let skipped = OF_THE_REPLICATED
-            .iter()
-            .chain(OF_CASE.iter().filter(|_| home == "mysql"));
-        api.args(skipped.flat_map(|name| ["--skip", name]));
-        command::run_tests(&mut api, budget.of((15, 600)), areas)
-    };
-    let conformance = |servers: &Servers| {
-        command::run_tests(
-            tests(servers, "conformance", "3").arg("--ignored"),
-            3,
-            &["mysql"],
-        )
-    };
-
     let single = mariadb(workspace, "1")?;
-    conformance(&single)?;
-    let mut nodes = tests(&single, "database", "3");
+    conformance(workspace, &single)?;
+    let mut nodes = tests(workspace, &single, "database", "3");
     nodes
         .args(["--ignored", "--skip", "galera::"])
         .env("GLIMPSE_REFERENCE", &reference)
@@ -101,13 +123,21 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
             "under_fire",
         ],
     )?;
-    api(&single, "sqlite", AREAS)?;
-    api(&single, "mysql", AREAS)?;
-    drop(single);
+    api(workspace, budget, &single, "sqlite", AREAS)?;
+    api(workspace, budget, &single, "mysql", AREAS)?;
+    Ok(Outcome::Passed)
+}
 
+pub(crate) fn galera(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+    if let Some(gap) = root_gap() {
+        return Ok(gap);
+    }
+    workspace.build()?;
+    tools::program("sqlite3", "sqlite3")?;
+    let reference = tools::reference(workspace)?;
     let galera = mariadb(workspace, "3")?;
-    conformance(&galera)?;
-    let mut shared = tests(&galera, "database", "2");
+    conformance(workspace, &galera)?;
+    let mut shared = tests(workspace, &galera, "database", "2");
     let names: &[&str] = budget.of((
         &[
             "nodes::",
@@ -121,8 +151,8 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
         .args(names)
         .env("GLIMPSE_REFERENCE", &reference);
     command::run_tests(&mut shared, 4, &["nodes", "moves", "remains"])?;
-    api(&galera, "mysql", FEW_AREAS)?;
-    let mut last = tests(&galera, "database", "1");
+    api(workspace, budget, &galera, "mysql", FEW_AREAS)?;
+    let mut last = tests(workspace, &galera, "database", "1");
     command::run_tests(last.args(["--ignored", "galera::"]), 4, &[])?;
     Ok(Outcome::Passed)
 }

@@ -12,7 +12,7 @@ use crate::{
 
 /// Before the reference service, a node and nginx; `--full`: Tempest too, with and without the edge.
 pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
-    tools::nginx()?;
+    tools::program("nginx", "nginx-light")?;
     let reference = tools::reference(workspace)?;
     let mut tests = beside_keystone(workspace)?;
     // They mostly wait for the servers.

@@ -1,21 +1,18 @@
-//! Stage `lint`: what can be said of the code without running it.
+//! Stages `lint-code`, `lint-docs` and `lint-deny`: checks that do not run the product.
 
 use crate::{
-    command,
+    command, rust_tests, scripts,
     stage::{ADVISORIES, Budget, Outcome},
     tools,
     workspace::Workspace,
 };
 
-/// Cargo builds for one caller at a time in each profile, and other stages run meanwhile.
-const PROFILE: &str = "--profile=lint";
-
-/// Formatting, clippy and documentation with warnings denied, licences and duplicates.
-pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+/// rustfmt, the linters for scripts, and clippy with warnings denied.
+pub(crate) fn code(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     command::run(workspace.cargo().args(["fmt", "--all", "--check"]))?;
+    scripts::lint(workspace)?;
     command::run(workspace.cargo().args([
         "clippy",
-        PROFILE,
         "--workspace",
         "--all-targets",
         "--",
@@ -25,7 +22,6 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, Str
     // The tests of schedules, which take the place of the others.
     command::run(workspace.cargo().args([
         "clippy",
-        PROFILE,
         "--package",
         "glimpse-cache",
         "--all-targets",
@@ -35,24 +31,31 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, Str
         "--deny",
         "warnings",
     ]))?;
+    // These tests need git, so stage `unit` leaves them out.
+    let mut with_git = rust_tests::crates(workspace);
+    command::run_tests(with_git.args(["--", "--ignored", "git::tests::"]), 1, &[])?;
+    Ok(Outcome::Passed)
+}
+
+/// rustdoc with warnings denied.
+pub(crate) fn docs(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     command::run(
         workspace
             .cargo()
             .args([
                 "doc",
-                PROFILE,
                 "--workspace",
                 "--no-deps",
                 "--document-private-items",
             ])
             .env("RUSTDOCFLAGS", "--deny warnings"),
     )?;
-    deny(workspace)
+    Ok(Outcome::Passed)
 }
 
 /// `cargo deny`. The advisories need a database fetched by git, which is not within reach
 /// everywhere; then, and only then, they are reported as not run. That gap is always allowed.
-fn deny(workspace: &Workspace) -> Result<Outcome, String> {
+pub(crate) fn deny(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     let deny = tools::cargo_deny(workspace)?;
     let check = |what: &[&str]| {
         let mut command = std::process::Command::new(&deny);

@@ -1,28 +1,39 @@
-//! `cargo xtask`: what someone who works on Glimpse runs. Here and not in shell scripts, so that a
-//! Rust toolchain is all that the two commands of the README ask for.
+//! `cargo xtask`: the commands that test and measure Glimpse. They are written in Rust so that the README's test command
+//! needs no other language.
 
-mod aside;
+mod ci;
 mod clients;
 mod command;
 mod database;
 mod differential;
 mod edge;
+mod git;
+mod history;
+mod install;
+mod leaks;
 mod lint;
 mod openapi;
+mod released;
+mod runner;
 mod rust_tests;
+mod scripts;
 mod servers;
 mod simulation;
 mod stage;
+mod stages;
 mod stores;
 mod tempest;
 mod tools;
 mod upgrade;
 mod workspace;
 
-use std::process::ExitCode;
+use std::{process::ExitCode, time::Duration};
 
 use clap::{Args, Parser, Subcommand};
 
+use runner::Runner;
+use stage::{Budget, Kind, Stage};
+use stages::STAGES;
 use workspace::Workspace;
 
 #[derive(Parser)]
@@ -38,8 +49,20 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Task {
-    /// Run test stages; without options those that need no servers
+    /// Run test stages; without options, the unit and API tests
     Test(Test),
+    /// Run the required stages, then those that a change touches, then those that have waited longest
+    Ci {
+        /// Defer stages that are not expected to end within this time
+        #[arg(long, value_name = "N", default_value_t = 900)]
+        seconds: u64,
+        /// As for `test`
+        #[arg(long, value_name = "NAME")]
+        allow_gap: Vec<String>,
+        /// Print the order of the stages and stop
+        #[arg(long)]
+        dry_run: bool,
+    },
     /// Run whole clusters with faults in one thread each, from seeds
     Simulate {
         /// How many; each is another cluster with other faults
@@ -67,20 +90,20 @@ enum Task {
 
 #[derive(Args)]
 struct Test {
-    /// Run only this stage (may be given again)
+    /// Run only this stage or group of stages, such as `lint` (may be given again)
     #[arg(long, value_name = "NAME")]
     stage: Vec<String>,
     /// Run the stages that need root, Debian and real servers
     #[arg(long)]
     servers: bool,
-    /// Run the stages of both kinds
+    /// Run every stage
     #[arg(long, conflicts_with = "servers")]
     all: bool,
     /// Lift the budgets: many more kill rounds, power-cut points, seeds and fuzz cases
     #[arg(long)]
     full: bool,
-    /// Let this part of a stage be left out where it cannot run: qemu, browser, full-disk, chaos, site, history (may be
-    /// given again)
+    /// Do not fail if this part cannot run: qemu, browser, full-disk, chaos, site, boot, database or history (may be given
+    /// again)
     #[arg(long, value_name = "NAME")]
     allow_gap: Vec<String>,
     /// Print the stages and stop
@@ -91,10 +114,22 @@ struct Test {
 fn main() -> ExitCode {
     let done = match Arguments::parse().task {
         Task::Test(Test { list: true, .. }) => {
-            stage::print_list();
+            print_stages();
             Ok(true)
         }
-        Task::Test(test) => Workspace::find().and_then(|workspace| stage::run(&workspace, &test)),
+        Task::Test(options) => test(&options),
+        Task::Ci {
+            seconds,
+            allow_gap,
+            dry_run,
+        } => Workspace::find().map(|workspace| {
+            ci::run(
+                &workspace,
+                Duration::from_secs(seconds),
+                &allow_gap,
+                dry_run,
+            )
+        }),
         Task::Simulate {
             seeds,
             seed,
@@ -114,13 +149,61 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the bench crate in release; it builds the node, installs its peers and prints its table.
+fn print_stages() {
+    for stage in STAGES {
+        let option = match stage.kind {
+            Kind::Core => "default",
+            Kind::Required | Kind::Tools => "",
+            Kind::Servers | Kind::Stores => "--servers",
+        };
+        println!("{:<17} {option:<10} {}", stage.name, stage.description);
+    }
+}
+
+/// Returns true if no stage failed.
+fn test(options: &Test) -> Result<bool, String> {
+    let (stages, workspace) = (selected_stages(options)?, Workspace::find()?);
+    let budget = if options.full {
+        Budget::Full
+    } else {
+        Budget::Usual
+    };
+    let mut runner = Runner::new(&workspace, budget, &options.allow_gap);
+    for stage in stages {
+        runner.run(stage);
+    }
+    Ok(runner.finish())
+}
+
+fn selected_stages(options: &Test) -> Result<Vec<&'static Stage>, String> {
+    let is_unknown = |name: &&String| !STAGES.iter().any(|stage| stage.is_named(name));
+    if let Some(unknown) = options.stage.iter().find(is_unknown) {
+        return Err(format!(
+            "there is no stage {unknown}; `cargo xtask test --list` prints the stages"
+        ));
+    }
+    let is_selected = |stage: &&Stage| match options.stage.as_slice() {
+        [] if options.servers => stage.needs_servers(),
+        [] => options.all || stage.kind == Kind::Core,
+        names => names.iter().any(|name| stage.is_named(name)),
+    };
+    Ok(STAGES.iter().filter(is_selected).collect())
+}
+
+/// Builds the node and the bench crate with profile `dist`, and runs one table of measurements.
 fn bench(name: &str, quick: bool, rows: &[String]) -> Result<bool, String> {
     let workspace = Workspace::find()?;
-    workspace.build_release()?;
+    workspace.build_dist()?;
     let mut command = workspace.cargo();
-    command.args(["run", "--release", "--package", "glimpse-bench", "--", name]);
-    command.arg("--glimpse").arg(workspace.released());
+    command.args([
+        "run",
+        "--profile=dist",
+        "--package",
+        "glimpse-bench",
+        "--",
+        name,
+    ]);
+    command.arg("--glimpse").arg(workspace.dist_binary());
     if quick {
         command.arg("--quick");
     }
@@ -129,4 +212,32 @@ fn bench(name: &str, quick: bool, rows: &[String]) -> Result<bool, String> {
         .status()
         .map_err(|error| format!("cannot start cargo: {error}"))?;
     Ok(status.success())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn selected(line: &str) -> Result<Vec<&'static str>, String> {
+        let Task::Test(options) = Arguments::parse_from(line.split(' ')).task else {
+            panic!("{line}");
+        };
+        Ok(selected_stages(&options)?
+            .iter()
+            .map(|it| it.name)
+            .collect())
+    }
+
+    #[test]
+    fn options_select_the_core_stages_all_stages_or_a_group() {
+        assert_eq!(selected("xtask test").unwrap(), ["unit", "api"]);
+        assert_eq!(selected("xtask test --all").unwrap().len(), STAGES.len());
+        let servers = selected("xtask test --servers").unwrap();
+        assert!(
+            servers.contains(&"chaos") && servers.contains(&"stores") && !servers.contains(&"unit")
+        );
+        let group = selected("xtask test --stage database").unwrap();
+        assert_eq!(group, ["database-mariadb", "database-galera"]);
+        assert!(selected("xtask test --stage data").is_err());
+    }
 }

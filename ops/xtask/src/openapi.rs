@@ -1,4 +1,4 @@
-//! Stage `openapi`: the description of the API against a validator, and the release binary against a
+//! Stage `openapi`: the description of the API against a validator, and a running node against a
 //! fuzzer that makes its requests of that description.
 
 use crate::{

@@ -3,8 +3,9 @@
 use std::process::Command;
 
 use crate::{
-    command,
+    command, leaks,
     stage::{Budget, Outcome},
+    tools,
     workspace::Workspace,
 };
 
@@ -38,6 +39,19 @@ const POWER_CUTS: &[&str] = &[
     "cuts_again",
 ];
 
+/// Modules of the API tests that start clusters. A node that gets too little CPU time misses heartbeats, so these run apart
+/// from the other tests, and few at a time.
+const CLUSTERS: &[&str] = &[
+    "backup::",
+    "cluster::",
+    "elsewhere::",
+    "membership::",
+    "once::",
+    "replicas::",
+    "rolling::",
+    "storms::",
+];
+
 /// Tests inside the crates, documentation examples included.
 pub(crate) fn unit(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     command::run_tests(&mut crates(workspace), 500, &[])?;
@@ -52,13 +66,33 @@ pub(crate) fn api(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     // Many of these wait for a time limit to pass, so more of them than cores may run.
     let mut api = black_box(workspace);
     api.args(["--test", "api", "--", "--test-threads", "8"]);
-    command::run_tests(&mut api, 245, &[])?;
+    api.args(CLUSTERS.iter().flat_map(|module| ["--skip", module]));
+    command::run_tests(&mut api, 650, &[])?;
+    let mut clusters = black_box(workspace);
+    clusters.args(["--test", "api", "--", "--test-threads", "4"]);
+    command::run_tests(clusters.args(CLUSTERS), 50, CLUSTERS)?;
     let mut model = black_box(workspace);
     model
         .args(["--test", "model", "--", "--nocapture"])
         .env("GLIMPSE_MODEL_ROUNDS", rounds);
     command::run_tests(&mut model, 1, &[])?;
     Ok(Outcome::Passed)
+}
+
+/// The API tests that run other programs.
+pub(crate) fn api_tools(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+    workspace.build()?;
+    run_with_tools(black_box(workspace).args(["--test", "api", "--"]))?;
+    Ok(Outcome::Passed)
+}
+
+/// Installs the programs that the API tests in `with_tools` modules run, and runs those tests with `api`, a `cargo test`
+/// command that already has its `--`.
+pub(crate) fn run_with_tools(api: &mut Command) -> Result<(), String> {
+    for (name, package) in [("curl", "curl"), ("zip", "zip"), ("qemu-img", "qemu-utils")] {
+        tools::program(name, package)?;
+    }
+    command::run_tests(api.args(["--ignored", "with_tools::"]), 4, &[])
 }
 
 /// kill -9 of the real node, and power cuts inside the crates.
@@ -129,6 +163,7 @@ pub(crate) fn black_box(workspace: &Workspace) -> Command {
     let mut cargo = workspace.cargo();
     cargo
         .args(["test", "--workspace"])
-        .env("GLIMPSE_BIN", workspace.binary());
+        .env("GLIMPSE_BIN", workspace.binary())
+        .env(leaks::MARKER, std::process::id().to_string());
     cargo
 }

@@ -41,7 +41,7 @@ pub(crate) fn chaos(workspace: &Workspace, budget: Budget) -> Result<Outcome, St
         let why = "cutting connections needs root".to_owned();
         return Ok(Outcome::Gaps(vec![("chaos", why)]));
     }
-    tools::nftables()?;
+    tools::program("nft", "nftables")?;
     workspace.build()?;
     let seconds = budget.of(CHAOS);
     let mut test = black_box(workspace);

@@ -60,13 +60,16 @@ fn tests(workspace: &Workspace, program: &str) -> Result<Command, String> {
     Ok(tests)
 }
 
-/// What says where the servers are. The first stage that asks starts them; they stay until this program ends.
+/// Starts Ceph and Swift unless they are running, and returns the variables with their addresses.
 pub(crate) fn variables(workspace: &Workspace) -> Result<Vec<(String, String)>, String> {
     let scripts = ["tests/servers/ceph.sh", "tests/servers/swift.sh"];
-    match (workspace.servers).get_or_init(|| Servers::start(workspace, &scripts, &PORTS)) {
-        Ok(servers) => Ok(servers.variables.clone()),
-        Err(why) => Err(why.clone()),
-    }
+    let servers = match workspace.servers.take() {
+        Some(servers) => servers,
+        None => Servers::start(workspace, &scripts, &PORTS)?,
+    };
+    let variables = servers.variables.clone();
+    workspace.servers.replace(Some(servers));
+    Ok(variables)
 }
 
 /// The scripts of `tests/servers`. Each removes its server when its input ends, so also where this program is killed.

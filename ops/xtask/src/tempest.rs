@@ -1,5 +1,5 @@
-//! Stage `tempest`: Tempest's image tests against the node behind a real Keystone, with the settings of
-//! the reference's own runs; `tests/tempest` has the scripts and the lists of tests that must pass.
+//! The `tempest` stages: Tempest's image tests against the node behind a real Keystone, one suite in each stage.
+//! `tests/tempest` has the scripts and the lists of tests that must pass.
 
 use std::process::Command;
 
@@ -10,10 +10,21 @@ use crate::{
     workspace::Workspace,
 };
 
-/// Installs Tempest and Keystone below the target directory and runs the three suites, against three nodes what does
-/// not need one; each with its registry in another home.
-/// `--full`: that against one node, too, all in every home, and the first suite spread over nodes and the reference on one MariaDB.
-pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+pub(crate) fn strict(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+    run_suite(workspace, budget, "tempest")
+}
+
+pub(crate) fn lax(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+    run_suite(workspace, budget, "tempest-lax")
+}
+
+pub(crate) fn formats(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+    run_suite(workspace, budget, "tempest-formats")
+}
+
+/// Runs a suite of `tests/tempest/run.py` on its usual metadata backend. `--full` runs it on every backend and on a single
+/// node, and spreads the strict suite over nodes and Glance on one MariaDB.
+fn run_suite(workspace: &Workspace, budget: Budget, suite: &str) -> Result<Outcome, String> {
     workspace.build()?;
     let path = match tools::qemu(workspace) {
         Ok(path) => path,
@@ -32,6 +43,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
             .arg(&keystone)
             .arg("--work")
             .arg(workspace.folder("tempest")?)
+            .args(["--suite", suite])
             .args(options)
             .envs(stores::variables(workspace)?)
             .envs(database.variables.clone())
@@ -43,18 +55,10 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
         for (servers, home) in [("1", "sqlite"), ("1", "mysql"), ("3", "mysql")] {
             run(servers, &["--registry", home])?;
         }
-        let reference = tools::reference(workspace)?.display().to_string();
-        run(
-            "1",
-            &[
-                "--registry",
-                "mysql",
-                "--suite",
-                "tempest",
-                "--beside",
-                &reference,
-            ],
-        )?;
+        if suite == "tempest" {
+            let reference = tools::reference(workspace)?.display().to_string();
+            run("1", &["--registry", "mysql", "--beside", &reference])?;
+        }
     } else {
         run("1", &[])?;
     }

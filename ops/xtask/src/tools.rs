@@ -5,13 +5,9 @@ use std::{
     ffi::{OsStr, OsString},
     path::{Path, PathBuf},
     process::Command,
-    sync::Mutex,
 };
 
 use crate::{command, workspace::Workspace};
-
-/// Installs something where it is not there yet, and tells its place. Two may call it at once.
-pub(crate) type Tool = fn(&Workspace) -> Result<PathBuf, String>;
 
 /// Version of cargo-deny that deny.toml is written for.
 const CARGO_DENY: &str = "0.20.2";
@@ -64,6 +60,14 @@ const REFERENCE: &[&str] = &[
     "python-swiftclient",
     "pymysql",
 ];
+
+/// The linter and the type checker for Python.
+const LINTERS: &[&str] = &["ruff==0.17.8", "mypy==2.5.0"];
+
+/// The folder with the programs `ruff` and `mypy`.
+pub(crate) fn linters(workspace: &Workspace) -> Result<PathBuf, String> {
+    Ok(venv(workspace, "venv-linters", LINTERS)?.join("bin"))
+}
 
 /// What reads and what tries the description of the API.
 const OPENAPI: &[&str] = &["openapi-spec-validator==0.9.0", "schemathesis==4.32.5"];
@@ -126,27 +130,12 @@ fn venv(workspace: &Workspace, name: &str, packages: &[&str]) -> Result<PathBuf,
     Ok(folder)
 }
 
-/// What cuts connections between nodes.
-pub(crate) fn nftables() -> Result<(), String> {
-    match command::succeeds(Command::new("nft").arg("--version")) {
+/// Installs the Debian `package` unless a program of this name is on the `PATH`.
+pub(crate) fn program(name: &str, package: &str) -> Result<(), String> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    match std::env::split_paths(&path).any(|folder| folder.join(name).is_file()) {
         true => Ok(()),
-        false => apt(&["nftables"]),
-    }
-}
-
-/// SQLite's own client.
-pub(crate) fn sqlite() -> Result<(), String> {
-    match command::succeeds(Command::new("sqlite3").arg("--version")) {
-        true => Ok(()),
-        false => apt(&["sqlite3"]),
-    }
-}
-
-/// A server of files that knows nothing of images.
-pub(crate) fn nginx() -> Result<(), String> {
-    match command::succeeds(Command::new("nginx").arg("-v")) {
-        true => Ok(()),
-        false => apt(&["nginx-light"]),
+        false => apt(&[package]),
     }
 }
 
@@ -248,9 +237,6 @@ fn unpack_qemu(folder: &Path) -> Result<(), String> {
 
 /// Installs Debian packages, which needs root.
 fn apt(packages: &[&str]) -> Result<(), String> {
-    // Tools are also installed beside the stages, and a second apt fails rather than wait.
-    static ALONE: Mutex<()> = Mutex::new(());
-    let _alone = ALONE.lock();
     let wanted = packages.join(" ");
     if !rustix::process::geteuid().is_root() {
         return Err(format!(

@@ -1,4 +1,4 @@
-//! Stage `upgrade`: a cluster whose nodes are updated one by one, from an earlier program to this one.
+//! The `upgrade` stages: a cluster whose nodes are upgraded one by one from an earlier commit to this build.
 
 use std::{
     fs,
@@ -7,60 +7,93 @@ use std::{
 };
 
 use crate::{
-    command, rust_tests,
+    command, git, rust_tests,
     stage::{Budget, Outcome},
     workspace::Workspace,
 };
 
-/// The commit of the earlier program: the last one that clusters may run whose nodes are updated to this one.
-const BEFORE: &str = "705e9ad131ab3bc6f0249ff4ce41f2416948117a";
+/// The last release.
+const RELEASE: &str = "8c8fe7e378fcf968429fe38224b36cc19ea951a2";
 
-/// What it says of itself here.
+/// A commit with a lower feature level, next to which this build must refuse newer commands.
+const LOWER_FEATURE_LEVEL: &str = "705e9ad131ab3bc6f0249ff4ce41f2416948117a";
+
+/// The version number that earlier commits are built with, to tell them from this build.
 const VERSION: &str = "0.0.1";
 
-/// Builds the earlier program and runs both as one cluster.
-pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
-    if !has_history(workspace) {
-        let why = format!("this checkout does not have commit {BEFORE}");
-        return Ok(Outcome::Gaps(vec![("history", why)]));
+pub(crate) fn from_release(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+    run(workspace, RELEASE, "upgrade::from_the_last_release")
+}
+
+pub(crate) fn from_lower_feature_level(
+    workspace: &Workspace,
+    _budget: Budget,
+) -> Result<Outcome, String> {
+    run(
+        workspace,
+        LOWER_FEATURE_LEVEL,
+        "upgrade::from_a_lower_feature_level",
+    )
+}
+
+/// Builds `commit` and runs `test` with both binaries.
+fn run(workspace: &Workspace, commit: &str, test: &str) -> Result<Outcome, String> {
+    if !git::has_commit(&workspace.root, commit) {
+        let reason = format!("this checkout does not have commit {commit}");
+        return Ok(Outcome::Gaps(vec![("history", reason)]));
     }
-    let before = before(workspace)?;
+    let before = build(workspace, commit)?;
     workspace.build()?;
     for (program, is_before) in [(&before, true), (&workspace.binary(), false)] {
-        let told = command::output(Command::new(program).arg("--version"))?;
-        if told.contains(VERSION) != is_before {
-            return Err(format!("{} is {}", program.display(), told.trim()));
+        let version = command::output(Command::new(program).arg("--version"))?;
+        if version.contains(VERSION) != is_before {
+            return Err(format!("{} is {}", program.display(), version.trim()));
         }
     }
     let mut both = rust_tests::black_box(workspace);
-    both.args(["--test", "api", "--", "upgrade::", "--include-ignored"])
+    both.args(["--test", "api", "--", test, "--ignored"])
         .env("GLIMPSE_BEFORE", before);
     command::run_tests(&mut both, 1, &[])?;
     Ok(Outcome::Passed)
 }
 
-fn has_history(workspace: &Workspace) -> bool {
-    let commit = format!("{BEFORE}^{{commit}}");
-    command::succeeds(git(&workspace.root).args(["cat-file", "-e", &commit]))
-}
-
-/// The earlier program, built once: in a target directory of its own, since other stages run meanwhile, and without
-/// optimization, since it is given little to do.
-pub(crate) fn before(workspace: &Workspace) -> Result<PathBuf, String> {
+/// Builds an earlier commit once, without optimization. Earlier commits share a target directory for their dependencies.
+fn build(workspace: &Workspace, commit: &str) -> Result<PathBuf, String> {
     let _alone = workspace.lock("before")?;
     let folder = workspace.folder("before")?;
-    let (source, binary) = (folder.join("source"), folder.join(BEFORE));
+    let (source, binary) = (folder.join("source"), folder.join(commit));
     if binary.exists() {
         return Ok(binary);
     }
-    // What is there was not built to its end, and is perhaps of a checkout that is gone.
+    check_out(&workspace.root, commit, &source)?;
+    let mut cargo = workspace.cargo();
+    cargo
+        .current_dir(&source)
+        .args(["build", "--quiet", "--bin", "glimpse", "--target-dir"])
+        .arg(folder.join("build"))
+        .env("CARGO_INCREMENTAL", "0");
+    command::run(&mut cargo)?;
+    // Copied and then renamed, so that an interrupted run leaves no partial binary under the final name.
+    let (built, copy) = (folder.join("build/debug/glimpse"), folder.join("new"));
+    fs::copy(&built, &copy)
+        .and_then(|_| fs::rename(&copy, &binary))
+        .map_err(|error| format!("{}: {error}", built.display()))?;
+    fs::remove_dir_all(&source).ok();
+    Ok(binary)
+}
+
+/// Checks `commit` out into `source`, with [`VERSION`] and without its build profiles.
+fn check_out(root: &Path, commit: &str, source: &Path) -> Result<(), String> {
+    // An interrupted run may have left one.
     if source.exists() {
-        fs::remove_dir_all(&source).map_err(|error| format!("{}: {error}", source.display()))?;
+        fs::remove_dir_all(source).map_err(|error| format!("{}: {error}", source.display()))?;
     }
-    let mut clone = git(&workspace.root);
+    let mut clone = git::command(root);
     clone.args(["clone", "--quiet", "--shared", "--no-checkout", "."]);
-    command::run(clone.arg(&source))?;
-    command::run(git(&source).args(["checkout", "--quiet", "--force", "--detach", BEFORE]))?;
+    command::run(clone.arg(source))?;
+    command::run(
+        git::command(source).args(["checkout", "--quiet", "--force", "--detach", commit]),
+    )?;
     let manifest = source.join("Cargo.toml");
     let changed = fs::read_to_string(&manifest).and_then(|text| {
         let text = text.replacen("version = \"0.1.0\"", &format!("version = {VERSION:?}"), 1);
@@ -70,29 +103,5 @@ pub(crate) fn before(workspace: &Workspace) -> Result<PathBuf, String> {
             format!("{without_profiles}[profile.dev]\ndebug = false\n"),
         )
     });
-    changed.map_err(|error| format!("{}: {error}", manifest.display()))?;
-    let mut cargo = workspace.cargo();
-    cargo.current_dir(&source).args([
-        "build",
-        "--quiet",
-        "--bin",
-        "glimpse",
-        "--target-dir",
-        "target",
-    ]);
-    command::run(&mut cargo)?;
-    let built = source.join("target/debug/glimpse");
-    // In two steps, so that half a program never has its name.
-    let new = folder.join("new");
-    fs::copy(&built, &new)
-        .and_then(|_| fs::rename(&new, &binary))
-        .map_err(|error| format!("{}: {error}", built.display()))?;
-    fs::remove_dir_all(&source).ok();
-    Ok(binary)
-}
-
-fn git(folder: &Path) -> Command {
-    let mut git = Command::new("git");
-    git.arg("-C").arg(folder);
-    git
+    changed.map_err(|error| format!("{}: {error}", manifest.display()))
 }

@@ -1,7 +1,7 @@
-//! Where things are: the workspace, its target directory, the node's release binary.
+//! Where things are: the workspace, its target directory, the node's binaries.
 
 use std::{
-    cell::OnceCell,
+    cell::{OnceCell, RefCell},
     fs::File,
     path::{Path, PathBuf},
     process::Command,
@@ -19,8 +19,8 @@ pub(crate) struct Workspace {
     pub(crate) tests: Vec<String>,
     /// The folder that each Keystone begins as a copy of, once a stage has needed it.
     pub(crate) keystone: OnceCell<Result<PathBuf, String>>,
-    /// Ceph and Swift, once a stage has needed them.
-    pub(crate) servers: OnceCell<Result<Servers, String>>,
+    /// Ceph and Swift, while stages need them.
+    pub(crate) servers: RefCell<Option<Servers>>,
 }
 
 /// What cargo is to build for the node. With any test among it, it chooses the dependencies' features as for all tests, for
@@ -50,7 +50,7 @@ impl Workspace {
             target: path("target_directory")?,
             tests: tests(&metadata),
             keystone: OnceCell::new(),
-            servers: OnceCell::new(),
+            servers: RefCell::new(None),
         })
     }
 
@@ -87,15 +87,15 @@ impl Workspace {
         command::run(&mut cargo)
     }
 
-    /// The node as it is shipped, for measurements.
-    pub(crate) fn released(&self) -> PathBuf {
-        self.target.join("release").join("glimpse")
+    /// The node as it is packaged and measured.
+    pub(crate) fn dist_binary(&self) -> PathBuf {
+        self.target.join("dist").join("glimpse")
     }
 
-    /// Builds [`Workspace::released`].
-    pub(crate) fn build_release(&self) -> Result<(), String> {
+    /// Builds [`Workspace::dist_binary`].
+    pub(crate) fn build_dist(&self) -> Result<(), String> {
         let mut cargo = self.cargo();
-        cargo.args(["build", "--release", "--package", "glimpse-node"]);
+        cargo.args(["build", "--profile=dist", "--package", "glimpse-node"]);
         command::run(&mut cargo)
     }
 

@@ -210,7 +210,7 @@ async fn an_origin_that_knows_no_ranges_is_not_read_from_the_start_for_each_part
     let moved = line.moved();
     assert!(moved < (data.len() + MIB) as u64, "{moved} bytes");
     // Its size, once whole, and one reading for each chunk that is fetched at once.
-    let asked = origin.seen().await.len();
+    let asked = origin.seen().len();
     assert!(asked <= 10, "{asked} requests for 24 chunks");
 }
 
@@ -222,8 +222,8 @@ async fn one_that_gives_ranges_is_read_by_several_at_once_where_nothing_is_known
     origin.put("image", &data);
     let id = located(&client, &origin.faulty("delay:200", "image")).await;
     assert!(client.download(&id).await.expect(200).body == data);
-    assert_eq!(origin.sent().await, data.len());
-    let most = origin.most_at_once().await;
+    assert_eq!(origin.sent(), data.len());
+    let most = origin.most_at_once();
     assert!((2..=8).contains(&most), "{most} at once");
 }
 
@@ -291,7 +291,7 @@ async fn data_that_nobody_has_read_yet_is_read_once_for_all_who_ask() {
     }
     let part = client.range(&id, "bytes=7000000-7000009").await.expect(206);
     assert_eq!(part.body, data[7_000_000..7_000_010]);
-    assert_eq!(origin.sent().await, data.len());
+    assert_eq!(origin.sent(), data.len());
 }
 
 #[tokio::test]
@@ -346,9 +346,9 @@ async fn a_slow_store_holds_up_nobody_who_reads_another() {
         let client = client.clone();
         async move { client.download(&slow).await.expect(200).body }
     });
-    let asked = origin.seen().await.len();
+    let asked = origin.seen().len();
     eventually("the slow one has begun", async || {
-        (origin.seen().await.len() > asked).then_some(())
+        (origin.seen().len() > asked).then_some(())
     })
     .await;
     assert!(client.download(&id).await.expect(200).body == near);
@@ -375,7 +375,7 @@ async fn who_waits_for_a_part_is_served_before_a_download_of_the_whole_goes_on()
     .await;
     client.delete("/v2/cache").await.expect(204);
     origin.remove("open");
-    let (before, mut readers) = (origin.seen().await.len(), tokio::task::JoinSet::new());
+    let (before, mut readers) = (origin.seen().len(), tokio::task::JoinSet::new());
     for (name, id) in images {
         let (client, misses) = (client.clone(), node.metric("cache_misses_total").await);
         readers.spawn(async move {
@@ -392,7 +392,7 @@ async fn who_waits_for_a_part_is_served_before_a_download_of_the_whole_goes_on()
     origin.put("open", "");
     readers.join_all().await;
     // One had the place already, and one place in eight goes to those behind.
-    let first = &origin.seen().await[before..][..3];
+    let first = &origin.seen()[before..][..3];
     assert!(first.iter().any(|path| path.ends_with("part")), "{first:?}");
 }
 
@@ -427,8 +427,8 @@ async fn ranges_of_data_that_changes_meanwhile_are_never_put_together() {
         async move { client.range(&id, "bytes=0-9").await.expect(206).body }
     });
     eventually("one range came, and the others wait", async || {
-        let asked = origin.seen().await.len();
-        (origin.sent().await >= MIB && asked >= 6).then_some(())
+        let asked = origin.seen().len();
+        (origin.sent() >= MIB && asked >= 6).then_some(())
     })
     .await;
     origin.put("image", &new);
@@ -447,7 +447,7 @@ async fn data_that_nobody_has_read_yet_is_read_within_the_places_of_its_store() 
     origin.put("image", &data);
     let id = located(&client, &origin.faulty("delay:50", "image")).await;
     assert!(client.download(&id).await.expect(200).body == data);
-    assert!(origin.most_at_once().await <= 2);
+    assert!(origin.most_at_once() <= 2);
 }
 
 #[tokio::test]

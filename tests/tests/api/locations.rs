@@ -195,13 +195,13 @@ async fn there_are_as_many_locations_as_the_quota_says() {
     add(&client, &id, at(&origin.url("b"))).await.expect(200);
     add(&client, &id, at(&origin.url("c"))).await.expect(413);
     // Nobody is asked for the size of what is too many.
-    let before = origin.seen().await.len();
+    let before = origin.seen().len();
     let many: Vec<Value> = (0..50)
         .map(|number| at(&origin.faulty("ok", &format!("c?{number}"))))
         .collect();
     let answer = client.replace(&id, "locations", json!(many)).await;
     answer.expect(413);
-    assert_eq!(origin.seen().await.len(), before);
+    assert_eq!(origin.seen().len(), before);
     let node = setup().set("limits.user_storage_quota", "6B").start().await;
     let client = node.client();
     let id = client.created(json!({})).await;
@@ -335,7 +335,7 @@ async fn a_task_that_adds_a_location_is_cancelled_and_only_its_project_sees_from
     owner.upload(&id, "mine").await.expect(409);
     post(&owner, &id, &url, None).await.expect(409);
     eventually("the data is read", async || {
-        (origin.seen().await.len() >= 3).then_some(())
+        (origin.seen().len() >= 3).then_some(())
     })
     .await;
     let [task] = &owner.tasks_of(&id).await[..] else {
@@ -427,7 +427,7 @@ async fn hashing_goes_on_after_a_kill_and_ends_with_a_delete() {
     node.kill();
     node.restart().await;
     eventually("another read of it", async || {
-        let seen = origin.seen().await;
+        let seen = origin.seen();
         (seen.iter().filter(|target| target.contains("drip")).count() >= 3).then_some(())
     })
     .await;
@@ -572,7 +572,7 @@ async fn ossa_2026_004_lp_2161330_a_location_never_leads_inside() {
         add(&client, &id, at(&url)).await.expect(400);
         assert_eq!(posted(&client, &id, &url, None).await, FAILED);
     }
-    let seen = origin.seen().await;
+    let seen = origin.seen();
     assert!(
         !seen.is_empty() && seen.iter().all(|target| target.starts_with("/away")),
         "{seen:?}"

@@ -3,6 +3,7 @@
 
 mod actions;
 mod advisories;
+mod allocator;
 mod backup;
 mod cache;
 mod chunks;

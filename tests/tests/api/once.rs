@@ -83,13 +83,13 @@ async fn clients_of_all_nodes_cost_one_reading_of_the_origin() {
     // Each answer ends after so many bytes, and nobody knows the chunks yet.
     let id = located(&nodes[0].client(), &origin.faulty("close:2500000", "image")).await;
     download_whole(&nodes, &id, &data, CLIENTS).await;
-    assert_eq!(origin.sent().await, data.len());
+    assert_eq!(origin.sent(), data.len());
     // They are known, and nobody has them.
     forget_all(&nodes).await;
     let parts = (0..CLIENTS).map(|number| number * 1013..data.len() - number * 777);
     download(&nodes, &id, &data, parts.collect()).await;
     let zeros = 2 * MIB;
-    assert_eq!(origin.sent().await, 2 * data.len() - zeros);
+    assert_eq!(origin.sent(), 2 * data.len() - zeros);
     let mut from_nodes = 0.0;
     for node in &nodes {
         from_nodes += node.metric("cache_from_nodes_bytes_total").await;
@@ -112,7 +112,7 @@ async fn what_any_node_holds_is_not_read_from_the_store_again() {
         node.restart().await;
     }
     download_whole(&nodes[1..], &id, &data, 2).await;
-    assert_eq!(origin.sent().await, data.len());
+    assert_eq!(origin.sent(), data.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -124,7 +124,7 @@ async fn a_chunk_that_all_nodes_want_is_not_all_its_owners_work() {
     for node in &nodes {
         download_whole(std::slice::from_ref(node), &id, &data, 1).await;
     }
-    assert_eq!(origin.sent().await, data.len());
+    assert_eq!(origin.sent(), data.len());
     let given = nodes
         .iter()
         .map(|node| node.metric("cache_to_nodes_bytes_total"));
@@ -180,12 +180,12 @@ async fn a_node_that_works_and_gets_nowhere_is_passed_over() {
     nodes[2].configure("outbound.http_proxy", nowhere);
     nodes[2].restart().await;
     forget_all(&nodes).await;
-    let before = origin.sent().await;
+    let before = origin.sent();
     download_whole(&nodes[..2], &id, &data, 8).await;
     // It was waited for, and has not given up yet.
     one_logs(&nodes[..2], "a node is slow").await;
     assert!(!nodes[2].log().contains("reading a chunk failed"));
-    let sent = origin.sent().await - before;
+    let sent = origin.sent() - before;
     assert!(sent <= data.len() / 4 * 5, "{sent}");
 }
 

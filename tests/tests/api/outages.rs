@@ -36,9 +36,9 @@ async fn a_hundred_requests_for_what_is_gone_short_or_damaged_cost_its_origin_fe
             Some(left) => origin.put(name, left),
             None => origin.remove(name),
         }
-        let before = origin.seen().await.len();
+        let before = origin.seen().len();
         refused(&client, &id, cause).await;
-        let asked = origin.seen().await.len() - before;
+        let asked = origin.seen().len() - before;
         // Wrong bytes are read three times at each attempt.
         let most = if name == "other" { 60 } else { 30 };
         assert!((1..=most).contains(&asked), "{name}: {asked} requests");
@@ -66,9 +66,9 @@ async fn where_one_copy_is_damaged_another_serves_all_chunks_and_is_asked_first_
     client.patch(&id, add).await.expect(200);
     origin.put("bad", random_bytes(24 * MIB, 4));
     client.delete("/v2/cache").await.expect(204);
-    let before = origin.seen().await.len();
+    let before = origin.seen().len();
     assert!(client.download(&id).await.expect(200).body == data);
-    let seen = origin.seen().await.split_off(before);
+    let seen = origin.seen().split_off(before);
     let bad = seen.iter().filter(|url| url.ends_with("bad")).count();
     assert!((1..=18).contains(&bad), "{bad} of 24 chunks");
 }

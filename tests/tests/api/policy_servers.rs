@@ -148,9 +148,7 @@ async fn the_question_may_be_one_json_object() {
 #[tokio::test]
 async fn a_server_that_is_late_or_gone_refuses_below_a_not_as_well_and_holds_nobody_up() {
     let (address, asked) = server().await;
-    let gone = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let nobody = gone.local_addr().unwrap();
-    drop(gone);
+    let nobody = format!("127.0.0.1:{}", glimpse_tests::free_port());
     let text = format!(
         "get_image: not http://{address}/silent/%(id)s\n\
          delete_image: not http://{nobody}/\n\

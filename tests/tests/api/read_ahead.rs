@@ -32,7 +32,7 @@ async fn read(client: &Client, id: &str, data: &Bytes, from: usize, bytes: usize
 #[tokio::test]
 async fn who_reads_range_by_range_finds_the_next_chunks_there_and_each_was_read_once() {
     let (node, origin, client, id, data) = cold(Setup::new()).await;
-    let before = origin.seen().await.len();
+    let before = origin.seen().len();
     let filled = async || node.metric("cache_fill_bytes_total").await;
     let filled_before = filled().await;
     // As QEMU reads: parts of chunks, by one connection and another.
@@ -50,19 +50,19 @@ async fn who_reads_range_by_range_finds_the_next_chunks_there_and_each_was_read_
         let was_there = read(&clients[number % 2], &id, &data, at, part).await;
         assert_eq!(was_there, number > 0, "at {at}");
     }
-    assert_eq!(origin.seen().await.len() - before, CHUNKS);
+    assert_eq!(origin.seen().len() - before, CHUNKS);
 }
 
 #[tokio::test]
 async fn who_jumps_costs_no_reads_beyond_the_chunks_that_he_wants() {
     let (_node, origin, client, id, data) = cold(Setup::new()).await;
-    let before = origin.seen().await.len();
+    let before = origin.seen().len();
     let mut wanted = 0;
     for number in (0..CHUNKS).rev().step_by(2).chain((0..CHUNKS).step_by(2)) {
         wanted += 1;
         for part in [5000, 1000, 900_000] {
             read(&client, &id, &data, number * MIB + part, 3000).await;
-            let seen = origin.seen().await.len() - before;
+            let seen = origin.seen().len() - before;
             assert_eq!(seen, wanted, "in chunk {number}");
         }
     }
@@ -92,7 +92,7 @@ async fn who_comes_for_it_waits_no_longer(from: usize, bytes: usize) {
     })
     .await;
     origin.remove("open");
-    let seen = origin.seen().await.len();
+    let seen = origin.seen().len();
     let misses = async || node.metric("cache_misses_total").await;
     let before = misses().await;
     let downloads = others.into_iter().map(|id| {
@@ -124,7 +124,7 @@ async fn who_comes_for_it_waits_no_longer(from: usize, bytes: usize) {
     for download in downloads {
         download.await.unwrap();
     }
-    let seen = origin.seen().await.split_off(seen);
+    let seen = origin.seen().split_off(seen);
     let at = seen.iter().position(|target| target.ends_with("/image"));
     // One had the place, and now and then one goes before its turn.
     assert!(at.is_some_and(|at| at <= 2), "{seen:?}");

@@ -5,7 +5,6 @@ use std::ops::Range;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use glimpse_tests::{Client, Node, Origin, Setup, eventually, random_bytes};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::{sync::Mutex, task::JoinHandle};
 
 use crate::{
@@ -18,16 +17,6 @@ const CLIENTS: usize = 1000;
 
 /// Held for so many clients. The sockets of twice as many take all memory that the kernel has for TCP, from all tests.
 static CROWD: Mutex<()> = Mutex::const_new(());
-
-/// Lets this process have a connection for each client.
-fn take_all_files() {
-    let files = getrlimit(Resource::Nofile);
-    let files = Rlimit {
-        current: files.maximum,
-        ..files
-    };
-    setrlimit(Resource::Nofile, files).unwrap();
-}
 
 /// A part of so many bytes: they overlap, and none begins or ends where a chunk does.
 fn part(number: usize, length: usize) -> Range<usize> {
@@ -86,7 +75,6 @@ async fn ended(clients: Vec<JoinHandle<()>>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_clients_at_once_cost_one_reading_of_an_origin_that_cuts() {
     let _alone = CROWD.lock().await;
-    take_all_files();
     let (node, origin) = (patient(Setup::new()).await, Origin::start().await);
     let client = node.client();
     let data = random_bytes(3 * MIB + 77, 10);
@@ -99,7 +87,7 @@ async fn a_thousand_clients_at_once_cost_one_reading_of_an_origin_that_cuts() {
             assert!(client.download(&id).await.expect(200).body == data);
             client.delete(&format!("/v2/cache/{id}")).await.expect(204);
         }
-        let before = origin.sent().await;
+        let before = origin.sent();
         let all = (0..CLIENTS).map(|number| {
             let (client, id, data) = (client.clone(), id.clone(), data.clone());
             let range = match parts {
@@ -110,7 +98,7 @@ async fn a_thousand_clients_at_once_cost_one_reading_of_an_origin_that_cuts() {
             tokio::spawn(async move { read(&client, &id, &data, &range).await.unwrap() })
         });
         ended(all.collect()).await;
-        assert_eq!(origin.sent().await - before, data.len(), "{fault}");
+        assert_eq!(origin.sent() - before, data.len(), "{fault}");
         client.remove(&id).await.expect(204);
         client.delete("/v2/cache").await.expect(204);
     }
@@ -119,7 +107,6 @@ async fn a_thousand_clients_at_once_cost_one_reading_of_an_origin_that_cuts() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_origin_that_errs_cuts_and_stalls_is_read_once_though_those_leave_who_began_it() {
     let _alone = CROWD.lock().await;
-    take_all_files();
     let setup = web(Setup::new())
         .set("cache.manifest_rebuild_pause", "100ms")
         .set("outbound.idle_timeout", "4s");
@@ -129,9 +116,9 @@ async fn an_origin_that_errs_cuts_and_stalls_is_read_once_though_those_leave_who
     origin.put("image", &data);
     let id = located(&client, &origin.faulty("mixed:600000", "image")).await;
     for round in ["unknown", "known"] {
-        let before = origin.sent().await;
+        let before = origin.sent();
         ended(storm(&node, &id, &data, 0..CLIENTS)).await;
-        let sent = origin.sent().await - before;
+        let sent = origin.sent() - before;
         assert!(
             sent >= data.len() && sent <= data.len() / 100 * 101,
             "{round}: {sent}"
@@ -153,7 +140,6 @@ async fn reader(nodes: &[Node]) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_killed_while_it_reads_for_all_costs_what_it_had_read() {
-    take_all_files();
     let set = |setup: Setup| {
         setup
             .set("cache.manifest_rebuild_pause", "100ms")
@@ -172,12 +158,12 @@ async fn a_node_that_is_killed_while_it_reads_for_all_costs_what_it_had_read() {
                 node.client().delete("/v2/cache").await.expect(204);
             }
         }
-        let before = origin.sent().await;
+        let before = origin.sent();
         let clients = nodes.iter().enumerate();
         let clients = clients.map(|(n, node)| storm(node, &id, &data, 100 * n..100 * (n + 1)));
         let mut clients: Vec<_> = clients.collect();
         eventually("the storm is under way", async || {
-            let sent = origin.sent().await - before;
+            let sent = origin.sent() - before;
             (sent > MIB).then_some(())
         })
         .await;
@@ -185,9 +171,9 @@ async fn a_node_that_is_killed_while_it_reads_for_all_costs_what_it_had_read() {
         clients.remove(lost).iter().for_each(JoinHandle::abort);
         nodes[lost].kill();
         // Not before: it has read on while it was looked for.
-        let had_read = origin.sent().await - before;
+        let had_read = origin.sent() - before;
         ended(clients.into_iter().flatten().collect()).await;
-        let sent = origin.sent().await - before;
+        let sent = origin.sent() - before;
         // Chunks that it had named and not handed on are read for their clients, beside the new reading of all.
         let named = if is_known { 0 } else { had_read / MIB * MIB };
         assert!(

@@ -1,6 +1,6 @@
 //! TLS on the API listener, and its certificate's renewal.
 
-use std::{path::Path, time::Duration};
+use std::time::Duration;
 
 use glimpse_tests::{
     Client, Node, Raw, Setup, TestCertificate, TlsVersion, eventually, glimpse, random_bytes,
@@ -73,28 +73,31 @@ async fn data_comes_back_as_it_was_sent_over_tls() {
     }
     let range = client.range(&id, "bytes=1048000-3145999").await.expect(206);
     assert!(range.body == data[1_048_000..3_146_000]);
-    let file = node.folder().join("got");
-    let url = format!("https://{}/v2/images/{id}/file", node.address());
-    let cert = node.folder().join("cert.pem");
-    curl(&cert, &file, &url).await;
-    assert!(std::fs::read(file).unwrap() == data);
 }
 
-async fn curl(cert: &Path, into: &Path, url: &str) {
-    let curl = tokio::process::Command::new("curl")
-        .args(["--silent", "--show-error", "--fail", "--noproxy", "*"])
-        .arg("--cacert")
-        .arg(cert)
-        .arg("--output")
-        .arg(into)
-        .arg(url)
-        .output();
-    let output = curl.await.expect("curl");
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+mod with_tools {
+    use super::*;
+
+    #[tokio::test]
+    #[ignore = "needs curl: cargo xtask test --stage api-tools"]
+    async fn curl_downloads_over_tls_from_the_store_and_from_the_cache() {
+        let certificate = TestCertificate::generate();
+        let node = secured(Setup::on_disk(), &certificate).start().await;
+        let data = random_bytes(5 * MIB + 4321, 7);
+        let id = (client(&node, &certificate).active(json!({}), data.clone())).await;
+        for _ in 0..4 {
+            let curl = tokio::process::Command::new("curl")
+                .args(["--silent", "--show-error", "--fail", "--noproxy", "*"])
+                .arg("--cacert")
+                .arg(node.folder().join("cert.pem"))
+                .arg(format!("https://{}/v2/images/{id}/file", node.address()))
+                .output();
+            let output = curl.await.expect("curl");
+            let errors = String::from_utf8_lossy(&output.stderr);
+            assert!(output.status.success(), "{errors}");
+            assert!(output.stdout == data);
+        }
+    }
 }
 
 #[tokio::test]

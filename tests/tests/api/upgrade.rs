@@ -1,6 +1,6 @@
-//! Nodes are updated one by one: for a while, a program of before and this one are one service.
+//! Rolling upgrades: nodes of an earlier version and of this build form one cluster.
 //!
-//! `GLIMPSE_BEFORE` names the program of before, which `cargo xtask test --stage upgrade` builds.
+//! `GLIMPSE_BEFORE` names the earlier binary, which `cargo xtask test --stage upgrade` builds.
 
 use std::path::PathBuf;
 
@@ -60,15 +60,26 @@ async fn lead_in_turn(nodes: &[Node], known: &mut Known) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a program of before: cargo xtask test --stage upgrade"]
-async fn nodes_of_two_versions_are_one_service_and_each_can_go_back() {
+#[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
+async fn from_the_last_release_nodes_upgrade_and_roll_back_one_by_one() {
+    upgrade_and_roll_back(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
+async fn from_a_lower_feature_level_newer_commands_wait_for_the_last_node() {
+    upgrade_and_roll_back(false).await;
+}
+
+/// `old_can_pause` says whether the earlier version knows the command that pauses a worker.
+async fn upgrade_and_roll_back(old_can_pause: bool) {
     let before = std::env::var_os("GLIMPSE_BEFORE").expect("GLIMPSE_BEFORE");
     let before = PathBuf::from(before);
     let shared = tempfile::tempdir().unwrap();
     // Who joins gets a snapshot: the log does not go back to its beginning.
     let setup = || {
         setup(shared.path())
-            // The program of before does not know it.
+            // Not every earlier version has this key.
             .without_store("cache")
             .set("registry.checkpoint_interval", "1s")
             .set("registry.keep_entries", 1)
@@ -96,10 +107,16 @@ async fn nodes_of_two_versions_are_one_service_and_each_can_go_back() {
     }
     nodes.extend([new, old]);
     work(&nodes, &mut known).await;
-    // Nothing gets into the log that the old ones could not read.
     let pause = ["worker", "pause", "reaper"];
-    let refused = nodes[0].command(&pause).await;
-    assert!(refused.stderr.contains("updated"), "{}", refused.stderr);
+    let paused = nodes[0].command(&pause).await;
+    if old_can_pause {
+        assert_eq!(paused.code, Some(0), "{}", paused.stderr);
+        let resumed = nodes[2].command(&["worker", "resume", "reaper"]).await;
+        assert_eq!(resumed.code, Some(0), "{}", resumed.stderr);
+    } else {
+        // The log must not get a command that the old nodes cannot read.
+        assert!(paused.stderr.contains("updated"), "{}", paused.stderr);
+    }
     assert_eq!(nodes[0].audit().await, json!({}));
     work(&nodes, &mut known).await;
     for node in [2, 4] {

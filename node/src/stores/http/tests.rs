@@ -13,7 +13,7 @@ const SIZE: usize = 100_000;
 const PATIENT: Duration = Duration::from_secs(60);
 const AWAY: &str = "Err(Unavailable";
 
-/// A fault of `fault_origin.py`, how a download and a range end with it, and after how many requests.
+/// A fault of `Origin::faulty`, how a download and a range end with it, and after how many requests.
 const FAULTS: &[(&str, &str, usize)] = &[
     ("chunked", "Ok", 1),
     ("nolength", "Ok", 1),
@@ -92,7 +92,7 @@ async fn every_wrong_answer_is_survived_or_is_the_right_error_after_few_requests
         both_end(&*store, &origin.faulty(fault, "image"), end).await;
     });
     join_all(rows).await;
-    let seen = origin.seen().await;
+    let seen = origin.seen();
     for (fault, _, requests) in FAULTS {
         let its = seen
             .iter()

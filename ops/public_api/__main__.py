@@ -13,8 +13,9 @@ from .output import write_files
 from .rustdoc import Api, Crate
 from .third_party import public_paths
 
-RELEASED_DIR = Path(__file__).resolve().parent.parent
-WORKSPACE_MANIFEST = RELEASED_DIR.parent.parent / "Cargo.toml"
+ROOT = Path(__file__).resolve().parents[2]
+RELEASED_DIR = ROOT / "tests" / "released"
+WORKSPACE_MANIFEST = ROOT / "Cargo.toml"
 
 
 def main() -> None:

@@ -15,21 +15,17 @@ directory and the same toolchain throughout:
     RUSTC_BOOTSTRAP=1 RUSTDOCFLAGS="-Z unstable-options --output-format json" cargo doc --no-deps --lib $crates
     RUSTC_BOOTSTRAP=1 cargo check --lib $crates
 
-Then run this in `tests/released` of the current tree, with the release's commit in place of 8c8fe7e:
+Then run this in `ops` of the current tree, with the release's commit in place of 8c8fe7e:
 
     python3 -m public_api --release 8c8fe7e --target-dir "$CARGO_TARGET_DIR"
 
 To run the checks against the current tree:
 
-    cargo check -p glimpse-released
+    cargo xtask test --stage released
 
 An item may move behind a re-export, a type alias or `Deref`. The checks reject such a move only where it breaks a
-caller: an alias does not provide the constructor of a tuple or unit struct, and `Deref` does not provide the fields of
-a struct literal. Three kinds of check also reject additions that break a caller:
-
-    ..._literal      a new field in a struct whose fields were all public
-    ..._exhaustive   a new variant in an enum that was not `#[non_exhaustive]`
-    ..._implement    a new required item or supertrait in a trait
+caller: an alias does not provide the constructor of a tuple or unit struct. A struct may gain named fields and an enum
+may gain variants, but a trait may not gain a required item or a supertrait.
 
 The checks do not cover `#[doc(hidden)]` items, the values of constants, or the members of a type that has no public
 path, even if a caller can reach such a type through a public field.

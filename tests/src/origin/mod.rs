@@ -1,8 +1,8 @@
-//! HTTP origins in processes of their own: nginx where it is installed, and a server that fails on
-//! purpose (`tests/origin/fault_origin.py` says how).
+//! HTTP origins that serve a folder: nginx where it is installed, and a server that fails on purpose.
+
+mod faulty;
 
 use std::{
-    io::{BufRead as _, BufReader},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     time::{Duration, Instant},
@@ -10,13 +10,13 @@ use std::{
 
 use tempfile::TempDir;
 
-use crate::node::free_port;
+use self::faulty::FaultyServer;
+use crate::free_port;
 
 /// Origins that serve one folder; ended when dropped.
 pub struct Origin {
     folder: TempDir,
-    faulty: Child,
-    faulty_port: u16,
+    faulty: FaultyServer,
     nginx: Option<(Child, u16)>,
 }
 
@@ -27,25 +27,11 @@ impl Origin {
         let folder = folder.expect("a folder");
         let files = folder.path().join("www");
         std::fs::create_dir(&files).expect("a folder");
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("origin/fault_origin.py");
-        let mut faulty = Command::new("python3")
-            .arg(script)
-            .arg(&files)
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("python3 starts");
-        let mut line = String::new();
-        let stdout = faulty.stdout.take().expect("its output");
-        BufReader::new(stdout)
-            .read_line(&mut line)
-            .expect("its port");
-        let faulty_port = line.trim().parse().expect("its port");
+        let faulty = FaultyServer::start(files);
         let nginx = start_nginx(folder.path()).await;
         Self {
             folder,
             faulty,
-            faulty_port,
             nginx,
         }
     }
@@ -73,39 +59,32 @@ impl Origin {
         }
     }
 
-    /// Its URL at the one that fails so.
+    /// The file's URL at the faulty server. `faulty.rs` lists the faults.
     pub fn faulty(&self, fault: &str, name: &str) -> String {
-        format!("http://127.0.0.1:{}/{fault}/{name}", self.faulty_port)
+        format!("http://127.0.0.1:{}/{fault}/{name}", self.faulty.port)
     }
 
-    /// Bytes of bodies that the one that fails has sent.
-    pub async fn sent(&self) -> usize {
-        let client = crate::Client::new(&format!("http://127.0.0.1:{}", self.faulty_port));
-        let sent = client.get("/sent").await.expect(200).text();
-        sent.parse().expect("a number")
+    /// Bytes of bodies that the faulty server has sent.
+    pub fn sent(&self) -> usize {
+        self.faulty.counters().sent_bytes
     }
 
-    /// Answers of `delay` that somebody waited for at once.
-    pub async fn most_at_once(&self) -> usize {
-        let client = crate::Client::new(&format!("http://127.0.0.1:{}", self.faulty_port));
-        let most = client.get("/most").await.expect(200).text();
-        most.parse().expect("a number")
+    /// The highest number of downloads that were in a `delay` at once.
+    pub fn most_at_once(&self) -> usize {
+        self.faulty.counters().max_delayed
     }
 
-    /// What the one that fails was asked for.
-    pub async fn seen(&self) -> Vec<String> {
-        let client = crate::Client::new(&format!("http://127.0.0.1:{}", self.faulty_port));
-        let seen = client.get("/seen").await.expect(200).text();
-        seen.lines().map(str::to_owned).collect()
+    /// The target of each request to the faulty server.
+    pub fn seen(&self) -> Vec<String> {
+        self.faulty.counters().targets.clone()
     }
 }
 
 impl Drop for Origin {
     fn drop(&mut self) {
-        let nginx = self.nginx.as_mut().map(|(child, _)| child);
-        for child in [Some(&mut self.faulty), nginx].into_iter().flatten() {
-            child.kill().ok();
-            child.wait().ok();
+        if let Some((nginx, _)) = &mut self.nginx {
+            nginx.kill().ok();
+            nginx.wait().ok();
         }
     }
 }

@@ -36,23 +36,18 @@ class DataType:
     def member_checks(self) -> Iterator[Check]:
         """Yields the checks for the public fields or the variants."""
         items = self.renderer.crate.items
-        is_exhaustive = "non_exhaustive" not in self.item["attrs"]
         if self.kind == "struct":
             fields, is_complete = self._fields(self.inner["kind"])
             yield from (self._field_check(field) for field in fields)
-            if is_complete and is_exhaustive:
-                yield self._constructor_check(f"{self.label}::literal", "struct literals", self.path, self.inner)
+            # The constructor of a tuple or unit struct is a public path. A struct with named fields may gain fields.
+            has_named_fields = untag(self.inner["kind"])[0] == "plain"
+            if is_complete and not has_named_fields and "non_exhaustive" not in self.item["attrs"]:
+                yield self._constructor_check(f"{self.label}::constructor", "constructors", self.path, self.inner)
         elif self.kind == "union":
             yield from (self._field_check(items[field]) for field in self.inner["fields"])
         elif self.kind == "enum":
             variants = [items[variant] for variant in self.inner["variants"]]
             yield from (self._variant_check(variant) for variant in variants)
-            if is_exhaustive and not self.inner["has_stripped_variants"]:
-                arms = " ".join(f"E::{variant['name']} {{ .. }} => {{}}" for variant in variants)
-                body = f"type E{self.arguments} = {self.type}; match a {{ {arms} }}"
-                yield Check(f"{self.label}::exhaustive", "exhaustive matches").propose(
-                    Strength.FULL, lambda: function(self._generics(), [f"a: {self.type}"], "", body)
-                )
 
     def _generics(self) -> Generics:
         return self.renderer.generics(self.inner["generics"])

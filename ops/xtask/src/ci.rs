@@ -1,0 +1,192 @@
+//! `cargo xtask ci`: the required stages, then as many others as fit into the time that is left.
+//!
+//! Stages that failed last time come first, then those whose paths have changed, then the rest. Within each class the stage
+//! that has waited longest comes first. A stage starts only if its expected time fits, and then runs to its end.
+
+use std::time::{Duration, Instant};
+
+use crate::{
+    git,
+    history::Record,
+    runner::Runner,
+    stage::{Budget, Kind, Stage},
+    stages::STAGES,
+    workspace::Workspace,
+};
+
+/// Why a stage should run, the most urgent reason first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Priority {
+    Required,
+    /// The stage runs whatever the clock says, so that a second run of CI cannot hide the failure by deferring it.
+    FailedLastTime,
+    Changed,
+    Rotation,
+}
+
+struct Candidate {
+    stage: &'static Stage,
+    priority: Priority,
+    record: Record,
+}
+
+/// Returns true if no stage failed. With `dry_run` it prints the order and runs nothing.
+pub(crate) fn run(workspace: &Workspace, time: Duration, gaps: &[String], dry_run: bool) -> bool {
+    let (start, root) = (Instant::now(), &workspace.root);
+    let mut runner = Runner::new(workspace, Budget::Usual, gaps);
+    let recent = git::base(root).and_then(|base| git::changed_since(root, &base));
+    let changes = |record: &Record| {
+        let since_pass = (record.commit.as_ref()).and_then(|it| git::changed_since(root, it));
+        since_pass.or_else(|| recent.clone()).unwrap_or_default()
+    };
+    let seed = git::head(root).and_then(|hash| usize::from_str_radix(hash.get(..6)?, 16).ok());
+    let candidates = order(|name| runner.history.get(name), changes, seed.unwrap_or(0));
+
+    println!("\n{:<17} {:<9} priority", "stage", "expected");
+    for it in &candidates {
+        let expected = format!("{} s", it.expected_time().as_secs());
+        println!("{:<17} {expected:<9} {:?}", it.stage.name, it.priority);
+    }
+    if dry_run {
+        return true;
+    }
+    for candidate in candidates {
+        match candidate.deferral(time.saturating_sub(start.elapsed())) {
+            Some(reason) => runner.defer(candidate.stage, &reason),
+            None => runner.run(candidate.stage),
+        }
+    }
+    runner.finish()
+}
+
+/// Orders all stages but the core ones. `changes` gives the files that changed since a stage passed. `seed` rotates stages
+/// that have never run, so that machines without a history choose different stages for different commits.
+fn order(
+    record: impl Fn(&str) -> Record,
+    changes: impl Fn(&Record) -> Vec<String>,
+    seed: usize,
+) -> Vec<Candidate> {
+    let stages = STAGES.iter().filter(|stage| stage.kind != Kind::Core);
+    let mut candidates: Vec<Candidate> = stages
+        .map(|stage| {
+            let record = record(stage.name);
+            let priority = if stage.kind == Kind::Required {
+                Priority::Required
+            } else if record.failed {
+                Priority::FailedLastTime
+            } else if changes(&record).iter().any(|file| covers(stage, file)) {
+                Priority::Changed
+            } else {
+                Priority::Rotation
+            };
+            Candidate {
+                stage,
+                priority,
+                record,
+            }
+        })
+        .collect();
+    let offset = seed % candidates.len();
+    candidates.rotate_left(offset);
+    candidates.sort_by_key(|it| (it.priority, it.record.passed_at));
+    candidates
+}
+
+fn covers(stage: &Stage, file: &str) -> bool {
+    !file.ends_with(".md") && stage.paths.iter().any(|path| file.starts_with(path))
+}
+
+impl Candidate {
+    /// The recorded time with a margin of a fifth, or else the estimate in the list of stages.
+    fn expected_time(&self) -> Duration {
+        Duration::from_secs(match (self.record.seconds, self.record.passed_at) {
+            (Some(seconds), _) => seconds.saturating_add(seconds / 5),
+            (None, Some(_)) => self.stage.seconds,
+            (None, None) => self.stage.seconds + self.stage.setup_seconds,
+        })
+    }
+
+    /// Returns the reason to defer the stage when `left` remains, or `None` if it is to run.
+    fn deferral(&self, left: Duration) -> Option<String> {
+        let note = match self.priority {
+            Priority::Required | Priority::FailedLastTime => return None,
+            Priority::Changed => "; files that it covers have changed",
+            Priority::Rotation => "",
+        };
+        let expected = self.expected_time();
+        (expected > left).then(|| {
+            let (expected, left) = (expected.as_secs(), left.as_secs());
+            format!("needs about {expected} s, {left} s were left{note}")
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn names(candidates: &[Candidate], priority: Priority) -> Vec<&'static str> {
+        let chosen = candidates.iter().filter(|it| it.priority == priority);
+        chosen.map(|it| it.stage.name).collect()
+    }
+
+    fn passed_at(time: u64) -> Record {
+        Record {
+            passed_at: Some(time),
+            seconds: Some(100),
+            ..Record::default()
+        }
+    }
+
+    #[test]
+    fn required_failed_and_changed_stages_come_before_those_that_waited_longest() {
+        let record = |name: &str| match name {
+            "soak" => Record {
+                failed: true,
+                ..passed_at(9)
+            },
+            "fuzz" => Record::default(),
+            "chaos" => passed_at(1),
+            "site" => passed_at(2),
+            _ => passed_at(5),
+        };
+        let changed = ["node/src/edge/run.rs", "cache/EVICTION.md"].map(str::to_owned);
+        let order = order(record, |_| changed.to_vec(), 0);
+        assert!(order.is_sorted_by_key(|it| it.priority));
+        assert_eq!(names(&order, Priority::Required), ["lint-code", "released"]);
+        assert_eq!(names(&order, Priority::FailedLastTime), ["soak"]);
+        let changed = names(&order, Priority::Changed);
+        assert_eq!(changed, ["site", "lint-docs", "edge", "boot"]);
+        assert_eq!(names(&order, Priority::Rotation)[..2], ["fuzz", "chaos"]);
+    }
+
+    #[test]
+    fn without_a_history_every_stage_is_first_in_the_rotation_for_some_commit() {
+        let rotation = |seed| {
+            let order = order(|_| Record::default(), |_| Vec::new(), seed);
+            names(&order, Priority::Rotation)
+        };
+        let first: BTreeSet<_> = (0..STAGES.len()).map(|seed| rotation(seed)[0]).collect();
+        assert_eq!(first, rotation(0).into_iter().collect());
+    }
+
+    #[test]
+    fn a_stage_that_does_not_fit_is_deferred_unless_it_is_required_or_has_failed() {
+        let stage = STAGES.iter().find(|it| it.name == "stores").unwrap();
+        let runs = |priority, record: Record, left| {
+            let candidate = Candidate {
+                stage,
+                priority,
+                record,
+            };
+            candidate.deferral(Duration::from_secs(left)).is_none()
+        };
+        assert!(runs(Priority::Changed, passed_at(1), 120));
+        assert!(!runs(Priority::Changed, passed_at(1), 119));
+        assert!(!runs(Priority::Rotation, Record::default(), stage.seconds));
+        assert!(runs(Priority::Required, passed_at(1), 0));
+        assert!(runs(Priority::FailedLastTime, passed_at(1), 0));
+    }
+}

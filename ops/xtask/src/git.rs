@@ -1,0 +1,114 @@
+//! Questions to git about a checkout.
+
+use std::{path::Path, process::Command};
+
+use crate::command;
+
+/// Without a better base, the commits made within this time before `HEAD` count as the change.
+const RECENT_SECONDS: u64 = 6 * 3600;
+
+/// A git command that runs in `folder`.
+pub(crate) fn command(folder: &Path) -> Command {
+    let mut git = Command::new("git");
+    git.arg("-C").arg(folder);
+    git
+}
+
+/// The checked-out commit, or `None` outside a repository.
+pub(crate) fn head(root: &Path) -> Option<String> {
+    line(root, &["rev-parse", "HEAD"])
+}
+
+/// Whether the repository has this commit. A shallow clone may not.
+pub(crate) fn has_commit(root: &Path, commit: &str) -> bool {
+    command::succeeds(command(root).args(["cat-file", "-e", &format!("{commit}^{{commit}}")]))
+}
+
+/// Guesses the commit that the change under test started from: where the branch left `origin/main`, or else the last commit
+/// before the recent ones. Returns `None` if the history does not reach that far.
+pub(crate) fn base(root: &Path) -> Option<String> {
+    let fork = line(root, &["merge-base", "HEAD", "origin/main"]);
+    fork.filter(|fork| Some(fork) != head(root).as_ref())
+        .or_else(|| {
+            let time: u64 = line(root, &["log", "-1", "--format=%ct"])?.parse().ok()?;
+            let before = format!("--min-age={}", time.saturating_sub(RECENT_SECONDS));
+            line(root, &["rev-list", "-1", "--first-parent", &before, "HEAD"])
+        })
+}
+
+/// The files in which the work tree differs from `commit`, or `None` if the repository lacks that commit.
+pub(crate) fn changed_since(root: &Path, commit: &str) -> Option<Vec<String>> {
+    let diff = ["diff", "-z", "--name-only", "--no-renames", commit, "--"];
+    paths(root, &diff).ok()
+}
+
+/// The files that are tracked, or new and not ignored.
+pub(crate) fn files(root: &Path) -> Result<Vec<String>, String> {
+    let list = [
+        "ls-files",
+        "-z",
+        "--cached",
+        "--others",
+        "--exclude-standard",
+    ];
+    paths(root, &list)
+}
+
+fn paths(root: &Path, arguments: &[&str]) -> Result<Vec<String>, String> {
+    let output = command::output(command(root).args(arguments))?;
+    Ok(output.split_terminator('\0').map(str::to_owned).collect())
+}
+
+fn line(root: &Path, arguments: &[&str]) -> Option<String> {
+    let output = command::output(command(root).args(arguments)).ok()?;
+    output.lines().next().map(str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn git(root: &Path, hour: u64, arguments: &[&str]) {
+        let mut git = command(root);
+        git.args(["-c", "user.name=test", "-c", "user.email=test@example.org"])
+            .args(arguments)
+            .env("GIT_CONFIG_GLOBAL", "/dev/null")
+            .env(
+                "GIT_COMMITTER_DATE",
+                format!("{} +0000", 1_700_000_000 + hour * 3600),
+            );
+        command::output(&mut git).unwrap();
+    }
+
+    fn commit(root: &Path, hour: u64, file: &str) {
+        std::fs::write(root.join(file), file).unwrap();
+        git(root, hour, &["add", file]);
+        git(root, hour, &["commit", "--message", file]);
+    }
+
+    #[test]
+    #[ignore = "needs git: cargo xtask test --stage lint-code"]
+    fn the_change_is_the_branch_or_else_the_recent_commits() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path();
+        let change = || changed_since(root, &base(root)?);
+        git(root, 0, &["init"]);
+        commit(root, 0, "old");
+        assert_eq!(change(), None);
+
+        commit(root, 48, "first");
+        commit(root, 49, "second");
+        assert_eq!(change().unwrap(), ["first", "second"]);
+        // In a fresh clone of the commit under test, origin/main is HEAD.
+        git(
+            root,
+            49,
+            &["update-ref", "refs/remotes/origin/main", "HEAD"],
+        );
+        assert_eq!(change().unwrap(), ["first", "second"]);
+
+        commit(root, 50, "third");
+        assert_eq!(change().unwrap(), ["third"]);
+        assert_eq!(changed_since(root, &"1".repeat(40)), None);
+    }
+}

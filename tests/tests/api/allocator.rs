@@ -1,0 +1,12 @@
+//! The allocator's options are part of the binary, however it was built.
+
+use glimpse_tests::glimpse;
+
+#[tokio::test]
+async fn jemalloc_starts_with_the_options_of_the_project() {
+    // Makes jemalloc print each option that it sets.
+    let confirm = [("_RJEM_MALLOC_CONF", "confirm_conf:true")];
+    let output = glimpse(&std::env::temp_dir(), &["--version"], &confirm).await;
+    let expected = "Set conf value: tcache_gc_incr_bytes:1048576";
+    assert!(output.stderr.contains(expected), "{}", output.stderr);
+}

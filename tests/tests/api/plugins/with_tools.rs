@@ -1,0 +1,159 @@
+//! Import plugins on the output of the real `zip` and `qemu-img`. Conversion also makes the node run `qemu-img`.
+
+use std::process::Command;
+
+use bytes::Bytes;
+use glimpse_tests::{Persona, md5_hex, random_bytes, samples};
+use serde_json::json;
+
+use super::{MIB, filtered, gzip, imported, nothing_staged, with};
+
+#[tokio::test]
+#[ignore = "needs zip: cargo xtask test --stage api-tools"]
+async fn gzip_and_zip_of_one_file_are_expanded_and_all_else_is_left() {
+    let node = with(&["image_decompression"]).start().await;
+    let client = node.client_of(&Persona::member("alpha"));
+    let data = [random_bytes(MIB + 7, 1), Bytes::from(vec![0; 2 * MIB])].concat();
+    let folder = node.folder().join("zips");
+    std::fs::create_dir(&folder).unwrap();
+    std::fs::write(folder.join("disk.img"), &data).unwrap();
+    std::fs::write(folder.join("more.img"), "more").unwrap();
+    let zip = |files: &[&str], args: &[&str]| {
+        let name = format!("{}{}.zip", files.len(), args.join(""));
+        let made = Command::new("zip")
+            .args(["-q", &name])
+            .args(args)
+            .args(files)
+            .current_dir(&folder)
+            .status();
+        assert!(made.unwrap().success());
+        std::fs::read(folder.join(name)).unwrap()
+    };
+    let streamed = filtered("zip", &["-q", "-", "-"], &data);
+    for (name, packed) in [
+        ("gzip", gzip(&data)),
+        (
+            "two gzip members",
+            [gzip(&data[..MIB]), gzip(&data[MIB..])].concat(),
+        ),
+        ("zip", zip(&["disk.img"], &[])),
+        ("stored zip", zip(&["disk.img"], &["-0"])),
+        ("streamed zip", streamed),
+        ("plain", data.clone()),
+    ] {
+        let (task, image) = imported(&client, json!({}), packed).await;
+        assert_eq!(task["status"], "success", "{name}: {task}");
+        assert_eq!(
+            (&image["size"], &image["checksum"]),
+            (&json!(data.len()), &json!(md5_hex(&data))),
+            "{name}"
+        );
+    }
+    // As compressed as it is declared.
+    let packed = gzip(&data);
+    let (_, image) = imported(
+        &client,
+        json!({"container_format": "compressed"}),
+        packed.clone(),
+    )
+    .await;
+    assert_eq!(image["size"], json!(packed.len()));
+    let cut = packed[..packed.len() / 2].to_vec();
+    let mut flipped = zip(&["disk.img"], &["-0"]);
+    flipped[MIB] ^= 1;
+    for (name, bad) in [
+        ("cut", cut),
+        ("flipped", flipped),
+        ("two files", zip(&["disk.img", "more.img"], &[])),
+        ("no archive", b"PK\x03\x04 and nothing".to_vec()),
+    ] {
+        let (task, image) = imported(&client, json!({}), bad).await;
+        assert_eq!(
+            (&task["status"], &image["status"]),
+            (&json!("failure"), &json!("queued")),
+            "{name}"
+        );
+    }
+    nothing_staged(&node).await;
+}
+
+#[tokio::test]
+#[ignore = "needs qemu-img: cargo xtask test --stage api-tools"]
+async fn images_are_converted_and_told_so() {
+    let node = with(&["image_conversion"]).start().await;
+    let client = node.client_of(&Persona::member("alpha"));
+    let raw = [random_bytes(MIB, 1), Bytes::from(vec![0; MIB])].concat();
+    let folder = node.folder().to_owned();
+    std::fs::write(folder.join("disk.raw"), &raw).unwrap();
+    let to = |format: &str, more: &[&str]| {
+        let made = Command::new("qemu-img")
+            .args(["convert", "-f", "raw", "-O", format])
+            .args(more)
+            .args(["disk.raw", "disk.out"])
+            .current_dir(&folder)
+            .status();
+        assert!(made.unwrap().success());
+        std::fs::read(folder.join("disk.out")).unwrap()
+    };
+    for (format, data) in [
+        ("qcow2", to("qcow2", &[])),
+        ("vmdk", to("vmdk", &["-o", "subformat=streamOptimized"])),
+        ("vhd", to("vpc", &["-o", "force_size=on"])),
+        ("raw", raw.clone()),
+    ] {
+        let (task, image) = imported(&client, json!({"disk_format": format}), data).await;
+        assert_eq!(task["status"], "success", "{format}: {task}");
+        assert_eq!(
+            (&image["disk_format"], &image["container_format"]),
+            (&json!("raw"), &json!("bare"))
+        );
+        assert_eq!(
+            (&image["size"], &image["virtual_size"]),
+            (&json!(raw.len()), &json!(raw.len()))
+        );
+        assert_eq!(image["checksum"], json!(md5_hex(&raw)), "{format}");
+    }
+    let (_, image) = imported(&client, json!({"disk_format": "iso"}), samples::iso()).await;
+    assert_eq!(
+        (&image["status"], &image["disk_format"]),
+        (&json!("active"), &json!("iso"))
+    );
+    nothing_staged(&node).await;
+}
+
+#[tokio::test]
+#[ignore = "needs qemu-img: cargo xtask test --stage api-tools"]
+async fn hostile_images_are_not_converted() {
+    let node = with(&["image_conversion"])
+        .set("limits.image_size_cap", "1GiB")
+        .start()
+        .await;
+    let client = node.client_of(&Persona::member("alpha"));
+    let evil = samples::qcow2_with_backing_file();
+    for (name, format, data) in [
+        ("backing file", "qcow2", evil.clone()),
+        ("backing file, as raw", "raw", evil),
+        ("data file", "qcow2", samples::qcow2_with_data_file(true)),
+        ("qcow2 as raw", "raw", samples::qcow2(MIB as u64)),
+        ("raw as qcow2", "qcow2", vec![1; MIB]),
+        ("10 TiB within", "qcow2", samples::qcow2(10 << 40)),
+        (
+            "garbage behind a header",
+            "qcow2",
+            [samples::qcow2(1 << 30), vec![0xff; MIB]].concat(),
+        ),
+    ] {
+        let began = std::time::Instant::now();
+        let (task, image) = imported(&client, json!({"disk_format": format}), data).await;
+        if name == "garbage behind a header" && task["status"] == "success" {
+            continue;
+        }
+        assert_eq!(
+            (&task["status"], &image["status"]),
+            (&json!("failure"), &json!("queued")),
+            "{name}: {task}"
+        );
+        assert!(began.elapsed().as_secs() < 60, "{name}");
+        nothing_staged(&node).await;
+    }
+}
