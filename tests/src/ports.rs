@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{Domain, Socket, Type};
 
-/// Above the ports of `tests/servers`; below those of `tests/released` and Linux's range for outgoing connections.
+/// Above the ports that xtask gives to `tests/servers`; below those of `tests/released` and Linux's range for outgoing connections.
 const PORTS: Range<u16> = 11_000..28_000;
 
 /// Reserves a port that nothing listens on.

@@ -63,17 +63,23 @@ impl<'a> Runner<'a> {
         let outcome = (stage.run)(self.workspace, self.budget);
         let leaks = leaks::check(&self.workspace.binary());
         let outcome = outcome.and_then(|outcome| leaks.map(|()| outcome));
+        // A stage with a part that did not run stays due. The advisories are unreachable on some machines for good.
+        let is_complete = match &outcome {
+            Ok(Outcome::Gaps(gaps)) => gaps.iter().all(|(name, _)| *name == ADVISORIES),
+            Ok(Outcome::Passed) | Err(_) => true,
+        };
         let (took, (verdict, text)) = (start.elapsed(), judge(outcome, self.allowed_gaps));
         let time = format!("{:.1} s", took.as_secs_f64());
         println!("=== {}: {text} in {time}", stage.name);
 
-        // The time of a `--full` or incomplete run says nothing about the next run in CI.
-        let is_typical = self.budget == Budget::Usual && verdict == Verdict::Passed;
-        let saved = match verdict {
-            Verdict::Failed => self.history.record_failure(stage.name),
-            Verdict::Passed | Verdict::Incomplete | Verdict::Deferred => {
-                (self.history).record_pass(stage.name, commit, is_typical.then_some(took))
-            }
+        let saved = if verdict == Verdict::Failed {
+            self.history.record_failure(stage.name)
+        } else if is_complete {
+            // The time of a `--full` run says nothing about the next run in CI.
+            let took = (self.budget == Budget::Usual).then_some(took);
+            self.history.record_pass(stage.name, commit, took)
+        } else {
+            Ok(())
         };
         if let Err(error) = saved {
             eprintln!("warning: the result was not recorded: {error}");

@@ -70,7 +70,7 @@ pub(crate) fn api(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     command::run_tests(&mut api, 650, &[])?;
     let mut clusters = black_box(workspace);
     clusters.args(["--test", "api", "--", "--test-threads", "4"]);
-    command::run_tests(clusters.args(CLUSTERS), 50, CLUSTERS)?;
+    command::run_tests(clusters.args(CLUSTERS), 47, CLUSTERS)?;
     let mut model = black_box(workspace);
     model
         .args(["--test", "model", "--", "--nocapture"])

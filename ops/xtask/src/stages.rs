@@ -64,7 +64,7 @@ pub(crate) const STAGES: &[Stage] = &[
         run: lint::deny,
     },
     Stage {
-        name: "api-tools",
+        name: "tools",
         description: "the API tests that run curl, zip and qemu-img",
         kind: Kind::Tools,
         seconds: 20,
@@ -72,7 +72,7 @@ pub(crate) const STAGES: &[Stage] = &[
         paths: &[
             "node/src/jobs/",
             "node/src/tls",
-            "tests/tests/api/plugins.rs",
+            "tests/tests/api/plugins",
             "tests/tests/api/tls.rs",
         ],
         run: rust_tests::api_tools,

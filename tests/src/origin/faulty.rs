@@ -109,7 +109,8 @@ impl FaultyServer {
         });
         let (accepting, shared) = (listener.try_clone().expect("a handle"), state.clone());
         thread::spawn(move || {
-            for stream in accepting.incoming().map_while(Result::ok) {
+            let is_running = |_: &_| !shared.stopped.load(Ordering::Relaxed);
+            for stream in accepting.incoming().take_while(is_running).flatten() {
                 let state = shared.clone();
                 // An error means that the client has gone.
                 thread::spawn(move || state.serve(&stream).ok());

@@ -79,7 +79,7 @@ mod with_tools {
     use super::*;
 
     #[tokio::test]
-    #[ignore = "needs curl: cargo xtask test --stage api-tools"]
+    #[ignore = "needs curl: cargo xtask test --stage tools"]
     async fn curl_downloads_over_tls_from_the_store_and_from_the_cache() {
         let certificate = TestCertificate::generate();
         let node = secured(Setup::on_disk(), &certificate).start().await;

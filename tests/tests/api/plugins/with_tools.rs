@@ -9,7 +9,7 @@ use serde_json::json;
 use super::{MIB, filtered, gzip, imported, nothing_staged, with};
 
 #[tokio::test]
-#[ignore = "needs zip: cargo xtask test --stage api-tools"]
+#[ignore = "needs zip: cargo xtask test --stage tools"]
 async fn gzip_and_zip_of_one_file_are_expanded_and_all_else_is_left() {
     let node = with(&["image_decompression"]).start().await;
     let client = node.client_of(&Persona::member("alpha"));
@@ -78,7 +78,7 @@ async fn gzip_and_zip_of_one_file_are_expanded_and_all_else_is_left() {
 }
 
 #[tokio::test]
-#[ignore = "needs qemu-img: cargo xtask test --stage api-tools"]
+#[ignore = "needs qemu-img: cargo xtask test --stage tools"]
 async fn images_are_converted_and_told_so() {
     let node = with(&["image_conversion"]).start().await;
     let client = node.client_of(&Persona::member("alpha"));
@@ -122,7 +122,7 @@ async fn images_are_converted_and_told_so() {
 }
 
 #[tokio::test]
-#[ignore = "needs qemu-img: cargo xtask test --stage api-tools"]
+#[ignore = "needs qemu-img: cargo xtask test --stage tools"]
 async fn hostile_images_are_not_converted() {
     let node = with(&["image_conversion"])
         .set("limits.image_size_cap", "1GiB")
