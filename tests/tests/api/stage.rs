@@ -100,10 +100,12 @@ async fn staging_is_bounded_and_its_bytes_come_back() {
     client.reaches(&second, "queued").await;
     client.remove(&first).await.expect(204);
     stages(&node, 0).await;
-    client
-        .stage(&second, random_bytes(4 * MIB, 2))
-        .await
-        .expect(204);
+    // The node releases the space once the removal is durable, a moment after the file has disappeared.
+    let staged = eventually("space for the second image", async || {
+        let staged = client.stage(&second, random_bytes(4 * MIB, 2)).await;
+        (staged.status != 413).then_some(staged)
+    });
+    staged.await.expect(204);
 }
 
 #[tokio::test]

@@ -71,18 +71,23 @@ async fn from_a_lower_feature_level_newer_commands_wait_for_the_last_node() {
     upgrade_and_roll_back(false).await;
 }
 
-/// `old_can_pause` says whether the earlier version knows the command that pauses a worker.
-async fn upgrade_and_roll_back(old_can_pause: bool) {
+/// The release knows the command that pauses a worker; the version with the lower feature level does not.
+async fn upgrade_and_roll_back(is_release: bool) {
     let before = std::env::var_os("GLIMPSE_BEFORE").expect("GLIMPSE_BEFORE");
     let before = PathBuf::from(before);
     let shared = tempfile::tempdir().unwrap();
     // Who joins gets a snapshot: the log does not go back to its beginning.
     let setup = || {
-        setup(shared.path())
+        let setup = setup(shared.path())
             // Not every earlier version has this key.
             .without_store("cache")
             .set("registry.checkpoint_interval", "1s")
-            .set("registry.keep_entries", 1)
+            .set("registry.keep_entries", 1);
+        // Without this a busy machine makes a node refuse downloads. Only the release has the key.
+        match is_release {
+            true => setup.set("limits.max_lateness", "0s"),
+            false => setup,
+        }
     };
     let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
     let start = |number| setup().binary(&before).member(&ports, number).start();
@@ -109,7 +114,7 @@ async fn upgrade_and_roll_back(old_can_pause: bool) {
     work(&nodes, &mut known).await;
     let pause = ["worker", "pause", "reaper"];
     let paused = nodes[0].command(&pause).await;
-    if old_can_pause {
+    if is_release {
         assert_eq!(paused.code, Some(0), "{}", paused.stderr);
         let resumed = nodes[2].command(&["worker", "resume", "reaper"]).await;
         assert_eq!(resumed.code, Some(0), "{}", resumed.stderr);
