@@ -5,10 +5,12 @@ use std::{
     process::{Command, Stdio},
 };
 
+use crate::leaks;
+
 /// Runs to the end with the terminal as output; an exit other than 0 is an error.
 pub(crate) fn run(command: &mut Command) -> Result<(), String> {
     println!("+ {}", line(command));
-    let status = command
+    let status = leaks::mark(command)
         .stdin(Stdio::null())
         .status()
         .map_err(|error| format!("cannot start {}: {error}", name(command)))?;
@@ -38,7 +40,7 @@ pub(crate) fn run_tests(
     parts: &[&str],
 ) -> Result<(), String> {
     println!("+ {}", line(command));
-    let mut child = command
+    let mut child = leaks::mark(command)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()
@@ -104,7 +106,7 @@ fn passed_in(text: &str) -> usize {
 
 /// Runs to the end and returns what it printed; an exit other than 0 is an error with its last words.
 pub(crate) fn output(command: &mut Command) -> Result<String, String> {
-    let output = command
+    let output = leaks::mark(command)
         .stdin(Stdio::null())
         .output()
         .map_err(|error| format!("cannot start {}: {error}", name(command)))?;

@@ -50,8 +50,8 @@ pub(crate) fn mariadb(workspace: &Workspace, servers: &str) -> Result<Servers, S
 }
 
 fn root_gap() -> Option<Outcome> {
-    let reason = "its servers and its full disk need root".to_owned();
-    (!rustix::process::geteuid().is_root()).then(|| Outcome::Gaps(vec![("database", reason)]))
+    let reason = "its servers and its full disk need root";
+    (!rustix::process::geteuid().is_root()).then(|| Outcome::gap("database", reason))
 }
 
 /// `cargo test` of one test program against these servers.

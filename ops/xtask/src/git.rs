@@ -24,6 +24,11 @@ pub(crate) fn has_commit(root: &Path, commit: &str) -> bool {
     command::succeeds(command(root).args(["cat-file", "-e", &format!("{commit}^{{commit}}")]))
 }
 
+/// Whether the clone lacks older commits. Cargo cannot install from such a clone.
+pub(crate) fn is_shallow(root: &Path) -> bool {
+    line(root, &["rev-parse", "--is-shallow-repository"]).is_some_and(|it| it == "true")
+}
+
 /// Guesses the commit that the change under test started from: where the branch left `origin/main`, or else the last commit
 /// before the recent ones. Returns `None` if the history does not reach that far.
 pub(crate) fn base(root: &Path) -> Option<String> {
@@ -87,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "needs git: cargo xtask test --stage lint-code"]
+    #[ignore = "needs git: cargo xtask test --stage tools"]
     fn the_change_is_the_branch_or_else_the_recent_commits() {
         let folder = tempfile::tempdir().unwrap();
         let root = folder.path();

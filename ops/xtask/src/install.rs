@@ -10,9 +10,9 @@ use crate::{
 const TESTS: &[&str] = &["allocator::", "upload::", "download::"];
 
 pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
-    let Some(commit) = git::head(&workspace.root) else {
-        let reason = "this is not a git checkout".to_owned();
-        return Ok(Outcome::Gaps(vec![("history", reason)]));
+    let root = &workspace.root;
+    let Some(commit) = git::head(root).filter(|_| !git::is_shallow(root)) else {
+        return Ok(Outcome::gap("history", "this is not a complete git clone"));
     };
     let folder = workspace.folder("install")?;
     let mut install = workspace.cargo();
@@ -20,12 +20,15 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, Str
         // Cargo reads `.cargo/config.toml` in the current directory and its parents.
         .current_dir("/")
         .args(["install", "--locked", "--force", "--git"])
-        .arg(format!("file://{}", workspace.root.display()))
+        .arg(format!("file://{}", root.display()))
         .args(["--rev", &commit, "glimpse-node", "--root"])
         .arg(&folder)
         .arg("--target-dir")
         .arg(folder.join("build"));
-    command::run(&mut install)?;
+    let installed = command::run(&mut install);
+    // Cargo builds each commit under other names, so this directory would grow with every run.
+    std::fs::remove_dir_all(folder.join("build")).ok();
+    installed?;
 
     let mut tests = rust_tests::black_box(workspace);
     tests

@@ -1,29 +1,35 @@
 //! Finds nodes that tests have left running.
 //!
-//! Test processes get an environment variable with this program's process id, and their nodes inherit it. That tells a leaked
-//! node from one that a developer runs from the same binary.
+//! Every program that a stage runs gets an environment variable with this program's process id, and its nodes inherit it.
+//! That tells a leaked node from one that a developer has started.
 
 use std::{
     fs,
     path::Path,
+    process::Command,
     time::{Duration, Instant},
 };
 
 use rustix::process::{Pid, Signal, kill_process};
 
 /// The name of that variable. Tests remove variables that begin with `GLIMPSE_` from a node's environment.
-pub(crate) const MARKER: &str = "XTASK_PID";
+const MARKER: &str = "XTASK_PID";
 
 /// How long a node that has been killed may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Kills the processes of `binary` that tests have left, and returns an error that names them.
-pub(crate) fn check(binary: &Path) -> Result<(), String> {
+/// Makes [`check`] find this program and the programs that it starts.
+pub(crate) fn mark(command: &mut Command) -> &mut Command {
+    command.env(MARKER, std::process::id().to_string())
+}
+
+/// Kills the marked processes whose executable's name begins with `program`, and returns an error that names them.
+pub(crate) fn check(program: &str) -> Result<(), String> {
     let deadline = Instant::now() + EXIT_TIMEOUT;
-    let mut leaked = find(binary);
+    let mut leaked = find(program);
     while !leaked.is_empty() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(50));
-        leaked = find(binary);
+        leaked = find(program);
     }
     if leaked.is_empty() {
         return Ok(());
@@ -38,11 +44,12 @@ pub(crate) fn check(binary: &Path) -> Result<(), String> {
     Err(message)
 }
 
-fn find(binary: &Path) -> Vec<Pid> {
+fn find(program: &str) -> Vec<Pid> {
     let marker = format!("{MARKER}={}", std::process::id());
-    let binary = binary.canonicalize().unwrap_or_default();
     let is_leaked = |process: &Path| {
-        fs::read_link(process.join("exe")).is_ok_and(|exe| exe == binary)
+        let executable = fs::read_link(process.join("exe")).unwrap_or_default();
+        let name = executable.file_name().unwrap_or_default();
+        name.to_string_lossy().starts_with(program)
             && fs::read(process.join("environ")).is_ok_and(|all| {
                 all.split(|&byte| byte == 0)
                     .any(|it| it == marker.as_bytes())
@@ -57,26 +64,35 @@ fn find(binary: &Path) -> Vec<Pid> {
 
 #[cfg(test)]
 mod tests {
-    use std::process::{Command, Stdio};
+    use std::{
+        io::Read,
+        process::{Child, Stdio},
+    };
 
     use super::*;
 
+    /// Waits for the shell's first output: `spawn` can return before `/proc` shows the new program's environment.
+    fn start(shell: &mut Command) -> Child {
+        shell.args(["-c", "echo; read line; exit 0"]);
+        shell.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = shell.spawn().unwrap();
+        child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        child
+    }
+
     #[test]
     fn a_marked_process_is_reported_and_killed_and_an_unmarked_one_is_left_alone() {
-        let shell = Path::new("/bin/sh");
-        let start = |marker: u32| {
-            let mut shell = Command::new(shell);
-            shell.env(MARKER, marker.to_string()).stdin(Stdio::piped());
-            shell.spawn().unwrap()
-        };
-        let (mut leaked, mut other) = (start(std::process::id()), start(1));
-        let error = check(shell).unwrap_err();
+        let shell = Path::new("/bin/sh").canonicalize().unwrap();
+        let name = shell.file_name().unwrap().to_str().unwrap();
+        let mut leaked = start(mark(&mut Command::new("/bin/sh")));
+        let mut other = start(Command::new("/bin/sh").env(MARKER, "1"));
+        let error = check(name).unwrap_err();
         assert!(
             error.contains(&format!("\n{} /bin/sh", leaked.id())),
             "{error}"
         );
         assert!(!leaked.wait().unwrap().success());
-        assert_eq!(check(shell), Ok(()));
+        assert_eq!(check(name), Ok(()));
         // Waiting closes the shell's input, so it exits by itself.
         assert!(other.wait().unwrap().success());
     }

@@ -1,7 +1,7 @@
 //! Stages `lint-code`, `lint-docs` and `lint-deny`: checks that do not run the product.
 
 use crate::{
-    command, rust_tests, scripts,
+    command, scripts,
     stage::{ADVISORIES, Budget, Outcome},
     tools,
     workspace::Workspace,
@@ -31,9 +31,6 @@ pub(crate) fn code(workspace: &Workspace, _budget: Budget) -> Result<Outcome, St
         "--deny",
         "warnings",
     ]))?;
-    // These tests need git, so stage `unit` leaves them out.
-    let mut with_git = rust_tests::crates(workspace);
-    command::run_tests(with_git.args(["--", "--ignored", "git::tests::"]), 1, &[])?;
     Ok(Outcome::Passed)
 }
 
@@ -73,8 +70,10 @@ pub(crate) fn deny(workspace: &Workspace, _budget: Budget) -> Result<Outcome, St
         .args(["fetch", "db"])
         .env("GIT_TERMINAL_PROMPT", "0");
     if !command::succeeds(&mut fetch) {
-        let why = "their database could not be fetched".to_owned();
-        return Ok(Outcome::Gaps(vec![(ADVISORIES, why)]));
+        return Ok(Outcome::gap(
+            ADVISORIES,
+            "their database could not be fetched",
+        ));
     }
     command::run(&mut check(&["--disable-fetch", "advisories"]))?;
     Ok(Outcome::Passed)

@@ -61,7 +61,7 @@ impl<'a> Runner<'a> {
         }
         let (commit, start) = (git::head(&self.workspace.root), Instant::now());
         let outcome = (stage.run)(self.workspace, self.budget);
-        let leaks = leaks::check(&self.workspace.binary());
+        let leaks = leaks::check("glimpse");
         let outcome = outcome.and_then(|outcome| leaks.map(|()| outcome));
         // A stage with a part that did not run stays due. The advisories are unreachable on some machines for good.
         let is_complete = match &outcome {

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use crate::{
-    command, leaks,
+    command,
     stage::{Budget, Outcome},
     tools,
     workspace::Workspace,
@@ -79,10 +79,12 @@ pub(crate) fn api(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     Ok(Outcome::Passed)
 }
 
-/// The API tests that run other programs.
-pub(crate) fn api_tools(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
+/// The unit and API tests that run other programs.
+pub(crate) fn with_tools(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     workspace.build()?;
     run_with_tools(black_box(workspace).args(["--test", "api", "--"]))?;
+    let git = ["--", "--ignored", "git::tests::"];
+    command::run_tests(crates(workspace).args(git), 1, &[])?;
     Ok(Outcome::Passed)
 }
 
@@ -163,7 +165,6 @@ pub(crate) fn black_box(workspace: &Workspace) -> Command {
     let mut cargo = workspace.cargo();
     cargo
         .args(["test", "--workspace"])
-        .env("GLIMPSE_BIN", workspace.binary())
-        .env(leaks::MARKER, std::process::id().to_string());
+        .env("GLIMPSE_BIN", workspace.binary());
     cargo
 }

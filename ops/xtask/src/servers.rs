@@ -16,8 +16,10 @@ use crate::{
 /// The store and the data directory on a small file system of their own that fills up.
 pub(crate) fn full_disk(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     if !rustix::process::geteuid().is_root() {
-        let why = "mounting a small file system needs root".to_owned();
-        return Ok(Outcome::Gaps(vec![("full-disk", why)]));
+        return Ok(Outcome::gap(
+            "full-disk",
+            "mounting a small file system needs root",
+        ));
     }
     workspace.build()?;
     let mut full = black_box(workspace);
@@ -38,8 +40,7 @@ const CHAOS: (u32, u32) = (120, 600);
 /// Five nodes that are killed, stopped, cut off and out of room.
 pub(crate) fn chaos(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
     if !rustix::process::geteuid().is_root() {
-        let why = "cutting connections needs root".to_owned();
-        return Ok(Outcome::Gaps(vec![("chaos", why)]));
+        return Ok(Outcome::gap("chaos", "cutting connections needs root"));
     }
     tools::program("nft", "nftables")?;
     workspace.build()?;
@@ -54,8 +55,7 @@ pub(crate) fn chaos(workspace: &Workspace, budget: Budget) -> Result<Outcome, St
 /// Ten edges in network namespaces: those rows of the bench whose bars are bytes, with a small image.
 pub(crate) fn site(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
     if !rustix::process::geteuid().is_root() {
-        let why = "network namespaces need root".to_owned();
-        return Ok(Outcome::Gaps(vec![("site", why)]));
+        return Ok(Outcome::gap("site", "network namespaces need root"));
     }
     workspace.build_harness()?;
     let mut bench = Command::new(workspace.harness());
@@ -71,8 +71,10 @@ pub(crate) fn site(workspace: &Workspace, budget: Budget) -> Result<Outcome, Str
 /// A real machine's boot through an edge, and the real clients of NBD.
 pub(crate) fn boot(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     if !rustix::process::geteuid().is_root() || std::env::consts::ARCH != "x86_64" {
-        let why = "its packages need root, and are those of x86-64".to_owned();
-        return Ok(Outcome::Gaps(vec![("boot", why)]));
+        return Ok(Outcome::gap(
+            "boot",
+            "its packages need root, and are those of x86-64",
+        ));
     }
     let folder = workspace.folder("tools/boot")?;
     command::run(Command::new(workspace.path("tests/boot/prepare.sh")).arg(&folder))?;

@@ -30,6 +30,13 @@ pub(crate) enum Outcome {
     Gaps(Vec<(&'static str, String)>),
 }
 
+impl Outcome {
+    /// The outcome of a stage that could not run at all.
+    pub(crate) fn gap(name: &'static str, reason: &str) -> Self {
+        Self::Gaps(vec![(name, reason.to_owned())])
+    }
+}
+
 /// The gap that is always allowed: cargo-deny's advisory database is not reachable from every machine.
 pub(crate) const ADVISORIES: &str = "advisories";
 

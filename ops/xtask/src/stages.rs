@@ -65,17 +65,18 @@ pub(crate) const STAGES: &[Stage] = &[
     },
     Stage {
         name: "tools",
-        description: "the API tests that run curl, zip and qemu-img",
+        description: "the unit and API tests that run git, curl, zip and qemu-img",
         kind: Kind::Tools,
         seconds: 20,
         setup_seconds: 30,
         paths: &[
             "node/src/jobs/",
             "node/src/tls",
+            "ops/xtask/src/git.rs",
             "tests/tests/api/plugins",
             "tests/tests/api/tls.rs",
         ],
-        run: rust_tests::api_tools,
+        run: rust_tests::with_tools,
     },
     Stage {
         name: "harness",

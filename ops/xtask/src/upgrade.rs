@@ -40,7 +40,7 @@ pub(crate) fn from_lower_feature_level(
 fn run(workspace: &Workspace, commit: &str, test: &str) -> Result<Outcome, String> {
     if !git::has_commit(&workspace.root, commit) {
         let reason = format!("this checkout does not have commit {commit}");
-        return Ok(Outcome::Gaps(vec![("history", reason)]));
+        return Ok(Outcome::gap("history", &reason));
     }
     let before = build(workspace, commit)?;
     workspace.build()?;
@@ -61,7 +61,8 @@ fn run(workspace: &Workspace, commit: &str, test: &str) -> Result<Outcome, Strin
 fn build(workspace: &Workspace, commit: &str) -> Result<PathBuf, String> {
     let _alone = workspace.lock("before")?;
     let folder = workspace.folder("before")?;
-    let (source, binary) = (folder.join("source"), folder.join(commit));
+    let source = folder.join("source");
+    let binary = folder.join(format!("glimpse-{commit}"));
     if binary.exists() {
         return Ok(binary);
     }
