@@ -17,7 +17,7 @@ use glimpse_registry::{
 use glimpse_replication::planted::is_planted;
 use serde::{Deserialize, Serialize};
 
-use super::{Progress, StepError, Worker, holdings::Holdings, notes};
+use super::{Progress, Report, StepError, Worker, holdings::Holdings, notes};
 
 /// How often a node speaks within `workers.absence`.
 const BEATS: u32 = 4;
@@ -274,6 +274,13 @@ impl Worker for Presence {
             false => config.first_backoff.min(config.absence / BEATS),
         };
         tokio::time::sleep(pause).await;
+    }
+
+    fn report(&self) -> Report {
+        Report {
+            details: serde_json::json!({"announced": self.has_spoken}),
+            ..Report::default()
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use futures_util::future::join_all;
 use glimpse_tests::{Client, Node, Persona, Setup, eventually, free_port, random_bytes};
-use serde_json::json;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 const MIB: usize = 1 << 20;
@@ -16,10 +16,18 @@ pub(crate) async fn start(count: usize) -> (TempDir, Vec<Node>) {
     (shared, nodes)
 }
 
-/// A new cluster of nodes that are set up so.
+/// Starts a new cluster and waits until every node has announced its disks.
+///
+/// A node is ready before that. Until then it does not know which copies are its own, and the choice of nodes for a copy can
+/// still change, which leaves an extra file until the next audit.
 pub(crate) async fn start_each(count: usize, setup: impl Fn() -> Setup) -> Vec<Node> {
     let ports: Vec<u16> = (0..count).map(|_| free_port()).collect();
-    join_all((0..count).map(|number| setup().member(&ports, number).start())).await
+    let nodes = join_all((0..count).map(|number| setup().member(&ports, number).start())).await;
+    for node in &nodes {
+        let has_announced = |status: &Value| status["report"]["details"]["announced"] == true;
+        node.worker("presence", has_announced).await;
+    }
+    nodes
 }
 
 pub(crate) fn setup(shared: &Path) -> Setup {

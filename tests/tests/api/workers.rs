@@ -135,15 +135,6 @@ async fn a_pass_goes_on_after_a_kill_where_it_was() {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_node_audits_what_lies_on_its_own_disk() {
     let nodes = start_each(3, || patient(setup())).await;
-    // A node is ready before the registry lists it, and until then it does not know which copies are its own.
-    eventually("every node has registered", async || {
-        let output = nodes[0].command(&["cluster", "status", "-o", "json"]).await;
-        let status: Value = serde_json::from_str(&output.stdout).ok()?;
-        let listed = status["nodes"].as_array()?.iter();
-        let has_version = |node: &&Value| node["version"].as_str().is_some_and(|it| !it.is_empty());
-        (listed.filter(has_version).count() == 3).then_some(())
-    })
-    .await;
     let mut ids = Vec::new();
     for node in &nodes {
         node.client().active(json!({}), "sound").await;
