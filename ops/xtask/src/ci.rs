@@ -18,7 +18,7 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Priority {
     Required,
-    /// The stage runs whatever the clock says, so that a second run of CI cannot hide the failure by deferring it.
+    /// The stage runs regardless of the time limit, so that a second run of CI cannot hide the failure by deferring it.
     FailedLastTime,
     Changed,
     Rotation,
@@ -34,7 +34,12 @@ struct Candidate {
 pub(crate) fn run(workspace: &Workspace, time: Duration, gaps: &[String], dry_run: bool) -> bool {
     let (start, root) = (Instant::now(), &workspace.root);
     let mut runner = Runner::new(workspace, Budget::Usual, gaps);
-    let recent = git::base(root).and_then(|base| git::changed_since(root, &base));
+    let base = git::base(root);
+    match &base {
+        Some(base) => println!("Stages that have not passed here are compared with commit {base}."),
+        None => println!("The git history is too short to show which files have changed."),
+    }
+    let recent = base.and_then(|base| git::changed_since(root, &base));
     let changes = |record: &Record| {
         let since_pass = (record.commit.as_ref()).and_then(|it| git::changed_since(root, it));
         since_pass.or_else(|| recent.clone()).unwrap_or_default()
@@ -97,12 +102,14 @@ fn covers(stage: &Stage, file: &str) -> bool {
 }
 
 impl Candidate {
-    /// The recorded time with a margin of a fifth, or else the estimate in the list of stages.
+    /// The recorded time with a margin of a fifth, or else the estimate in the list of stages. The recorded time counts as at
+    /// most twice that estimate; otherwise one slow run could defer the stage for ever.
     fn expected_time(&self) -> Duration {
+        let estimate = self.stage.seconds;
         Duration::from_secs(match (self.record.seconds, self.record.passed_at) {
-            (Some(seconds), _) => seconds.saturating_add(seconds / 5),
-            (None, Some(_)) => self.stage.seconds,
-            (None, None) => self.stage.seconds + self.stage.setup_seconds,
+            (Some(seconds), _) => seconds.saturating_add(seconds / 5).min(2 * estimate),
+            (None, Some(_)) => estimate,
+            (None, None) => estimate + self.stage.setup_seconds,
         })
     }
 
@@ -186,6 +193,11 @@ mod tests {
         assert!(runs(Priority::Changed, passed_at(1), 120));
         assert!(!runs(Priority::Changed, passed_at(1), 119));
         assert!(!runs(Priority::Rotation, Record::default(), stage.seconds));
+        let slow = Record {
+            seconds: Some(10_000),
+            ..passed_at(1)
+        };
+        assert!(runs(Priority::Rotation, slow, 2 * stage.seconds));
         assert!(runs(Priority::Required, passed_at(1), 0));
         assert!(runs(Priority::FailedLastTime, passed_at(1), 0));
     }

@@ -1,4 +1,4 @@
-//! Questions to git about a checkout.
+//! Git queries about a checkout.
 
 use std::{path::Path, process::Command};
 

@@ -82,7 +82,7 @@ enum Task {
         /// A shorter run, whose figures only tell that the bench works
         #[arg(long)]
         quick: bool,
-        /// Only this row (may be given again)
+        /// Only this row (can be repeated)
         #[arg(long, value_name = "ID")]
         row: Vec<String>,
     },
@@ -90,7 +90,7 @@ enum Task {
 
 #[derive(Args)]
 struct Test {
-    /// Run only this stage or group of stages, such as `lint` (may be given again)
+    /// Run only this stage or group of stages, such as `lint` (can be repeated)
     #[arg(long, value_name = "NAME")]
     stage: Vec<String>,
     /// Run the stages that need root, Debian and real servers
@@ -102,8 +102,8 @@ struct Test {
     /// Lift the budgets: many more kill rounds, power-cut points, seeds and fuzz cases
     #[arg(long)]
     full: bool,
-    /// Do not fail if this part cannot run: qemu, browser, full-disk, chaos, site, boot, database or history (may be given
-    /// again)
+    /// Do not fail if this part cannot run: qemu, browser, full-disk, chaos, site, boot, database or history (can be
+    /// repeated)
     #[arg(long, value_name = "NAME")]
     allow_gap: Vec<String>,
     /// Print the stages and stop

@@ -62,8 +62,13 @@ impl<'a> Runner<'a> {
         let (commit, start) = (git::head(&self.workspace.root), Instant::now());
         let outcome = (stage.run)(self.workspace, self.budget);
         let leaks = leaks::check("glimpse");
-        let outcome = outcome.and_then(|outcome| leaks.map(|()| outcome));
-        // A stage with a part that did not run stays due. The advisories are unreachable on some machines for good.
+        let outcome = match (outcome, leaks) {
+            (outcome, Ok(())) => outcome,
+            (Ok(_), Err(leaks)) => Err(leaks),
+            (Err(error), Err(leaks)) => Err(format!("{error}\n{leaks}")),
+        };
+        // A stage with a part that did not run stays due, unless that part is the advisory check: some machines can never
+        // reach its database.
         let is_complete = match &outcome {
             Ok(Outcome::Gaps(gaps)) => gaps.iter().all(|(name, _)| *name == ADVISORIES),
             Ok(Outcome::Passed) | Err(_) => true,

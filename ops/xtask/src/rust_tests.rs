@@ -39,7 +39,7 @@ const POWER_CUTS: &[&str] = &[
     "cuts_again",
 ];
 
-/// Modules of the API tests that start clusters. A node that gets too little CPU time misses heartbeats, so these run apart
+/// The API tests that start clusters, by parts of their names. A node that gets too little CPU time misses heartbeats, so these run apart
 /// from the other tests, and few at a time.
 const CLUSTERS: &[&str] = &[
     "backup::",
@@ -50,6 +50,16 @@ const CLUSTERS: &[&str] = &[
     "replicas::",
     "rolling::",
     "storms::",
+    "upkeep::",
+    "edge::site::",
+    "cache::a_deleted_image_leaves_the_caches_of_all_nodes",
+    "cache::what_is_asked_of_all_nodes",
+    "edge::link::a_boot_overtakes_a_prefetch_of_its_own_chunk",
+    "for_edges::any_node_of_a_cluster",
+    "replicate::an_upload_that_was_cut",
+    "sites::one_node_of_a_cluster",
+    "workers::a_paused_reaper",
+    "workers::each_node_audits",
 ];
 
 /// Tests inside the crates, documentation examples included.
@@ -66,11 +76,11 @@ pub(crate) fn api(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     // Many of these wait for a time limit to pass, so more of them than cores may run.
     let mut api = black_box(workspace);
     api.args(["--test", "api", "--", "--test-threads", "8"]);
-    api.args(CLUSTERS.iter().flat_map(|module| ["--skip", module]));
+    api.args(CLUSTERS.iter().flat_map(|name| ["--skip", name]));
     command::run_tests(&mut api, 650, &[])?;
     let mut clusters = black_box(workspace);
     clusters.args(["--test", "api", "--", "--test-threads", "4"]);
-    command::run_tests(clusters.args(CLUSTERS), 47, CLUSTERS)?;
+    command::run_tests(clusters.args(CLUSTERS), 60, CLUSTERS)?;
     let mut model = black_box(workspace);
     model
         .args(["--test", "model", "--", "--nocapture"])

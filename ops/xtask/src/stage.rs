@@ -45,7 +45,7 @@ pub(crate) const ADVISORIES: &str = "advisories";
 pub(crate) enum Kind {
     /// Needs only Rust and a C compiler. `cargo xtask test` runs these.
     Core,
-    /// Runs in every CI run, whatever the clock says.
+    /// Runs in every CI run, regardless of the time limit.
     Required,
     /// Needs Python or other tools.
     Tools,

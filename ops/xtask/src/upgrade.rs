@@ -97,7 +97,7 @@ fn check_out(root: &Path, commit: &str, source: &Path) -> Result<(), String> {
     )?;
     let manifest = source.join("Cargo.toml");
     let changed = fs::read_to_string(&manifest).and_then(|text| {
-        let text = text.replacen("version = \"0.1.0\"", &format!("version = {VERSION:?}"), 1);
+        let text = with_version(&text);
         let without_profiles = text.split("[profile.").next().unwrap_or_default();
         fs::write(
             &manifest,
@@ -105,4 +105,13 @@ fn check_out(root: &Path, commit: &str, source: &Path) -> Result<(), String> {
         )
     });
     changed.map_err(|error| format!("{}: {error}", manifest.display()))
+}
+
+/// Replaces the workspace's version, which is the first line of the manifest that begins with `version`.
+fn with_version(manifest: &str) -> String {
+    let line = manifest.lines().find(|line| line.starts_with("version ="));
+    line.map_or_else(
+        || manifest.to_owned(),
+        |line| manifest.replacen(line, &format!("version = {VERSION:?}"), 1),
+    )
 }

@@ -2,12 +2,10 @@
 
 mod with_tools;
 
-use std::{
-    io::Write,
-    process::{Command, Stdio},
-};
+use std::io::Write;
 
 use bytes::Bytes;
+use flate2::{Compression, write::GzEncoder};
 use glimpse_tests::{Client, Node, Persona, Setup, eventually};
 use serde_json::{Value, json};
 
@@ -28,28 +26,10 @@ async fn imported(client: &Client, attributes: Value, data: impl Into<Bytes>) ->
     (task, client.show(&id).await.expect(200).json())
 }
 
-/// What a program makes of its input.
-fn filtered(program: &str, args: &[&str], data: &[u8]) -> Vec<u8> {
-    let mut child = Command::new(program)
-        .args(args)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("the program");
-    let mut stdin = child.stdin.take().expect("its input");
-    let data = data.to_vec();
-    let feeding = std::thread::spawn(move || stdin.write_all(&data));
-    let out = child.wait_with_output().expect("its output");
-    feeding
-        .join()
-        .expect("a thread")
-        .expect("all of it was read");
-    assert!(out.status.success());
-    out.stdout
-}
-
-fn gzip(data: &[u8]) -> Vec<u8> {
-    filtered("gzip", &["-c", "-1"], data)
+pub(crate) fn gzip(data: &[u8]) -> Vec<u8> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
+    encoder.write_all(data).expect("a write to memory");
+    encoder.finish().expect("a write to memory")
 }
 
 async fn nothing_staged(node: &Node) {

@@ -382,7 +382,7 @@ async fn an_import_verifies_what_goes_to_stores_and_keeps_nothing_else() {
     // Asked once, when the request came.
     assert_eq!(manager.asked().len(), 1);
     // Plugins come first.
-    let packed = gzip(data().as_bytes());
+    let packed = crate::plugins::gzip(data().as_bytes());
     let (task, _) = imported(&client, signed(), &packed, json!({"all_stores": true})).await;
     assert_eq!(task["status"], "success", "{task}");
 
@@ -422,18 +422,6 @@ async fn an_import_verifies_what_goes_to_stores_and_keeps_nothing_else() {
     let body = json!({"method": {"name": "glance-direct"}});
     client.import(&id, body).await.expect(400);
     client.reaches(&id, "uploading").await;
-}
-
-fn gzip(data: &[u8]) -> Vec<u8> {
-    let mut child = std::process::Command::new("gzip")
-        .arg("-c")
-        .stdin(std::process::Stdio::piped())
-        .stdout(std::process::Stdio::piped())
-        .spawn()
-        .unwrap();
-    // It fits a pipe.
-    std::io::Write::write_all(&mut child.stdin.take().unwrap(), data).unwrap();
-    child.wait_with_output().unwrap().stdout
 }
 
 #[tokio::test]

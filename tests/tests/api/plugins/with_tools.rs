@@ -1,12 +1,39 @@
-//! Import plugins on the output of the real `zip` and `qemu-img`. Conversion also makes the node run `qemu-img`.
+//! Import plugins on the output of the real `gzip`, `zip` and `qemu-img`. Conversion also makes the node run `qemu-img`.
 
-use std::process::Command;
+use std::{
+    io::Write,
+    process::{Command, Stdio},
+};
 
 use bytes::Bytes;
 use glimpse_tests::{Persona, md5_hex, random_bytes, samples};
 use serde_json::json;
 
-use super::{MIB, filtered, gzip, imported, nothing_staged, with};
+use super::{MIB, imported, nothing_staged, with};
+
+/// Runs a program with `data` as its input and returns its output.
+fn filtered(program: &str, args: &[&str], data: &[u8]) -> Vec<u8> {
+    let mut child = Command::new(program)
+        .args(args)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("the program");
+    let mut stdin = child.stdin.take().expect("its input");
+    let data = data.to_vec();
+    let feeding = std::thread::spawn(move || stdin.write_all(&data));
+    let out = child.wait_with_output().expect("its output");
+    feeding
+        .join()
+        .expect("a thread")
+        .expect("all of it was read");
+    assert!(out.status.success());
+    out.stdout
+}
+
+fn gzip(data: &[u8]) -> Vec<u8> {
+    filtered("gzip", &["-c", "-1"], data)
+}
 
 #[tokio::test]
 #[ignore = "needs zip: cargo xtask test --stage tools"]
