@@ -66,8 +66,8 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "lint-deny",
         description: "licences, duplicates and advisories of dependencies",
         kind: Kind::Tools,
-        seconds: 20,
-        setup_seconds: 240,
+        seconds: 10,
+        setup_seconds: 120,
         paths: &["Cargo.lock", "Cargo.toml", "deny.toml"],
         run: lint::deny,
     },
@@ -90,7 +90,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "harness",
         description: "the load harness against the node",
         kind: Kind::Tools,
-        seconds: 120,
+        seconds: 70,
         setup_seconds: 0,
         paths: &["bench/"],
         run: rust_tests::harness,
@@ -99,7 +99,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "crash",
         description: "kill -9 under load; power cuts at random points",
         kind: Kind::Tools,
-        seconds: 200,
+        seconds: 80,
         setup_seconds: 0,
         paths: &[
             "replication/",
@@ -134,7 +134,7 @@ pub(crate) const STAGES: &[Stage] = &[
         description: "nodes of release 8c8fe7e and of this build in one cluster",
         kind: Kind::Tools,
         seconds: 60,
-        setup_seconds: 300,
+        setup_seconds: 400,
         paths: &[
             "replication/",
             "registry/src/",
@@ -150,7 +150,7 @@ pub(crate) const STAGES: &[Stage] = &[
         description: "a mixed cluster with a version that has a lower feature level",
         kind: Kind::Tools,
         seconds: 60,
-        setup_seconds: 240,
+        setup_seconds: 360,
         paths: &[
             "replication/",
             "registry/src/",
@@ -164,8 +164,8 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "install",
         description: "cargo install outside the checkout, then an upload and a download",
         kind: Kind::Tools,
-        seconds: 300,
-        setup_seconds: 300,
+        seconds: 480,
+        setup_seconds: 0,
         paths: &[
             "Cargo.toml",
             ".cargo/",
@@ -180,7 +180,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "fuzz",
         description: "random and hostile input",
         kind: Kind::Tools,
-        seconds: 120,
+        seconds: 70,
         setup_seconds: 0,
         paths: &[
             "node/src/api/",
@@ -198,7 +198,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "clients",
         description: "openstack, glance, openstacksdk, Terraform's calls, a browser, qemu-img",
         kind: Kind::Tools,
-        seconds: 180,
+        seconds: 120,
         setup_seconds: 150,
         paths: &[
             "node/src/api/",
@@ -243,7 +243,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "full-disk",
         description: "stores and log on a disk that fills up",
         kind: Kind::Servers,
-        seconds: 60,
+        seconds: 10,
         setup_seconds: 0,
         paths: &[
             "cache/",
@@ -273,7 +273,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "site",
         description: "ten edges behind one slow link: its traffic, an outage, an edge killed",
         kind: Kind::Servers,
-        seconds: 120,
+        seconds: 40,
         setup_seconds: 0,
         paths: &["node/src/edge/", "bench/src/rows/edge/"],
         run: servers::site,
@@ -282,7 +282,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "keystone",
         description: "tokens of a real Keystone: valid, expired, revoked; Keystone slow and down",
         kind: Kind::Servers,
-        seconds: 180,
+        seconds: 90,
         setup_seconds: 90,
         paths: &[
             "node/src/auth/",
@@ -302,7 +302,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "soak",
         description: "mixed calls while tokens expire, the policy changes and Keystone restarts",
         kind: Kind::Servers,
-        seconds: 120,
+        seconds: 100,
         setup_seconds: 90,
         paths: &[
             "node/src/auth/",
@@ -316,7 +316,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "edge",
         description: "an edge in front of Glance, a node and nginx, with real tokens and clients",
         kind: Kind::Servers,
-        seconds: 150,
+        seconds: 120,
         setup_seconds: 240,
         paths: &[
             "node/src/edge/",
@@ -330,7 +330,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "boot",
         description: "QEMU boots Linux through an edge, by HTTP and by NBD; NBD's tools",
         kind: Kind::Servers,
-        seconds: 90,
+        seconds: 50,
         setup_seconds: 60,
         paths: &[
             "node/src/edge/",
@@ -344,7 +344,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "database-mariadb",
         description: "nodes on SQLite and MariaDB, also alongside Glance on one database",
         kind: Kind::Servers,
-        seconds: 300,
+        seconds: 200,
         setup_seconds: 150,
         paths: &[
             "registry/sql/",
@@ -360,7 +360,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "database-galera",
         description: "nodes on a Galera cluster of three",
         kind: Kind::Servers,
-        seconds: 240,
+        seconds: 140,
         setup_seconds: 150,
         paths: &[
             "registry/sql/",
@@ -374,7 +374,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "stores",
         description: "the drivers, and a node with all of them, on a real Ceph and Swift",
         kind: Kind::Stores,
-        seconds: 300,
+        seconds: 360,
         setup_seconds: 240,
         paths: &[
             "node/store/",
@@ -403,7 +403,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "tempest-strict",
         description: "Tempest's image tests on three replicated nodes",
         kind: Kind::Stores,
-        seconds: 300,
+        seconds: 200,
         setup_seconds: 300,
         paths: &[
             "node/src/api/",
@@ -419,7 +419,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "tempest-lax",
         description: "Tempest without location hashing or format checks, on MariaDB",
         kind: Kind::Stores,
-        seconds: 300,
+        seconds: 180,
         setup_seconds: 300,
         paths: &[
             "node/src/api/",
@@ -433,7 +433,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "tempest-formats",
         description: "Tempest's format and conversion tests, on SQLite",
         kind: Kind::Stores,
-        seconds: 180,
+        seconds: 70,
         setup_seconds: 300,
         paths: &[
             "node/src/format/",
