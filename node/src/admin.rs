@@ -17,11 +17,15 @@ use std::{
 
 use axum::{
     Router,
-    extract::State,
+    extract::{Request, State},
+    middleware::{self, Next},
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use http::{StatusCode, header::CONTENT_TYPE};
+use http::{
+    StatusCode,
+    header::{CONTENT_TYPE, ORIGIN},
+};
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
@@ -256,8 +260,20 @@ impl Admin {
             .route("/workers", get(workers::list))
             .route("/workers/{name}", get(workers::show))
             .route("/workers/{name}/{order}", post(workers::order))
+            .layer(middleware::from_fn(refuse_web_pages))
             .with_state(Arc::new(self))
     }
+}
+
+/// Refuses a request that changes something if a web page made a browser send it.
+pub(crate) async fn refuse_web_pages(request: Request, next: Next) -> Response {
+    if !request.method().is_safe() && request.headers().contains_key(ORIGIN) {
+        return refusal(
+            StatusCode::FORBIDDEN,
+            "the admin listener accepts no changes from web pages",
+        );
+    }
+    next.run(request).await
 }
 
 async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
@@ -363,7 +379,7 @@ fn refusal(status: StatusCode, why: impl ToString) -> Response {
     json(status, &serde_json::json!({"error": why.to_string()}))
 }
 
-fn json(status: StatusCode, value: &impl Serialize) -> Response {
+pub(crate) fn json(status: StatusCode, value: &impl Serialize) -> Response {
     match serde_json::to_string(value) {
         Ok(text) => (status, [(CONTENT_TYPE, "application/json")], text + "\n").into_response(),
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),

@@ -12,7 +12,7 @@ use axum::{
     response::Response,
 };
 use glimpse_registry::{Error, outcome::Rejection};
-use http::{StatusCode, header};
+use http::StatusCode;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
@@ -157,7 +157,6 @@ fn changed(mut settings: Settings, query: &str, worker: &Control) -> Result<Sett
 pub(super) fn is_operator(admin: &Admin, request: &Request) -> bool {
     let client = request.extensions().get::<Client>();
     client.is_some_and(|client| is_near(client.address(), &admin.app.config.admin.listen))
-        && !request.headers().contains_key(header::ORIGIN)
 }
 
 /// Who connects to an address of his own machine comes from that address.

@@ -1,5 +1,6 @@
 //! Cross-origin requests of browsers (oslo.middleware's `cors`; image-api 8.3): which pages of other
-//! origins may send requests here and read the answers. Without an allowed origin nothing is said.
+//! origins may send requests here and read the answers. A browser sends some POST requests without a preflight, so the node
+//! itself refuses changes from origins that are not allowed.
 
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method,
@@ -11,7 +12,8 @@ use http::{
     },
 };
 
-use crate::config::CorsConfig;
+use super::error::ApiError;
+use crate::config::{ApiConfig, CorsConfig};
 
 /// Headers that pages may always send.
 const SIMPLE: [&str; 8] = [
@@ -33,6 +35,27 @@ impl Granted {
     pub(super) fn put(self, headers: &mut HeaderMap) {
         headers.append(VARY, HeaderValue::from_static("Origin"));
         headers.extend(self.0);
+    }
+}
+
+/// Refuses a request that changes something and has an `Origin` that is not allowed. The origin of `api.public_endpoint` is
+/// allowed. The `Host` header does not count, because a page can have its own name resolve to this node.
+pub(crate) fn check_origin(
+    config: &ApiConfig,
+    method: &Method,
+    request: &HeaderMap,
+) -> Result<(), ApiError> {
+    let is_allowed = |origin: &HeaderValue| {
+        let own = || reqwest::Url::parse(&config.public_endpoint).map(|url| url.origin());
+        let mut allowed = config.cors.allowed_origin.iter();
+        allowed.any(|allowed| allowed == origin || allowed == "*")
+            || own().is_ok_and(|own| own.is_tuple() && own.ascii_serialization() == *origin)
+    };
+    match method.is_safe() || request.get_all(ORIGIN).iter().all(is_allowed) {
+        true => Ok(()),
+        false => Err(ApiError::forbidden(
+            "Web pages of this origin may not change anything here (api.cors.allowed_origin).",
+        )),
     }
 }
 

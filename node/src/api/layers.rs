@@ -270,6 +270,7 @@ async fn answer(
     line: &mut Line,
 ) -> Result<Response, ApiError> {
     framing::check(&request)?;
+    cors::check_origin(&api.app.config.api, request.method(), request.headers())?;
     let options = request.method() == Method::OPTIONS;
     let uri = request.uri().clone();
     // Decoded before it is split, so that an escaped slash separates as a plain one does.

@@ -12,7 +12,7 @@ mod cache;
 mod cache_status;
 mod caller;
 pub(crate) mod chunks;
-mod cors;
+pub(crate) mod cors;
 pub mod create_rate;
 mod deleted;
 pub(crate) mod delivery;

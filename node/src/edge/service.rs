@@ -22,6 +22,7 @@ use super::{
 use crate::{
     api::{
         access::Line,
+        cors,
         error::ApiError,
         framing,
         layers::{REQUEST_ID, adopted},
@@ -136,6 +137,11 @@ async fn answer(
         &mut head.headers,
         edge.config.auth.mode == AuthMode::TrustedHeaders,
     );
+    if let Err(refusal) = cors::check_origin(&edge.config.api, &head.method, &head.headers)
+        && !Box::pin(upstream_allows_origin(edge, &head)).await
+    {
+        return Err(refusal);
+    }
     let address = line
         .client
         .as_ref()
@@ -164,6 +170,26 @@ async fn answer(
         .headers_mut()
         .append(CACHE_STATUS, HeaderValue::from_static("edge; fwd=bypass"));
     unverified(edge, &head, response)
+}
+
+/// Asks the upstream with a CORS preflight whether the request's origin may send it. Glance would carry the request out
+/// whatever its origin.
+async fn upstream_allows_origin(edge: &Arc<Edge>, head: &Parts) -> bool {
+    let mut origins = head.headers.get_all(header::ORIGIN).iter();
+    let (Some(origin), None) = (origins.next(), origins.next()) else {
+        return false;
+    };
+    let preflight = Request::options(head.uri.clone())
+        .header(header::ORIGIN, origin)
+        .header(header::ACCESS_CONTROL_REQUEST_METHOD, head.method.as_str());
+    let Ok((preflight, body)) = preflight.body(Body::empty()).map(Request::into_parts) else {
+        return false;
+    };
+    let response = proxy::pass(edge, &preflight, body, None).await;
+    response.is_ok_and(|response| {
+        let allowed = response.headers().get(header::ACCESS_CONTROL_ALLOW_ORIGIN);
+        allowed.is_some_and(|allowed| allowed == origin || allowed == "*")
+    })
 }
 
 /// An image's data that is only passed on is marked so, or held back (`edge.unverified`).

@@ -152,3 +152,59 @@ async fn the_health_check_answers_only_those_it_is_meant_for() {
         .header("x-forwarded-for", "192.0.2.1");
     proxied.send().await.expect(404);
 }
+
+/// Sends what a page can make a browser send without a preflight.
+async fn post_from(client: &Client, origin: &str, path: &str) -> u16 {
+    let call = client.call("POST", path).header("origin", origin);
+    let call = call.header("content-type", "text/plain").body("{}");
+    call.send().await.status
+}
+
+#[tokio::test]
+async fn a_page_of_another_origin_changes_nothing_on_any_listener() {
+    let node = allows(&[PAGE]).set("api.public_endpoint", "https://cloud.example:443/image");
+    let node = node.start().await;
+    let edge = Setup::new().set("edge.upstream", format!("http://{}", node.address()));
+    let edge = edge.start().await;
+    let id = node.client().active(json!({}), "data").await;
+    let (image, own_host) = (
+        format!("/v2/images/{id}"),
+        format!("http://{}", node.address()),
+    );
+    for origin in ["https://other.example", "null", &own_host] {
+        for client in [node.client(), edge.client()] {
+            for path in ["/v2/images", &format!("{image}/actions/deactivate")] {
+                assert_eq!(
+                    post_from(&client, origin, path).await,
+                    403,
+                    "{origin} {path}"
+                );
+            }
+            let page = client.with("origin", origin);
+            page.remove(&id).await.expect(403);
+            assert_eq!(page.show(&id).await.expect(200).field("status"), "active");
+        }
+    }
+    assert_eq!(node.client().list_all("").await, [id]);
+    // Glance would carry these requests out, so the edge must not pass them on.
+    assert_eq!(
+        node.metric_of("http_requests_total", &["POST", "4xx"])
+            .await,
+        6.0
+    );
+    for client in [node.client(), edge.client()] {
+        assert_eq!(post_from(&client, PAGE, "/v2/images").await, 201);
+    }
+    assert_eq!(
+        post_from(&node.client(), "https://cloud.example", "/v2/images").await,
+        201
+    );
+    for (admin, path) in [
+        (node.admin(), "/reload"),
+        (node.admin(), "/snapshot"),
+        (edge.admin(), "/boot-sets/learn"),
+    ] {
+        assert_eq!(post_from(&admin, PAGE, path).await, 403, "{path}");
+        admin.call("POST", path).send().await.expect(200);
+    }
+}
