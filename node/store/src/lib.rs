@@ -150,6 +150,11 @@ pub trait Store: Send + Sync + 'static {
     async fn has_clones(&self, _url: &str) -> Result<bool> {
         Ok(false)
     }
+    /// Makes the object at `url` available under `key` too, without copying its bytes. `Unsupported` if the driver or its
+    /// file system cannot do that.
+    async fn link(&self, _url: &str, _key: &str) -> Result<()> {
+        Err(StoreError::Unsupported("it has no links"))
+    }
     /// Removes the object; a missing one is `NotFound`.
     async fn delete(&self, url: &str) -> Result<()>;
     /// Everything in the store, temporary objects included but for [`Store::attempts`]: for auditor and reaper.

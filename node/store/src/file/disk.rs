@@ -30,6 +30,10 @@ pub trait Disk: Send + Sync + 'static {
     fn open(&self, name: &str, direct: bool) -> io::Result<Arc<dyn File>>;
     /// Gives a file another name, which must be free (`EEXIST`); durable after [`Disk::sync`].
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
+    /// Gives a file a second name, which must be free; durable after [`Disk::sync`].
+    fn link(&self, _from: &str, _to: &str) -> io::Result<()> {
+        Err(ErrorKind::Unsupported.into())
+    }
     /// Removes a file; durable after [`Disk::sync`].
     fn remove(&self, name: &str) -> io::Result<()>;
     /// All regular files.
@@ -197,6 +201,10 @@ impl Disk for RealDisk {
             }
             other => Ok(other?),
         }
+    }
+
+    fn link(&self, from: &str, to: &str) -> io::Result<()> {
+        fs::hard_link(self.root.join(from), self.root.join(to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {

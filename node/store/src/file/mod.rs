@@ -240,6 +240,18 @@ impl Store for FileStore {
         })
     }
 
+    async fn link(&self, url: &str, key: &str) -> Result<()> {
+        let (from, to) = (self.locations.key(url)?, crate::key::check(key)?.to_owned());
+        self.owned().await?;
+        let disk = Arc::clone(&self.disk);
+        let link = move || match disk.link(&from, &to) {
+            Ok(()) => disk.sync().map(Ok),
+            // File systems without hard links report that with many different errors.
+            Err(_) => Ok(Err(StoreError::Unsupported("the file cannot be linked"))),
+        };
+        self.calls.run(link).await?
+    }
+
     async fn delete(&self, url: &str) -> Result<()> {
         let key = self.locations.key(url)?;
         self.owned().await?;

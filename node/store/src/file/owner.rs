@@ -55,7 +55,7 @@ pub enum NotOurs {
         dir: PathBuf,
     },
     /// Another store's.
-    #[error("{} belongs to store {:?} of cluster {}, as its {MARKER} says", dir.display(), owner.store, owner.cluster)]
+    #[error("{} belongs to store {:?} of cluster {}, as its {MARKER} says: give each store of each cluster its own directory. If only the marker is damaged, empty it and start the node again", dir.display(), owner.store, owner.cluster)]
     Other {
         /// The directory.
         dir: PathBuf,
@@ -63,7 +63,7 @@ pub enum NotOurs {
         owner: Owner,
     },
     /// The marker says something else.
-    #[error("{}: not a marker that this program knows", path.display())]
+    #[error("{}: not a marker that this program knows. If it is damaged, empty it and start the node again", path.display())]
     Unknown {
         /// The marker.
         path: PathBuf,

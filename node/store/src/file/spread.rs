@@ -115,6 +115,10 @@ impl Store for SpreadStore {
         self.holder(url).await?.stat(url).await
     }
 
+    async fn link(&self, url: &str, key: &str) -> Result<()> {
+        self.holder(url).await?.link(url, key).await
+    }
+
     async fn delete(&self, url: &str) -> Result<()> {
         self.holder(url).await?.delete(url).await
     }

@@ -71,6 +71,20 @@ pub trait Layer: Send + Sync + 'static {
         self.once(operation, call()).await
     }
 
+    /// Around the start of an upload to `key`.
+    async fn put<'a>(
+        &self,
+        _key: &str,
+        call: &(dyn Fn() -> Call<'a, Box<dyn Write>> + Sync),
+    ) -> Result<Box<dyn Write>> {
+        self.call(Operation::Put, call).await
+    }
+
+    /// Around the removal of the object at `url`.
+    async fn delete<'a>(&self, _url: &str, call: &(dyn Fn() -> Call<'a, ()> + Sync)) -> Result<()> {
+        self.call(Operation::Delete, call).await
+    }
+
     /// Around all of the reading of a range.
     async fn read(self: Arc<Self>, range: Range<u64>, open: Open) -> Result<Pieces> {
         let pieces = self.once(Operation::Get, open(range)).await?;
@@ -158,9 +172,7 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
 
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
         let layer = Arc::clone(&self.layer);
-        let within = layer
-            .call(Operation::Put, &|| self.within.put(key, size))
-            .await?;
+        let within = layer.put(key, &|| self.within.put(key, size)).await?;
         Ok(Box::new(Layered { within, layer }))
     }
 
@@ -187,9 +199,13 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
         self.layer.call(Operation::Stat, &call).await
     }
 
+    async fn link(&self, url: &str, key: &str) -> Result<()> {
+        let call = self.within.link(url, key);
+        self.layer.once(Operation::Put, call).await
+    }
+
     async fn delete(&self, url: &str) -> Result<()> {
-        let call = || self.within.delete(url);
-        self.layer.call(Operation::Delete, &call).await
+        self.layer.delete(url, &|| self.within.delete(url)).await
     }
 
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {

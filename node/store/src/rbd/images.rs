@@ -60,16 +60,28 @@ pub(super) fn attempt(pool: &Arc<Pool>, owner: &str, key: &str) -> io::Result<Op
 
 /// Removes the image of an attempt, finished or not, but none that has its name since.
 pub(super) fn take_back(pool: &Arc<Pool>, attempt: &Attempt) -> io::Result<()> {
-    let id = found(pool.view(&attempt.key, None).and_then(|image| image.id()))?;
-    if id.is_some_and(|id| id == attempt.id) {
-        found(remove(pool, &attempt.key, SNAPSHOT))?;
+    let id = || found(pool.view(&attempt.key, None).and_then(|image| image.id()));
+    if id()?.is_some_and(|id| id == attempt.id) {
+        // A step may stall while another node removes the image and puts a new one under its name.
+        let is_same = || !matches!(id(), Ok(Some(id)) if id != attempt.id);
+        let removed = remove(pool, &attempt.key, SNAPSHOT, &is_same);
+        but_for(&[Errno::NOENT, Errno::CANCELED], removed)?;
     }
     Ok(())
 }
 
 /// Removes an image and that snapshot of it, from wherever an earlier try ended. `EBUSY` while it has clones or is being
 /// written. One with other snapshots goes to the trash, where they stay of use (image-api 7.3).
-pub(super) fn remove(pool: &Arc<Pool>, name: &str, snapshot: &str) -> io::Result<()> {
+///
+/// A call of librbd cannot be interrupted, so `is_wanted` is asked before each step that destroys something. Once the caller
+/// has given up, its lease may be over and the name may belong to a new image.
+pub(super) fn remove(
+    pool: &Arc<Pool>,
+    name: &str,
+    snapshot: &str,
+    is_wanted: &dyn Fn() -> bool,
+) -> io::Result<()> {
+    let go_on = || is_wanted().then_some(()).ok_or(Errno::CANCELED);
     pool.make_trash()?;
     if let Some(image) = found(pool.edit(name))?
         && image.has_snapshot(snapshot)?
@@ -78,15 +90,20 @@ pub(super) fn remove(pool: &Arc<Pool>, name: &str, snapshot: &str) -> io::Result
         if pool.view(name, Some(snapshot))?.has_clones()? {
             return Err(Errno::BUSY.into());
         }
+        go_on()?;
         // It is not protected, or cannot be.
         but_for(
             &[Errno::INVAL, Errno::NOSYS],
             image.snapshot(Snapshot::Unprotect, snapshot),
         )?;
+        go_on()?;
         image.snapshot(Snapshot::Remove, snapshot)?;
     }
-    match but_for(&[Errno::NOTEMPTY], pool.remove(name))? {
-        Some(()) => Ok(()),
-        None => pool.move_to_trash(name),
+    go_on()?;
+    // If this call stalls and then meets a new image, Ceph refuses it: that image is open or has its snapshot.
+    if but_for(&[Errno::NOTEMPTY], pool.remove(name))?.is_none() {
+        go_on()?;
+        pool.move_to_trash(name)?;
     }
+    Ok(())
 }

@@ -158,8 +158,13 @@ impl Store for RbdStore {
 
     async fn delete(&self, url: &str) -> Result<()> {
         let (session, at) = self.find(url).await?;
-        let removed = session
-            .run(move |pool| images::remove(pool, &at.image, at.snapshot().unwrap_or(SNAPSHOT)));
+        // Dropped with this future, which tells the blocking thread that the caller has given up.
+        let caller = Arc::new(());
+        let waiting = Arc::downgrade(&caller);
+        let removed = session.run(move |pool| {
+            let snapshot = at.snapshot().unwrap_or(SNAPSHOT);
+            images::remove(pool, &at.image, snapshot, &|| waiting.strong_count() > 0)
+        });
         let removed = removed.await;
         session.readers.forget(url);
         removed

@@ -160,6 +160,28 @@ impl Drop for Stopped {
     }
 }
 
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn a_delete_that_its_caller_has_given_up_removes_nothing() {
+    let mut pool = Pool::new().await;
+    // With one thread, the read below starts only after the delete has ended.
+    pool.settings.threads = 1;
+    let (store, data) = (pool.store(), sample(MIB, 0));
+    let url = upload(&*store, "image", &data).await.unwrap();
+    let _alone = pool.alone().await;
+
+    let stopped = Stopped::osd();
+    let lease = Duration::from_millis(500);
+    assert!(
+        tokio::time::timeout(lease, store.delete(&url))
+            .await
+            .is_err()
+    );
+    drop(stopped);
+    assert_eq!(store.stat(&url).await.unwrap().size, data.len() as u64);
+    assert_has(&*store, &url, &data).await;
+}
+
 #[test]
 #[ignore = "needs servers"]
 fn a_hung_osd_fails_every_call_and_holds_only_the_threads_of_its_store() {
