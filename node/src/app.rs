@@ -1,6 +1,6 @@
 //! What every handler and worker of one node shares.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, io, path::PathBuf, sync::Arc};
 
 use glimpse_cache::{Cache, Keep, Manifests};
 use glimpse_registry::{Registry, copies::HOLDER, image::Location, task::STAGING};
@@ -27,6 +27,7 @@ use crate::{
     quotas::{Allowed, Quotas},
     stores::{Health, Shares, elsewhere::Elsewhere},
     tls::Certificate,
+    workers::roster::Roster,
 };
 
 /// The parts of a running node. Built once by the node, shared as `Arc<App>`.
@@ -90,14 +91,44 @@ impl App {
         }
     }
 
-    /// [`Self::advice`] and [`Self::outages`].
+    /// [`Self::advice`], [`Self::outages`], and the torn writes of the log. Blocks briefly.
     pub fn warnings(&self) -> Vec<Problem> {
-        [self.advice(), self.outages()].concat()
+        [self.advice(), self.outages(), self.torn_write_warnings()].concat()
+    }
+
+    /// Returns the files in which the log has saved writes that were torn or damaged. Blocks briefly.
+    pub(crate) fn torn_writes(&self) -> io::Result<Vec<PathBuf>> {
+        glimpse_replication::torn_writes(&self.config.node.data_dir.join("registry/log"))
+    }
+
+    /// Returns a warning for each of [`Self::torn_writes`]. The disk checks report a directory that cannot be read.
+    pub(crate) fn torn_write_warnings(&self) -> Vec<Problem> {
+        let warning = |path: PathBuf| {
+            let message = format!(
+                "the log ended with a torn or damaged write, saved as {}. After a power cut this is normal; otherwise an \
+                 acknowledged write may be lost. Quarantined objects and deleted images are kept until that file is removed",
+                path.display()
+            );
+            Problem::new("node.data_dir", message)
+        };
+        self.torn_writes()
+            .into_iter()
+            .flatten()
+            .map(warning)
+            .collect()
     }
 
     /// What is worth knowing about configuration and policy.
     pub fn advice(&self) -> Vec<Problem> {
-        let mut found = self.config.warnings();
+        let me = self
+            .cluster
+            .as_ref()
+            .map(|_| self.config.node.name.as_str());
+        let roster =
+            Roster::read(&self.registry.read_local(), me, &BTreeMap::new()).unwrap_or_default();
+        let mut found = self
+            .config
+            .warnings_with_shared_stores(|store| roster.is_shared(store));
         found.extend(self.policy.warnings());
         found
     }

@@ -1,8 +1,8 @@
 //! Backups of the registry: one file with a line of JSON that says what it is, and the snapshot behind it.
 //!
-//! A running node writes one while it works. From one a new cluster is begun that has the images of the old, and its
-//! stores: those are marked as the new one's, so that nodes of the old that still run find theirs closed and cannot
-//! touch them any more.
+//! A running node writes one while it works. A restore begins a new cluster with the images and the stores of the old one.
+//! It marks the directories as the new cluster's and fences the stores on servers (`stores::fence`), so that nodes of the old
+//! cluster that still run cannot change them.
 
 use std::{
     ffi::OsStr,
@@ -10,6 +10,7 @@ use std::{
     io::{self, BufRead as _, BufReader, BufWriter, Read, Write as _},
     os::unix::{ffi::OsStrExt as _, fs::OpenOptionsExt as _},
     path::{Path, PathBuf},
+    sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -19,7 +20,10 @@ use glimpse_registry::{
     snapshot::{self, Summary},
 };
 use glimpse_replication::transport::Snapshot;
-use glimpse_store::file::{NotOurs, Owner};
+use glimpse_store::{
+    Store, StoreError,
+    file::{NotOurs, Owner},
+};
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +31,7 @@ use crate::{
     config::Config,
     data_dir::{DataDir, DataDirError, Founder, StoreRoots},
     moving::{self, Scratch, export},
+    stores::{fence, server},
 };
 
 /// What a running node calls one that it makes in its data directory, from where `glimpse cluster` takes it.
@@ -95,6 +100,28 @@ pub enum BackupError {
     /// The database; for people.
     #[error("{0}")]
     Database(String),
+    /// A store on a server did not answer before the restore began.
+    #[error(
+        "store {store:?}: {cause}. Nothing was restored: try again when the store works, or without it in the configuration"
+    )]
+    Unreachable {
+        /// The name of the store.
+        store: String,
+        /// The store's error.
+        cause: StoreError,
+    },
+    /// A store on a server could not be fenced against the old cluster.
+    #[error(
+        "store {store:?} cannot be fenced against the old cluster: {cause}. These stores are fenced already: {fenced:?}. Remove the new data directory and restore again"
+    )]
+    Fence {
+        /// The name of the store.
+        store: String,
+        /// The store's error.
+        cause: StoreError,
+        /// The stores that the old cluster can no longer change.
+        fenced: Vec<String>,
+    },
     /// A store's directory.
     #[error(transparent)]
     Store(#[from] glimpse_store::file::NotOurs),
@@ -175,6 +202,8 @@ pub struct Restored {
     pub spared: Vec<PendingDelete>,
     /// Deleted rows that its database does not take.
     pub left_out: Vec<glimpse_sql::Finding>,
+    /// The stores on servers that the old cluster can still change, because the new one may not write to them.
+    pub unfenced: Vec<String>,
 }
 
 /// Makes the data directory of a node that begins a new cluster with the registry of a backup, and gives it the
@@ -234,6 +263,7 @@ pub async fn restore(
     }
     let raft_id = founder.raft_id;
     let cluster_id = founder.cluster_id.clone();
+    let servers = reach_servers(config, &head.cluster_id, &cluster_id).await?;
     // Each node may have had the stores elsewhere.
     let mut roots = head.stores.clone();
     let mut seen = |location: &Location| {
@@ -271,6 +301,7 @@ pub async fn restore(
     };
     made.keep_store_roots(&roots)?;
     // Last: from here on the old cluster is shut out.
+    let unfenced = fence_servers(&servers, &head.cluster_id, &cluster_id).await?;
     for (store, place) in &places {
         owner(&head.cluster_id, store).pass_on(place, &owner(&cluster_id, store))?;
     }
@@ -279,7 +310,60 @@ pub async fn restore(
         left_out = export.left_out().to_vec();
         export.open().await.map_err(|cause| failed(cause.into()))?;
     }
-    Ok(Restored { spared, left_out })
+    Ok(Restored {
+        spared,
+        left_out,
+        unfenced,
+    })
+}
+
+/// Opens the stores on servers for the cluster `new`, and fails if one of them does not answer. Changes nothing.
+async fn reach_servers(
+    config: &Config,
+    old: &str,
+    new: &str,
+) -> Result<Vec<(String, Arc<dyn Store>)>, BackupError> {
+    let mut servers = Vec::new();
+    for store in &config.stores {
+        if matches!(store.kind.as_str(), "file" | "http") {
+            continue;
+        }
+        let failed = |cause| BackupError::Unreachable {
+            store: store.name.clone(),
+            cause,
+        };
+        let driver = server::open(store, new).map_err(failed)?;
+        match fence::find(driver.as_ref(), old).await {
+            Ok(_) | Err(StoreError::Denied(_)) => servers.push((store.name.clone(), driver)),
+            Err(cause) => return Err(failed(cause)),
+        }
+    }
+    Ok(servers)
+}
+
+/// Fences the stores against the cluster `old`. Returns those that deny the write, as they do in a drill with read-only
+/// credentials.
+async fn fence_servers(
+    servers: &[(String, Arc<dyn Store>)],
+    old: &str,
+    new: &str,
+) -> Result<Vec<String>, BackupError> {
+    let (mut fenced, mut unfenced) = (Vec::new(), Vec::new());
+    for (name, driver) in servers {
+        match fence::place(driver.as_ref(), old, new).await {
+            Ok(()) => fenced.push(name.clone()),
+            Err(StoreError::Denied(_)) => unfenced.push(name.clone()),
+            Err(cause) => {
+                let store = name.clone();
+                return Err(BackupError::Fence {
+                    store,
+                    cause,
+                    fenced,
+                });
+            }
+        }
+    }
+    Ok(unfenced)
 }
 
 /// Gives an empty database the registry that `restore` makes in a directory, and leaves it closed.

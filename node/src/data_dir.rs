@@ -17,6 +17,10 @@
 //! staging/      data that waits for its import
 //! SNAPSHOT      the last backup of the registry that was asked for, until somebody takes it
 //! ```
+//!
+//! The TOML files begin with a checksum ([`checksum`]).
+
+mod checksum;
 
 use std::{
     collections::BTreeMap,
@@ -31,6 +35,10 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// The format of the layout that this program writes and knows.
 pub const FORMAT_VERSION: u32 = 1;
+
+/// What an operator does about a data directory that is damaged beyond repair.
+pub(crate) const RECOVERY: &str = "replace the node if it is one of a cluster (`glimpse cluster join --replace`), and otherwise \
+     put a backup in its place (README.md, \"Damaged files\")";
 
 /// There once a registry was begun.
 const REGISTRY_MARK: &str = "REGISTRY";
@@ -64,6 +72,9 @@ pub struct Identity {
     pub version: u32,
     /// A UUID, the same on all nodes of a cluster.
     pub cluster_id: String,
+    /// Whether `cluster_id` is only derived from `cluster.bootstrap`, because the first members have not agreed on an id yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_founding: bool,
     /// This node's id in the group: random, not 0, never used again once the directory is gone.
     pub raft_id: u64,
     /// Seconds since the Unix epoch at the first start.
@@ -96,6 +107,8 @@ pub struct Founder {
     pub cluster_id: String,
     /// Of this node.
     pub raft_id: u64,
+    /// See [`Identity::is_founding`].
+    pub is_founding: bool,
 }
 
 impl Founder {
@@ -105,6 +118,7 @@ impl Founder {
         Self {
             cluster_id,
             raft_id,
+            is_founding: false,
         }
     }
 
@@ -146,7 +160,7 @@ pub enum DataDirError {
         pid: Option<u32>,
     },
     /// A later or foreign program wrote it.
-    #[error("{} holds formats that this program does not know: {}", dir.display(), unknown.join(", "))]
+    #[error("{} holds formats that this program does not know: {}. Start a version that knows them. If no later version has run here, FORMAT is damaged: put back a copy, or {RECOVERY}", dir.display(), unknown.join(", "))]
     Format {
         /// The directory.
         dir: PathBuf,
@@ -163,8 +177,8 @@ pub enum DataDirError {
         /// Whose the process is.
         ours: u32,
     },
-    /// `FORMAT` is there but cannot be read as such.
-    #[error("{} is damaged: {cause}", path.display())]
+    /// `FORMAT` or another of the TOML files cannot be read as such.
+    #[error("{} is damaged: {cause}. Put back a copy of the file, or {RECOVERY}", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -172,7 +186,7 @@ pub enum DataDirError {
         cause: String,
     },
     /// It holds something and is no data directory.
-    #[error("{} is not empty and not a Glimpse data directory (it holds {found:?} but no FORMAT)", dir.display())]
+    #[error("{} is not empty and not a Glimpse data directory (it holds {found:?} but no FORMAT). If it has lost that file, put back a copy, or {RECOVERY}", dir.display())]
     Foreign {
         /// The directory.
         dir: PathBuf,
@@ -180,13 +194,13 @@ pub enum DataDirError {
         found: String,
     },
     /// A registry was begun here and is gone, or a part of it.
-    #[error("{} is missing, and a registry was begun here: nothing was made anew. If the disk is in order, put a backup in its place (README.md, \"Back up and restore\")", path.display())]
+    #[error("{} is missing, and a registry was begun here: nothing was made anew. If the disk is in order, {RECOVERY}", path.display())]
     RegistryGone {
         /// What is missing.
         path: PathBuf,
     },
     /// A node was to join, and was not told to the end.
-    #[error("{}: joining a cluster was cut here: do it again (`glimpse cluster join --replace`)", dir.display())]
+    #[error("{}: FORMAT is missing, so it was lost or joining a cluster was cut here: do it again (`glimpse cluster join --replace`)", dir.display())]
     JoinCut {
         /// The directory.
         dir: PathBuf,
@@ -300,6 +314,11 @@ impl DataDir {
     /// Who it belongs to.
     pub fn identity(&self) -> &Identity {
         &self.identity
+    }
+    /// Records, durably, the id that the first members of a new cluster have agreed on.
+    pub(crate) fn keep_cluster_id(&mut self, cluster_id: String) -> Result<(), DataDirError> {
+        (self.identity.cluster_id, self.identity.is_founding) = (cluster_id, false);
+        write(&self.root, "FORMAT", &self.identity)
     }
     /// The directory.
     pub fn root(&self) -> &Path {
@@ -433,7 +452,7 @@ impl DataDir {
             // A path that is no Unicode text, most likely.
             cause: format!("the stores' directories cannot be noted: {cause}"),
         })?;
-        replace(&self.root, "STORES", &text)
+        replace(&self.root, "STORES", &checksum::prepend(&text))
     }
 }
 
@@ -447,18 +466,26 @@ pub(crate) fn read_store_roots(root: &Path) -> Result<StoreRoots, DataDirError> 
     Ok(read(root, "STORES")?.unwrap_or_default())
 }
 
+/// Returns `None` if the file is missing. Bytes that are not UTF-8 are replaced, so that the caller reports them as damage.
+fn read_text(path: &Path) -> Result<Option<String>, DataDirError> {
+    match fs::read(path) {
+        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(cause) => Err(at(path)(cause)),
+    }
+}
+
 /// What a file of the root says; `None`: it is not there.
 fn read<T: DeserializeOwned>(root: &Path, name: &str) -> Result<Option<T>, DataDirError> {
     let path = root.join(name);
-    let text = match fs::read_to_string(&path) {
-        Ok(text) => text,
-        Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(cause) => return Err(at(&path)(cause)),
+    let Some(text) = read_text(&path)? else {
+        return Ok(None);
     };
     let read = toml::from_str(&text).map_err(|cause| DataDirError::Damaged {
-        path,
+        path: path.clone(),
         cause: cause.message().to_owned(),
     })?;
+    checksum::verify(&path, &text)?;
     Ok(Some(read))
 }
 
@@ -468,7 +495,7 @@ fn write(root: &Path, name: &str, value: &impl Serialize) -> Result<(), DataDirE
         path: root.join(name),
         cause: cause.to_string(),
     })?;
-    replace(root, name, &text)
+    replace(root, name, &checksum::prepend(&text))
 }
 
 /// Removes a file of the root if it is there, durably.
@@ -540,10 +567,8 @@ fn read_identity(root: &Path) -> Result<Option<Identity>, DataDirError> {
         formats: Formats,
     }
     let path = root.join("FORMAT");
-    let text = match fs::read_to_string(&path) {
-        Ok(text) => text,
-        Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(cause) => return Err(at(&path)(cause)),
+    let Some(text) = read_text(&path)? else {
+        return Ok(None);
     };
     let damaged = |cause: &toml::de::Error| DataDirError::Damaged {
         path: path.clone(),
@@ -576,6 +601,7 @@ fn read_identity(root: &Path) -> Result<Option<Identity>, DataDirError> {
             cause: format!("the version of {missing} is missing"),
         });
     }
+    checksum::verify(&path, &text)?;
     Ok(Some(identity))
 }
 
@@ -671,10 +697,12 @@ fn create(
     let Founder {
         cluster_id,
         raft_id,
+        is_founding,
     } = founder.unwrap_or_else(Founder::of_new_cluster);
     let identity = Identity {
         version: FORMAT_VERSION,
         cluster_id,
+        is_founding,
         raft_id,
         created_at: now.as_secs(),
         formats: formats(),

@@ -307,6 +307,8 @@ metrics! {
         "How long the slowest of the last 10 to 20 seconds took; each write waits for one";
     registry_clock_behind: Gauge = "registry_clock_behind_seconds",
         "How far this node's clock is behind the latest time in the registry; until it has caught up, times of images stand still";
+    registry_torn_writes: Gauge = "registry_torn_writes",
+        "Torn or damaged writes that were found at the end of the log, and whose saved files an operator has not removed; see the warnings of /status";
     registry_images: Gauge = "registry_images",
         "Images in the registry";
     reaper_pending_deletes: Gauge = "reaper_pending_deletes",
@@ -634,6 +636,10 @@ impl Metrics {
             (
                 &self.registry_clock_behind,
                 crate::clock::behind(&app.registry).as_secs(),
+            ),
+            (
+                &self.registry_torn_writes,
+                app.torn_writes().map_or(0, |files| files.len() as u64),
             ),
             (&self.registry_images, images),
             (&self.reaper_pending_deletes, pending),

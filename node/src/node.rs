@@ -1,5 +1,6 @@
 //! The running node: its parts are built in order, run, and are stopped in reverse.
 
+mod founding;
 mod home;
 
 use std::{
@@ -11,6 +12,7 @@ use std::{
 };
 
 use glimpse_cache::Mappings;
+use glimpse_registry::Registry;
 use glimpse_replication::{Clock as _, Peer};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
@@ -24,10 +26,10 @@ use crate::{
     auth::{Auth, keystone::Tokens},
     cli::surroundings,
     clock::{self, SystemClock},
-    cluster::{self, Cluster, Listener, MembersError},
+    cluster::{self, AppSlot, Cluster, Listener, MembersError},
     config::{Config, Live, Override},
     data::{slots::Slots, staging::Staging},
-    data_dir::{DataDir, DataDirError},
+    data_dir::{DataDir, DataDirError, RECOVERY},
     key_manager::KeyManager,
     metrics::Metrics,
     moving,
@@ -38,7 +40,7 @@ use crate::{
     readiness::Disks,
     reload,
     serve::{self, Counters, Drained, Server, Settings},
-    stores::StoreRefused,
+    stores::{StoreRefused, late_deletes::RegistrySlot},
     telemetry,
     tls::{Certificate, TlsError},
     workers::{self, WorkersHandle},
@@ -76,7 +78,7 @@ pub enum StartError {
     #[error("{0}")]
     Home(String),
     /// The pool or the manifests.
-    #[error("cache: {0}")]
+    #[error("cache: {0}{hint}", hint = cache_next_step(.0))]
     Cache(#[from] glimpse_cache::Error),
     /// A store.
     #[error(transparent)]
@@ -109,24 +111,45 @@ pub enum StartError {
         /// Why.
         cause: std::io::Error,
     },
+    /// The node was told to stop before its new cluster had a quorum.
+    #[error("stopped before the cluster had formed")]
+    Stopped,
     /// A part's start was broken off.
     #[error("the start was broken off: {0}")]
     Aborted(#[from] tokio::task::JoinError),
 }
 
+/// What to do about a cache that does not open.
+fn cache_next_step(cause: &glimpse_cache::Error) -> &'static str {
+    match matches!(cause, glimpse_cache::Error::Format { .. }) {
+        true => {
+            ". A later version wrote the directory `cache` in node.data_dir, or its FORMAT file is damaged or missing: move that \
+             directory away and start the node again"
+        }
+        false => "",
+    }
+}
+
 /// What to do about a registry that does not open.
-fn next_step(cause: &glimpse_registry::OpenError) -> &'static str {
+fn next_step(cause: &glimpse_registry::OpenError) -> String {
     use glimpse_registry::OpenError;
-    use glimpse_replication::StartError as Group;
+    use glimpse_replication::{SYNC_MARKER, StartError as Group};
+    let damaged = format!(
+        "; nothing was repaired or made anew. Keep a copy of the directory, check the disk, {RECOVERY}"
+    );
     match cause {
         OpenError::Tables(_) | OpenError::Replication(Group::Damaged(_) | Group::Fault(_)) => {
-            "; nothing was repaired or made anew: if the disk is in order, put a backup in its place \
-             (README.md, \"Back up and restore\") and keep a copy of what is there"
+            damaged
         }
+        OpenError::Replication(Group::LostWrites(_)) => format!(
+            "{damaged}. A node that is alone can also start without the lost writes: rename log/{SYNC_MARKER} to log/torn-{SYNC_MARKER} there"
+        ),
         OpenError::Format { .. } | OpenError::Replication(Group::Format { .. }) => {
-            "; nothing was touched: start a version of this program that knows it"
+            "; nothing was touched: start a version of this program that knows it".to_owned()
         }
-        OpenError::Io { .. } | OpenError::Replication(Group::Io(_) | Group::Config(_)) => "",
+        OpenError::Io { .. } | OpenError::Replication(Group::Io(_) | Group::Config(_)) => {
+            String::new()
+        }
     }
 }
 
@@ -185,14 +208,22 @@ impl Running {
 
 impl Node {
     /// Builds the parts in order and starts serving. The configuration must be one without
-    /// [`Config::problems`].
+    /// [`Config::problems`]. At the first start of a cluster from `cluster.bootstrap`, this waits for a quorum.
     pub async fn start(config: Config) -> Result<Self, StartError> {
+        Self::start_unless(config, std::future::pending()).await
+    }
+
+    /// Like [`Node::start`], but fails with [`StartError::Stopped`] if `stop` resolves while the node waits for a quorum.
+    async fn start_unless(
+        config: Config,
+        stop: impl Future<Output = ()>,
+    ) -> Result<Self, StartError> {
         let started = Instant::now();
         let clock = SystemClock::default();
         let home = Home::of(&config).await?;
         // The lock first: a second start is told who holds the directory, not which port is taken.
         let founder = home.founder(&config)?;
-        let data_dir = DataDir::open_as(&config.node.data_dir, clock.wall(), founder)?;
+        let mut data_dir = DataDir::open_as(&config.node.data_dir, clock.wall(), founder)?;
         home.claim(&data_dir).await?;
         let cluster = Cluster::open(&config, &data_dir)?.map(Arc::new);
         // Then the addresses, before a large registry is opened. Connections wait in the kernel
@@ -223,7 +254,7 @@ impl Node {
                 Counters::default(),
             )?),
         };
-        let listener = match config.cluster.listen.as_str() {
+        let mut listener = match config.cluster.listen.as_str() {
             "" => None,
             listen => {
                 let bound = Listener::bind(listen).await;
@@ -234,6 +265,28 @@ impl Node {
                 })?)
             }
         };
+        let served = AppSlot::default();
+        let mut hear_peers = |registry: &Registry| {
+            let (listener, cluster) = listener.take().zip(cluster.clone())?;
+            let runs = cluster.run(listener, registry.clone(), Arc::clone(&served));
+            Some(AbortOnDropHandle::new(tokio::spawn(runs)))
+        };
+        let (mut opened, mut peers) = (None, None);
+        if let Some(cluster) = cluster.as_ref().filter(|_| data_dir.identity().is_founding) {
+            // The registry is new, so this does not block for long.
+            let registry = home.open(&config, &data_dir, Some(cluster), clock)?;
+            peers = hear_peers(&registry);
+            let id = tokio::select! {
+                id = founding::cluster_id(cluster, &registry, &api, admin.as_ref()) => id?,
+                () = stop => {
+                    drop(registry.stop().await);
+                    return Err(StartError::Stopped);
+                }
+            };
+            data_dir.keep_cluster_id(id)?;
+            cluster.set_cluster_id(&data_dir.identity().cluster_id);
+            opened = Some(registry);
+        }
         let others = cluster.clone();
         let (app, data_dir) = tokio::task::spawn_blocking(move || {
             let others = others.as_ref();
@@ -244,6 +297,7 @@ impl Node {
                 certificate,
                 (&home, &data_dir),
                 others,
+                opened,
             )
             .map(|app| (app, data_dir))
         })
@@ -255,10 +309,10 @@ impl Node {
             cluster.introduce(&app.registry).await;
         }
         let service = Arc::new(ImageApi::new(Arc::clone(&app)));
-        let peers = listener.zip(cluster).map(|(listener, cluster)| {
-            let runs = cluster.run(listener, Arc::clone(&app), Arc::clone(&service));
-            AbortOnDropHandle::new(tokio::spawn(runs))
-        });
+        if let Some(cluster) = &cluster {
+            cluster.serve(&served, &app, &service);
+        }
+        let peers = peers.or_else(|| hear_peers(&app.registry));
         let socket =
             moving::socket::serve(Arc::clone(&app), data_dir.identity().cluster_id.clone());
         let stopping = service.stopping();
@@ -508,7 +562,7 @@ pub(crate) fn bind(
     Server::bind(address, settings, counters).map_err(failed)
 }
 
-/// Opens what blocks: cache, stores, registry.
+/// Opens what blocks: cache, stores, and the registry unless it is `opened` already.
 fn build(
     config: Config,
     metrics: Arc<Metrics>,
@@ -516,6 +570,7 @@ fn build(
     certificate: Option<Arc<Certificate>>,
     (home, data_dir): (&Home, &DataDir),
     cluster: Option<&Arc<Cluster>>,
+    opened: Option<Registry>,
 ) -> Result<Arc<App>, StartError> {
     let policy = Arc::new(build_policy(&config, &metrics)?);
     let auth = Auth::new(&config.auth, &metrics)?;
@@ -523,8 +578,9 @@ fn build(
     glimpse_cache::check_pool(&data_dir.cache())?;
     let manifests = Arc::new(glimpse_cache::Manifests::open(data_dir.manifests())?);
     let known_roots = data_dir.store_roots()?;
+    let registry_slot = RegistrySlot::default();
     let (stores, roots) = timed("the stores", || {
-        crate::stores::open(&config, &known_roots, data_dir, cluster)
+        crate::stores::open(&config, &known_roots, data_dir, cluster, &registry_slot)
     })?;
     let staging = open_staging(&config, data_dir)?;
     let pool = cache_config(&config, data_dir);
@@ -536,7 +592,7 @@ fn build(
             })
         });
         let registry = timed("the registry: tables and replay of the log", || {
-            home.open(&config, data_dir, cluster, clock)
+            opened.map_or_else(|| home.open(&config, data_dir, cluster, clock), Ok)
         });
         (cache.join(), registry)
     });
@@ -546,6 +602,7 @@ fn build(
         data_dir.keep_store_roots(&roots)?;
     }
     stores.attach(&registry);
+    registry_slot.get_or_init(|| registry.clone());
     let data = crate::data::DataState::new(&config.cache, data_dir.root());
     let app = App {
         outbound: Arc::new(Outbound::new(&config, outbound::Tls::default())),
@@ -682,9 +739,12 @@ pub async fn serve(
         () = moving::import::ended(&config) => {}
         () = &mut told => return Ok(()),
     }
-    let node = Node::start(config)
-        .await
-        .inspect_err(|cause| tracing::error!(%cause, "the node does not start"))?;
+    let node = match Node::start_unless(config, &mut told).await {
+        Err(StartError::Stopped) => return Ok(()),
+        started => {
+            started.inspect_err(|cause| tracing::error!(%cause, "the node does not start"))?
+        }
+    };
     let app = Arc::clone(&node.app);
     let hangups = tokio::spawn(async move {
         while hangup.recv().await.is_some() {

@@ -5,9 +5,11 @@
 //! is a first start on the wrong place keeps the node from starting.
 
 pub(crate) mod elsewhere;
+pub(crate) mod fence;
 pub(crate) mod healing;
 pub(crate) mod health;
 pub(crate) mod http;
+pub(crate) mod late_deletes;
 pub(crate) mod projects;
 pub(crate) mod server;
 mod shares;
@@ -35,6 +37,7 @@ use crate::{
 
 use elsewhere::Elsewhere;
 pub use health::Health;
+use late_deletes::{LateDeletes, RegistrySlot};
 pub use shares::Shares;
 
 /// Why a store keeps the node from starting.
@@ -54,7 +57,9 @@ pub(crate) fn open(
     known: &StoreRoots,
     data_dir: &DataDir,
     cluster: Option<&Arc<Cluster>>,
+    registry: &RegistrySlot,
 ) -> Result<(Stores, StoreRoots), StoreRefused> {
+    let cluster_id = &data_dir.identity().cluster_id;
     let mut roots = known.clone();
     let mut by_name = BTreeMap::new();
     for store in &config.stores {
@@ -68,8 +73,15 @@ pub(crate) fn open(
                 open_files(config, store, known, data_dir).map_err(refused)?
             }
             "http" => http::open(config, store),
-            _ => server::open(store, &data_dir.identity().cluster_id)
-                .map_err(|error| refused(error.to_string()))?,
+            _ => {
+                let late_deletes = LateDeletes {
+                    store: store.name.clone(),
+                    window: config.workers.reaper.late_delete_window,
+                    registry: Arc::clone(registry),
+                };
+                server::open_for_node(store, cluster_id, late_deletes)
+                    .map_err(|error| refused(error.to_string()))?
+            }
         };
         if store.https_insecure {
             tracing::warn!(
@@ -77,7 +89,10 @@ pub(crate) fn open(
                 "a store takes whatever certificate its servers show (https_insecure)"
             );
         }
-        let health = opened.capabilities().one_server.then(|| Health::new(store));
+        let health = opened
+            .capabilities()
+            .one_server
+            .then(|| Health::new(store, cluster_id));
         let meter = Arc::<Meter>::default();
         let opened = around(opened, Arc::clone(&meter));
         let shares =

@@ -9,7 +9,7 @@ use crate::image::Timestamp;
 ///
 /// Nodes of a cluster are updated one by one, so something new may be proposed only once [`Cluster::features`] says that
 /// all of them know it.
-pub const FEATURES: u32 = CLOSING;
+pub const FEATURES: u32 = KEPT_COPIES;
 
 /// From these [`FEATURES`] on there is [`ClusterCommand::PutNote`].
 pub(crate) const NOTES: u32 = 2;
@@ -22,6 +22,13 @@ pub(crate) const MENDING: u32 = 4;
 
 /// From these on the machine heeds the note [`crate::moving::CLOSED`].
 pub(crate) const CLOSING: u32 = 5;
+
+/// The level at which every program removes an image's [`crate::moving::REMAINS`] note on
+/// [`crate::upkeep::UpkeepCommand::Purge`]. Some programs of level 5 keep it.
+pub(crate) const PURGED_REMAINS: u32 = 6;
+
+/// The level that adds [`crate::command::CopyCommand::SetKept`].
+pub(crate) const KEPT_COPIES: u32 = 6;
 
 /// A node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

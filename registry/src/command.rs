@@ -260,6 +260,17 @@ pub enum CopyCommand {
         /// [`crate::image::PendingDelete::sequence`]
         sequences: Vec<u64>,
     },
+    /// [`CopyCommand::Set`] for an image that is deleted but can still be restored. Its time of deletion does not change.
+    SetKept {
+        /// The image.
+        id: ImageId,
+        /// The version that the proposer read.
+        expected: Version,
+        /// All locations of the image.
+        locations: Vec<Location>,
+        /// Copies for the reaper to delete.
+        discarded: Vec<Location>,
+    },
 }
 
 impl Command {

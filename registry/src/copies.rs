@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     Registry, Result,
-    cluster::UPKEEP,
+    cluster::{KEPT_COPIES, UPKEEP},
     command::{Command, CopyCommand},
     image::{Image, Location},
     status::Status,
@@ -26,6 +26,9 @@ const URL_AT: &str = "os_glance_url@";
 const DEFECT_AT: &str = "os_glance_defect@";
 /// The location means the holder's copy and no other, though other nodes may have one at the same URL.
 const EXACT: &str = "os_glance_exact";
+
+/// The key of a note that changes whenever the copies of a deleted image do. Such a change does not move `updated_at`.
+pub const KEPT_COPIES_CHANGED: &str = "kept-copies-changed";
 
 /// Whether a key of a location's metadata is hidden from clients.
 pub fn is_internal(key: &str) -> bool {
@@ -165,6 +168,11 @@ impl Registry {
         Ok(self.all_know(UPKEEP, &self.read_local().cluster()?))
     }
 
+    /// Whether all nodes know [`CopyCommand::SetKept`], as far as this one has heard.
+    pub fn can_change_kept_copies(&self) -> Result<bool> {
+        Ok(self.all_know(KEPT_COPIES, &self.read_local().cluster()?))
+    }
+
     /// Replaces the locations of an image that is still as given. See [`CopyCommand::Set`].
     pub async fn set_copies(
         &self,
@@ -172,14 +180,30 @@ impl Registry {
         locations: Vec<Location>,
         discarded: Option<Location>,
     ) -> Result<()> {
-        self.require(UPKEEP).await?;
-        let set = CopyCommand::Set {
-            id: image.id,
-            expected: image.version,
+        let (id, expected, discarded) = (image.id, image.version, Vec::from_iter(discarded));
+        if !image.is_deleted() {
+            self.require(UPKEEP).await?;
+            let set = CopyCommand::Set {
+                id,
+                expected,
+                locations,
+                discarded,
+            };
+            return self.propose(Command::Copies(set)).await.map(drop);
+        }
+        self.require(KEPT_COPIES).await?;
+        let set = CopyCommand::SetKept {
+            id,
+            expected,
             locations,
-            discarded: Vec::from_iter(discarded),
+            discarded,
         };
-        self.propose(Command::Copies(set)).await.map(drop)
+        self.propose(Command::Copies(set)).await?;
+        let note = format!("{id}/{expected}");
+        if let Err(error) = self.put_note(KEPT_COPIES_CHANGED, Some(note)).await {
+            tracing::warn!(image.id = %id, %error, "other nodes will see the new copies of a deleted image only in their next pass");
+        }
+        Ok(())
     }
 
     /// [`Registry::data_reaped`] for who has removed the data under a duty. `DutyHeld`: that is another's by now.

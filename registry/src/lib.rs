@@ -53,6 +53,7 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 pub mod upkeep;
+mod verified;
 mod view;
 mod writer;
 
@@ -116,7 +117,7 @@ pub enum OpenError {
         error: std::io::Error,
     },
     /// The tables.
-    #[error("tables: {0}")]
+    #[error("{TABLES}: {0}")]
     Tables(String),
     /// The tables are of a format that this program does not know; untouched.
     #[error("table format version {found} is unknown (this program knows {known})")]

@@ -41,6 +41,7 @@ use crate::{
     snapshot,
     state::State,
     tables::{self, FORMAT_KEY, IDS, META, META_KEY, Meta, RECORDS, TABLE_FORMAT},
+    verified::{Checksums, Damage, Verified},
     view::View,
     writer::{self, Present},
 };
@@ -80,6 +81,7 @@ struct Shared {
     /// While somebody follows. Locked only within `now`.
     touched: Mutex<Option<Touched>>,
     cache: Arc<ReadCache>,
+    damage: Damage,
     database: Database,
 }
 
@@ -126,6 +128,11 @@ impl Reader {
     /// See [`crate::Registry::closed`].
     pub(crate) fn closed(&self) -> Option<Arc<str>> {
         self.0.now.read().closed.clone()
+    }
+
+    /// Describes damage that a read has found in the file of the tables.
+    pub(crate) fn damage(&self) -> Option<Arc<str>> {
+        self.0.damage.get().cloned()
     }
 
     /// What is applied now, and what `look` makes of the keys that were touched by then.
@@ -175,6 +182,15 @@ impl Store {
     /// New tables get their name only once they are whole and durable, so that a cut while they are
     /// made leaves nothing that a later start would trip over.
     pub fn open(path: &Path, memory_bytes: usize, remember: Remember) -> Result<Self, OpenError> {
+        Self::open_file(path, memory_bytes, remember, Checksums::Verify)
+    }
+
+    pub(crate) fn open_file(
+        path: &Path,
+        memory_bytes: usize,
+        remember: Remember,
+        checksums: Checksums,
+    ) -> Result<Self, OpenError> {
         let failed = |error| OpenError::Io {
             path: path.to_owned(),
             error,
@@ -200,7 +216,7 @@ impl Store {
         let again = options.open(path).map_err(failed)?;
         let hurry = Arc::new(AtomicBool::new(true));
         let backend = InPieces::new(backend, again, Arc::clone(&hurry));
-        let mut store = Self::open_with(backend, memory_bytes, remember, false)?;
+        let mut store = Self::open_backend(backend, memory_bytes, remember, false, checksums)?;
         store.path = Some(path.to_owned());
         store.hurry = hurry;
         Ok(store)
@@ -243,9 +259,23 @@ impl Store {
         remember: Remember,
         waits: bool,
     ) -> Result<Self, OpenError> {
+        Self::open_backend(backend, memory_bytes, remember, waits, Checksums::Verify)
+    }
+
+    fn open_backend(
+        backend: impl StorageBackend,
+        memory_bytes: usize,
+        remember: Remember,
+        waits: bool,
+        checksums: Checksums,
+    ) -> Result<Self, OpenError> {
         // The rest is for changes, and for some that come while those are written.
         let mut builder = Database::builder();
         builder.set_cache_size(memory_bytes / 2);
+        // Values have checksums of their own, but a damaged key or branch would make a record look absent.
+        builder.set_check_integrity_on_open(checksums == Checksums::Verify);
+        let damage = Damage::default();
+        let backend = Verified::new(backend, Arc::clone(&damage));
         let database = builder.create_with_backend(backend).map_err(unopened)?;
         match found(&database).map_err(unread)? {
             Some(TABLE_FORMAT) => {}
@@ -268,6 +298,7 @@ impl Store {
                 now: RwLock::new(state),
                 touched: Mutex::default(),
                 cache,
+                damage,
                 database,
             }),
             writing: Ok(None),

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Registry, Result, View,
-    cluster::{Duty, MENDING, UPKEEP},
+    cluster::{Duty, MENDING, PURGED_REMAINS, UPKEEP},
     command::Command,
     encoding::{decode, fault},
     image::{ImageId, Timestamp},
@@ -67,8 +67,14 @@ pub enum UpkeepCommand {
 impl Registry {
     /// Proposes it. `NodeTooOld` while a node of the cluster could not read the command.
     pub async fn upkeep(&self, command: UpkeepCommand) -> Result<()> {
-        let is_mend = matches!(command, UpkeepCommand::Mend { .. });
-        self.require(if is_mend { MENDING } else { UPKEEP }).await?;
+        let level = if matches!(command, UpkeepCommand::Purge { .. }) {
+            PURGED_REMAINS
+        } else if matches!(command, UpkeepCommand::Mend { .. }) {
+            MENDING
+        } else {
+            UPKEEP
+        };
+        self.require(level).await?;
         self.propose(Command::Upkeep(command)).await.map(drop)
     }
 

@@ -37,7 +37,7 @@ pub mod transport;
 
 pub use crate::{
     handle::{Handle, start},
-    log::{LOG_FORMAT, found_format as found_log_format},
+    log::{LOG_FORMAT, SYNC_MARKER, found_format as found_log_format, torn_writes},
     offline::{begin_at, salvage},
     syncs::Syncs,
 };
@@ -264,6 +264,9 @@ pub enum StartError {
     /// lost, so nothing is touched.
     #[error("the log is damaged: {0}")]
     Damaged(String),
+    /// The end of the log is damaged or missing, and the sync marker shows that it was durable. Nothing was changed.
+    #[error("the end of the log is damaged: {0}")]
+    LostWrites(String),
     /// The log is of a format that this program does not know; untouched.
     #[error("log format version {found} is unknown (this program knows {known})")]
     Format {

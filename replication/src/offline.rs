@@ -29,7 +29,7 @@ pub fn begin_at(
 /// Has a machine apply all that a log holds, also what only this member may have had: where the others are gone
 /// nobody can tell whether it was acknowledged. Writes nothing to the log.
 pub fn salvage<M: StateMachine>(disk: &dyn Disk, machine: &mut M) -> Result<(), StartError> {
-    let scanned = scan::scan(disk)?;
+    let scanned = scan::scan(disk, machine.applied_index())?;
     let state = scanned
         .ok_or_else(|| StartError::Damaged("there is no log".to_owned()))?
         .state;

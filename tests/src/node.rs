@@ -393,24 +393,26 @@ impl Node {
         self.folder().join("data")
     }
 
-    /// Files in the default store, whatever their names and depth.
+    /// Files in the default store, whatever their names and depth, except quarantined objects.
     pub fn stored_files(&self) -> Vec<PathBuf> {
-        let mut files = Vec::new();
-        collect_files(&self.images(), &mut files);
-        files
+        files_below(&self.images(), false)
+    }
+
+    /// The quarantined objects in the default store and in staging.
+    pub fn quarantined_files(&self) -> Vec<PathBuf> {
+        [self.images(), self.data().join("staging")]
+            .map(|folder| files_below(&folder, true))
+            .concat()
     }
 
     /// Files in the folder of a store that [`Setup::more_stores`] has added.
     pub fn files_of(&self, store: &str) -> Vec<PathBuf> {
-        let mut files = Vec::new();
-        collect_files(&self.folder().join(store), &mut files);
-        files
+        files_below(&self.folder().join(store), false)
     }
 
     /// Files in staging, without those that say what uploads in parts have come to.
     pub fn staged_files(&self) -> Vec<PathBuf> {
-        let mut files = Vec::new();
-        collect_files(&self.data().join("staging"), &mut files);
+        let mut files = files_below(&self.data().join("staging"), false);
         files.retain(|file| file.extension().is_none_or(|kind| kind != "json"));
         files
     }
@@ -735,6 +737,13 @@ fn write_config(path: &Path, setup: &Setup, api: u16, admin: u16) {
 
 fn path_value(path: &Path) -> Value {
     path.to_string_lossy().into_owned().into()
+}
+
+fn files_below(folder: &Path, are_quarantined: bool) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    collect_files(folder, &mut files);
+    files.retain(|file| file.to_string_lossy().contains("-quarantine-") == are_quarantined);
+    files
 }
 
 fn collect_files(folder: &Path, files: &mut Vec<PathBuf>) {

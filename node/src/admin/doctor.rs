@@ -123,6 +123,10 @@ async fn node(admin: &Admin) -> Examined {
         "see to that disk, and restart the node",
     ));
     found.extend(told(
+        admin.app.torn_write_warnings(),
+        "check the latest changes and `glimpse doctor orphans`, then remove that file",
+    ));
+    found.extend(told(
         admin.app.outages(),
         "bring it back; work on it waits until then",
     ));

@@ -24,7 +24,7 @@ use crate::{
     },
     app::App,
     auth::Context,
-    data::{hashes::Algorithm, learn, objects},
+    data::{hashes::Algorithm, learn, objects, references},
     outbound::without_credentials,
 };
 
@@ -72,6 +72,9 @@ pub(super) async fn add(
         ));
     }
     let (store, url) = found.ok_or(BadLocation::Invalid)?;
+    if references::is_taken(&app.registry.read_local(), store, &url, image.id).await? {
+        return Err(BadLocation::InUse.into());
+    }
     attribute::check_locations(0, 1, &app.config.limits)?;
     learn::filter(app, store, &url)
         .await

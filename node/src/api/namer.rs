@@ -3,7 +3,10 @@
 
 use std::cmp::Reverse;
 
-use glimpse_registry::{Error, View, image::Image};
+use glimpse_registry::{
+    Error, View,
+    image::{Image, ImageId},
+};
 use glimpse_store::Located;
 
 use crate::{
@@ -24,6 +27,10 @@ pub(super) struct Namer<'a> {
 impl<'a> Namer<'a> {
     pub(super) fn new(context: &'a Context, image: &'a Image) -> Self {
         Self { context, image }
+    }
+
+    pub(super) fn image_id(self) -> ImageId {
+        self.image.id
     }
 
     /// Whether a service calls, for itself or for a user.

@@ -14,7 +14,7 @@ use serde_json::{Map, Value};
 use crate::{
     api::{attribute, namer::Namer},
     app::App,
-    data::{hashes::Algorithm, learn, objects},
+    data::{hashes::Algorithm, learn, objects, references},
     outbound::without_credentials,
 };
 
@@ -42,7 +42,7 @@ pub enum BadLocation {
     /// A replacement by nothing.
     #[error("Cannot set locations to empty list.")]
     Empty,
-    /// It has clones.
+    /// It has clones, belongs to another image, or is about to be deleted.
     #[error("The data at the location is in use.")]
     InUse,
     /// The only one.
@@ -267,6 +267,12 @@ impl Placement {
         let is_there = Location::any_in(&data.locations, &store.name);
         if is_there && store.store.capabilities().writable {
             return Err(BadLocation::Duplicate);
+        }
+        let view = app.registry.read_local();
+        let is_taken = references::is_taken(&view, store, url, namer.image_id()).await;
+        drop(view);
+        if is_taken.map_err(|_| BadLocation::Invalid)? {
+            return Err(BadLocation::InUse);
         }
         let size = match self.sizes.get(url) {
             Some(size) => *size,

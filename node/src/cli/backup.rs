@@ -82,7 +82,9 @@ pub(super) fn run(command: &SnapshotCommand) -> ExitCode {
                 Err("registry.type is a database: `glimpse registry restore` fills one".to_owned())
             }
             Ok(config) => {
-                let runtime = tokio::runtime::Builder::new_current_thread().build();
+                let runtime = tokio::runtime::Builder::new_current_thread()
+                    .enable_all()
+                    .build();
                 let runtime = runtime.map_err(|cause| cause.to_string());
                 runtime.and_then(|runtime| runtime.block_on(restore(&config, None, file)))
             }
@@ -143,7 +145,18 @@ pub(super) async fn restore(
     let root = &config.node.data_dir;
     let root = std::path::absolute(root).unwrap_or_else(|_| root.clone());
     let restored = backup::restore(config, database, file, SystemClock::default().wall()).await;
-    if let Ok(Restored { spared, left_out }) = &restored {
+    if let Ok(Restored {
+        spared,
+        left_out,
+        unfenced,
+    }) = &restored
+    {
+        for store in unfenced {
+            let said = format!(
+                "store {store:?} denies writes and is not fenced: the old cluster can still change it\n"
+            );
+            print(said.as_bytes(), 0);
+        }
         for row in left_out {
             let said = format!("left out: {}: {}\n", row.subject, row.wrong);
             print(said.as_bytes(), 0);

@@ -6,7 +6,7 @@
 //! | `GET /objects/{store}/{url}?{from}-{to}` | these bytes of an object |
 //! | `HEAD /objects/{store}/{url}` | what is known of it |
 //! | `DELETE /objects/{store}/{url}` | removes it |
-//! | `DELETE /keys/{store}/{key}` | removes what was put under a key |
+//! | `DELETE /keys/{store}/{key}` | quarantines and removes what was put under a key |
 //! | `GET /manifests/{name}` | a manifest's body |
 //! | `GET /chunks/{name}/{length}/read/{image}/{offset}` | a chunk, which this node is to read for all if it lacks it; or who else has it (303) |
 //! | `GET /chunks/{name}/{length}/insist/{image}/{offset}` | the same for who was there in vain |
@@ -23,13 +23,14 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use glimpse_cache::ManifestName;
+use glimpse_registry::Registry;
 use glimpse_store::StoreError;
 use http::{Method, Request, StatusCode, header, request::Parts};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use percent_encoding::percent_decode_str;
 
-use super::{Cluster, connection::Io};
+use super::{AppSlot, Cluster, connection::Io};
 use crate::{
     api::ImageApi,
     app::{App, NamedStore},
@@ -47,8 +48,8 @@ pub(super) async fn serve(
     stream: impl Io + 'static,
     from: u64,
     cluster: &Arc<Cluster>,
-    app: &Arc<App>,
-    api: &Arc<ImageApi>,
+    registry: &Registry,
+    served: &AppSlot,
 ) -> io::Result<()> {
     let service = service_fn(async |request: Request<Incoming>| {
         let request = request.map(Body::new);
@@ -56,9 +57,11 @@ pub(super) async fn serve(
             tracing::debug!(peer.id = from, "a node asks that is no member any more");
             StatusCode::SERVICE_UNAVAILABLE.into_response()
         } else if request.uri().path().starts_with("/snapshots/") {
-            cluster.take_snapshot(from, &app.registry, request).await
-        } else {
+            cluster.take_snapshot(from, registry, request).await
+        } else if let Some((app, api)) = served.get() {
             self::answer(app, api, from, request).await
+        } else {
+            StatusCode::SERVICE_UNAVAILABLE.into_response()
         };
         Ok::<_, Infallible>(answer)
     });
@@ -103,7 +106,13 @@ async fn data(app: &Arc<App>, from: u64, asked: &Parts) -> Result<Response, Stor
         _ => {}
     }
     let named = app.stores.get(&name).ok_or(StoreError::NotFound)?;
-    answer_for_store(named, &kind, &next().ok_or_else(unknown)?, asked).await
+    let what = next().ok_or_else(unknown)?;
+    if let ("keys", Ok(id)) = (kind.as_str(), what.parse())
+        && !app.quarantine(named, id).await?
+    {
+        return Err(StoreError::InUse);
+    }
+    answer_for_store(named, &kind, &what, asked).await
 }
 
 fn unknown() -> StoreError {

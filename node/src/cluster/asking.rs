@@ -359,7 +359,7 @@ fn look(cluster: &Cluster, registry: &Registry, known: &Known, paces: &Paces) ->
         node.map(|node| node.name.clone())
     };
     ClusterStatus {
-        cluster_id: cluster.members.cluster_id.clone(),
+        cluster_id: cluster.members.cluster_id().to_owned(),
         told_by: name(cluster.members.own).unwrap_or_default(),
         leader: name(status.leader),
         term: status.term,

@@ -1,5 +1,8 @@
 //! The first nodes are members before the registry knows them, since each makes itself known once it is there. One
 //! that never came can be seen, removed and replaced all the same.
+//!
+//! Each first node proposes a random cluster id in the mark of its data directory. The registry lists nodes in the order in
+//! which they made themselves known, so all members take the proposal of the first node in that list.
 
 use glimpse_registry::{
     Error, Registry,
@@ -8,6 +11,20 @@ use glimpse_registry::{
 };
 
 use super::members::{Member, Members};
+
+const PROPOSAL_PREFIX: &str = "founder-";
+
+/// Returns a mark for a new data directory that proposes a cluster id.
+pub(super) fn new_mark() -> String {
+    format!("{PROPOSAL_PREFIX}{}", uuid::Uuid::new_v4())
+}
+
+/// Returns the id of the cluster, or `None` while the registry knows no node. A cluster that release 8c8fe7e founded has no
+/// proposal, and keeps the id that is `derived` from `cluster.bootstrap`.
+pub(super) fn agreed_id(known: &Known, derived: &str) -> Option<String> {
+    let proposal = known.nodes.first()?.disk.strip_prefix(PROPOSAL_PREFIX);
+    Some(proposal.unwrap_or(derived).to_owned())
+}
 
 /// All nodes: those that the registry knows, and the first ones that have not come yet.
 pub(super) fn with_absent(members: &Members, registry: &Registry) -> Result<Known, Error> {
@@ -51,6 +68,27 @@ pub(super) async fn make_known(registry: &Registry, node: &Node) -> Result<(), E
 mod tests {
     use super::*;
     use crate::data::tests::rig::Rig;
+
+    #[test]
+    fn the_first_known_node_gives_the_id_unless_an_earlier_release_founded_the_cluster() {
+        let id = |marks: &[&str]| {
+            let node = |mark: &&str| Node {
+                disk: (*mark).to_owned(),
+                ..absent(Member::new(7, "any", "a:1"))
+            };
+            let nodes = marks.iter().map(node).collect();
+            agreed_id(
+                &Known {
+                    nodes,
+                    ..Known::default()
+                },
+                "derived",
+            )
+        };
+        assert_eq!(id(&[]), None);
+        assert_eq!(id(&["founder-a", "founder-b"]).unwrap(), "a");
+        assert_eq!(id(&["a", "founder-b"]).unwrap(), "derived");
+    }
 
     #[tokio::test]
     async fn one_that_is_absent_can_be_made_known_after_another_has_come() {

@@ -38,7 +38,7 @@ pub(super) async fn take_in(
     let known = founders::with_absent(&cluster.members, registry);
     let known = known.map_err(|error| error.to_string())?;
     let joined = Reply::Joined {
-        cluster_id: cluster.members.cluster_id.clone(),
+        cluster_id: cluster.members.cluster_id().to_owned(),
         members: cluster.members.all(),
     };
     // A node of the database that the registry came from is a member already, and has yet to get a log.
@@ -155,6 +155,7 @@ pub(crate) async fn join(config: &Config, through: &str, replaces: bool) -> Resu
     let founder = Founder {
         cluster_id: cluster_id.clone(),
         raft_id: own.raft_id,
+        is_founding: false,
     };
     members.push(own);
     let mut said = format!(

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use glimpse_registry::Registry;
 use glimpse_replication::transport::Message;
 use tokio::{
     io::BufReader,
@@ -18,12 +19,13 @@ use tokio::{
 };
 
 use super::{
-    Cluster, answering, asking,
+    AppSlot, Cluster, answering, asking,
     calls::Purpose,
-    connection, joining, steward,
+    connection::{self, Proof},
+    joining, steward,
     wire::{self, Greeting, Hello, OLDEST, Reply, VERSION, Wants},
 };
-use crate::{api::ImageApi, app::App};
+use crate::serve::FileReads;
 
 /// Connections at once for each member beside those for requests: three that work, and those that it has given up.
 const FOR_EACH: usize = 6;
@@ -45,7 +47,7 @@ impl Listener {
     }
 
     /// Receives for as long as it is polled.
-    pub(super) async fn run(self, cluster: Arc<Cluster>, app: Arc<App>, api: Arc<ImageApi>) {
+    pub(super) async fn run(self, cluster: Arc<Cluster>, registry: Registry, served: AppSlot) {
         let for_each = FOR_EACH + Purpose::COUNT * cluster.config.requests;
         let mut connections = JoinSet::new();
         let mut strangers: VecDeque<Stranger> = VecDeque::new();
@@ -80,11 +82,12 @@ impl Listener {
                 );
                 continue;
             }
-            let (cluster, app, api) = (Arc::clone(&cluster), Arc::clone(&app), Arc::clone(&api));
+            let (cluster, registry, served) =
+                (Arc::clone(&cluster), registry.clone(), Arc::clone(&served));
             let stranger = Arc::new(());
             let unknown = Arc::downgrade(&stranger);
             let connection = connections.spawn(async move {
-                if let Err(error) = receive(stream, stranger, &cluster, &app, &api).await {
+                if let Err(error) = receive(stream, stranger, &cluster, &registry, &served).await {
                     tracing::debug!(%error, "a connection to the port between nodes broke");
                 }
             });
@@ -110,10 +113,9 @@ async fn receive(
     stream: TcpStream,
     stranger: Arc<()>,
     cluster: &Arc<Cluster>,
-    app: &Arc<App>,
-    api: &Arc<ImageApi>,
+    registry: &Registry,
+    served: &AppSlot,
 ) -> io::Result<()> {
-    let registry = &app.registry;
     let patience = cluster.config.timeout;
     let keys = cluster.tls.as_ref().map(|tls| tls.keys());
     let greeted = async {
@@ -132,27 +134,36 @@ async fn receive(
         );
         return wire::say(&mut stream, &Reply::Refused(cause)).await;
     }
-    let (greeting, calls) = match hello.wants {
-        Wants::Send(greeting) => (greeting, false),
-        Wants::Call(greeting) => (greeting, true),
+    let app = served.get().map(|(app, _)| app);
+    let is_database = app.is_some_and(|app| app.config.registry.is_database());
+    let (greeting, calls) = match (hello.wants, app) {
+        (Wants::Send(greeting), _) => (greeting, false),
+        (Wants::Call(greeting), _) => (greeting, true),
+        (Wants::Join { .. } | Wants::Ask { .. }, None) => {
+            let why = "it is waiting for a quorum of the nodes in cluster.bootstrap";
+            return wire::say(&mut stream, &Reply::Refused(why.to_owned())).await;
+        }
         // It would wait for a log for ever.
-        Wants::Join { .. } if app.config.registry.is_database() => {
+        (Wants::Join { .. }, Some(_)) if is_database => {
             let why = "its registry is in a database: give this node the same [registry], and just start it; or, after an \
                        import, join the node that has made it";
             return wire::say(&mut stream, &Reply::Refused(why.to_owned())).await;
         }
-        Wants::Join {
-            node,
-            version,
-            features,
-            replaces,
-        } => {
+        (
+            Wants::Join {
+                node,
+                version,
+                features,
+                replaces,
+            },
+            Some(_),
+        ) => {
             let version = (version, features);
             let taken = joining::take_in(cluster, registry, &proof, node, version, replaces);
             let reply = taken.await.unwrap_or_else(Reply::Refused);
             return wire::say(&mut stream, &reply).await;
         }
-        Wants::Ask { question, relayed } => {
+        (Wants::Ask { question, relayed }, Some(app)) => {
             let answer = asking::answer(cluster, app, &proof, question, relayed).await;
             return wire::say(&mut stream, &answer.unwrap_or_else(Reply::Refused)).await;
         }
@@ -160,7 +171,7 @@ async fn receive(
     let from = greeting.from.raft_id;
     if cluster.members.get(from).is_none() {
         // It may have joined a moment ago.
-        if app.config.registry.is_database() {
+        if is_database {
             drop(registry.confirm().await);
         }
         let known = steward::follow(cluster, registry).await;
@@ -171,7 +182,7 @@ async fn receive(
         && cluster.is_vouched_for(from).await;
     let checked = cluster.members.check(&greeting, &proof, &status, is_new);
     if let Err(cause) = checked.await {
-        if greeting.cluster_id != cluster.members.cluster_id {
+        if greeting.cluster_id != cluster.members.cluster_id() {
             cluster.note_sought(registry);
         }
         let Greeting { from, .. } = greeting;
@@ -188,7 +199,13 @@ async fn receive(
     let welcome = Reply::Welcome(cluster.greeting(from));
     wire::say(&mut stream, &welcome).await?;
     if calls {
-        return answering::serve(stream, from, cluster, app, api).await;
+        // Without TLS the kernel reads the mapped bytes, and reports a failing disk as an error.
+        let mappings = match proof {
+            Proof::Certificate(_) => Arc::clone(&cluster.mappings),
+            Proof::Near => Arc::default(),
+        };
+        let stream = FileReads { stream, mappings };
+        return answering::serve(stream, from, cluster, registry, served).await;
     }
     let messages = async {
         while let Some(body) = wire::read(&mut stream, cluster.config.max_message).await? {

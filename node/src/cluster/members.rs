@@ -1,13 +1,16 @@
 //! Who belongs to the cluster, as the data directory keeps it: what a node needs to find the others before it
 //! has read the registry, and to know them again.
 //!
-//! The first nodes know the same list (`cluster.bootstrap`), from which each makes the same ids. A node whose
+//! The first nodes know the same list (`cluster.bootstrap`), from which each makes the same raft ids. A node whose
 //! disk was lost would come back with them and with an empty log, and could undo what it has acknowledged; so
 //! could one whose disk was put back to an older state. So each data directory has a random mark, and each start
 //! a number: members keep those that they saw last of another, and take nothing from one that shows a new mark
 //! or an older start.
 
-use std::{collections::HashSet, sync::Arc};
+use std::{
+    collections::HashSet,
+    sync::{Arc, OnceLock},
+};
 
 use glimpse_registry::cluster::{Cluster as Known, FEATURES, Node};
 use glimpse_replication::{Beginning, Peer, Status};
@@ -27,7 +30,8 @@ use crate::{
 pub enum MembersError {
     /// It has images that the others would not know.
     #[error(
-        "cluster.bootstrap: this node began alone, and others join it (`glimpse cluster join`): leave it empty"
+        "cluster.bootstrap: this node began alone, and others join it (`glimpse cluster join`): leave it empty. If it is one \
+         of that list, its file MEMBERS is lost: replace the node (`glimpse cluster join --replace`)"
     )]
     BeganAlone,
     /// The port is missing.
@@ -108,7 +112,10 @@ pub(super) struct Kept {
 
 /// All members, as this node knows them.
 pub(super) struct Members {
-    pub(super) cluster_id: String,
+    /// The id in `FORMAT` at the start.
+    initial_id: String,
+    /// Empty until the first members of a new cluster have agreed on its id.
+    agreed_id: OnceLock<String>,
     /// This node's id.
     pub(super) own: u64,
     data_dir: std::path::PathBuf,
@@ -166,6 +173,7 @@ pub(crate) fn founder(
     Ok(Some(Founder {
         cluster_id,
         raft_id,
+        is_founding: true,
     }))
 }
 
@@ -213,7 +221,10 @@ impl Members {
                 if (&cluster_id, own.raft_id) != (&identity.cluster_id, identity.raft_id) {
                     return Err(MembersError::OtherList);
                 }
-                own.disk = Some(new_mark());
+                own.disk = Some(match identity.is_founding {
+                    true => super::founders::new_mark(),
+                    false => new_mark(),
+                });
                 let kept = Kept {
                     joins: false,
                     members,
@@ -223,7 +234,11 @@ impl Members {
             }
         };
         let members = Self {
-            cluster_id: identity.cluster_id.clone(),
+            initial_id: identity.cluster_id.clone(),
+            agreed_id: match identity.is_founding {
+                true => OnceLock::new(),
+                false => identity.cluster_id.clone().into(),
+            },
             own: identity.raft_id,
             data_dir: data_dir.root().to_owned(),
             kept: Mutex::new(kept),
@@ -239,6 +254,22 @@ impl Members {
             Ok(())
         })?;
         Ok(Some(members))
+    }
+
+    /// Returns the id of the cluster, or the one derived from `cluster.bootstrap` while there is no other.
+    pub(super) fn cluster_id(&self) -> &str {
+        self.agreed_id.get().unwrap_or(&self.initial_id)
+    }
+
+    pub(super) fn set_cluster_id(&self, id: &str) {
+        self.agreed_id.get_or_init(|| id.to_owned());
+    }
+
+    /// Returns whether a greeting is for this node in this cluster. A node that does not know the cluster id yet is
+    /// recognized by raft ids and by the mark of its data directory alone.
+    pub(super) fn is_addressed_by(&self, greeting: &Greeting) -> bool {
+        let is_same = |id: &String| greeting.is_founding || greeting.cluster_id == *id;
+        greeting.to == self.own && self.agreed_id.get().is_none_or(is_same)
     }
 
     /// What a node does that has no log yet.
@@ -285,7 +316,9 @@ impl Members {
     pub(super) fn greeting(&self, to: u64, applied: u64) -> Greeting {
         let nobody = || Member::new(self.own, "", "");
         Greeting {
-            cluster_id: self.cluster_id.clone(),
+            // Read before the id, which another thread may be setting.
+            is_founding: self.agreed_id.get().is_none(),
+            cluster_id: self.cluster_id().to_owned(),
             // It is among them for as long as it runs.
             from: self.get(self.own).unwrap_or_else(nobody),
             to,
@@ -332,8 +365,8 @@ impl Members {
     /// Whether a greeting may be that of a node that has become a member while this one was away.
     pub(super) fn is_unheard_of(&self, greeting: &Greeting, applied: u64) -> bool {
         let id = greeting.from.raft_id;
-        greeting.cluster_id == self.cluster_id
-            && greeting.to == self.own
+        self.is_addressed_by(greeting)
+            && !greeting.is_founding
             && greeting.applied > applied
             && self.get(id).is_none()
             && !self.removed.lock().contains(&id)
@@ -348,7 +381,7 @@ impl Members {
         status: &Status,
         is_new: bool,
     ) -> Result<(), String> {
-        if greeting.cluster_id != self.cluster_id || greeting.to != self.own {
+        if !self.is_addressed_by(greeting) {
             return Err("it looks for a node of another cluster".to_owned());
         }
         if !proof.is_of(&greeting.from.name) {

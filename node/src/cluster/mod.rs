@@ -33,9 +33,11 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use glimpse_registry::Registry;
+use glimpse_cache::Mappings;
+use glimpse_registry::{Registry, cluster::Cluster as Known};
 use glimpse_replication::{Status, transport::Transport};
 use parking_lot::Mutex;
+use tokio::sync::SetOnce;
 use tokio_util::sync::CancellationToken;
 
 use self::{
@@ -69,6 +71,9 @@ pub(crate) use tls::{check as check_tls, doubt as doubt_tls};
 /// Nodes look for each other all the time; who has not for so long does not any more.
 const SOUGHT: Duration = Duration::from_secs(30);
 
+/// What answers the requests of other nodes. A founding node hears Raft messages before it has this.
+pub(crate) type AppSlot = Arc<SetOnce<(Arc<App>, Arc<ImageApi>)>>;
+
 /// This node among others.
 pub(crate) struct Cluster {
     members: Arc<Members>,
@@ -90,6 +95,8 @@ pub(crate) struct Cluster {
     turned_away: Mutex<Option<(String, Instant)>>,
     /// Once it is open.
     registry: OnceLock<Registry>,
+    /// The cache's memory mappings, set when the cache is open.
+    mappings: Arc<OnceLock<Mappings>>,
     ended: CancellationToken,
 }
 
@@ -113,6 +120,7 @@ impl Cluster {
             missed: Mutex::default(),
             turned_away: Mutex::default(),
             registry: OnceLock::new(),
+            mappings: Arc::default(),
             ended: CancellationToken::new(),
         }))
     }
@@ -131,10 +139,9 @@ impl Cluster {
     pub(crate) async fn run(
         self: Arc<Self>,
         listener: Listener,
-        app: Arc<App>,
-        api: Arc<ImageApi>,
+        registry: Registry,
+        served: AppSlot,
     ) {
-        let registry = app.registry.clone();
         let _ends = self.ended.clone().drop_guard();
         let status = registry.status();
         let own = status.members.iter();
@@ -144,10 +151,26 @@ impl Cluster {
         self.members.started(status.run, last, incarnation);
         let registry = self.registry.get_or_init(|| registry).clone();
         tokio::join!(
-            listener.run(Arc::clone(&self), app, api),
+            listener.run(Arc::clone(&self), registry.clone(), served),
             steward::stay_fresh(registry.clone()),
             steward::run(Arc::clone(&self), registry),
         );
+    }
+
+    /// Starts answering the requests of other nodes.
+    pub(crate) fn serve(&self, served: &AppSlot, app: &Arc<App>, api: &Arc<ImageApi>) {
+        self.mappings.get_or_init(|| app.cache.mappings().clone());
+        drop(served.set((Arc::clone(app), Arc::clone(api))));
+    }
+
+    /// Returns the id that the first members have agreed on, or `None` if they have not yet.
+    pub(crate) fn agreed_id(&self, known: &Known) -> Option<String> {
+        founders::agreed_id(known, self.members.cluster_id())
+    }
+
+    /// Uses the agreed id from now on. The data directory must have it already.
+    pub(crate) fn set_cluster_id(&self, id: &str) {
+        self.members.set_cluster_id(id);
     }
 
     /// Makes this node known in its database, so that none has its data before the others can find it. Where that fails

@@ -73,6 +73,9 @@ pub(super) enum Reply {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Greeting {
     pub(super) cluster_id: String,
+    /// Whether the sender is a first member that does not know the agreed cluster id yet.
+    #[serde(default)]
+    pub(super) is_founding: bool,
     /// The sender, with its data directory and start.
     pub(super) from: Member,
     pub(super) to: u64,

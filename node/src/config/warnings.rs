@@ -4,7 +4,8 @@
 use std::net::SocketAddr;
 
 use super::{
-    AuthMode, Config, ImageFormatConfig, KeystoneConfig, Problem, StoreCache, values::strings,
+    AuthMode, Config, ImageFormatConfig, KeystoneConfig, Placement, Problem, StoreCache,
+    values::strings,
 };
 use crate::{cluster::doubt_tls, telemetry};
 
@@ -26,6 +27,14 @@ const FEW_BYTES: u64 = 1 << 20;
 impl Config {
     /// What is insecure about the settings, and what has no effect.
     pub fn warnings(&self) -> Vec<Problem> {
+        self.warnings_with_shared_stores(|_| false)
+    }
+
+    /// Returns the warnings for a node that knows, by a store's name, whether several nodes mount its directory.
+    pub(crate) fn warnings_with_shared_stores(
+        &self,
+        is_shared: impl Fn(&str) -> bool,
+    ) -> Vec<Problem> {
         let mut found = Vec::new();
         match self.auth.mode {
             _ if self.edge.is_on() => found.extend(self.edge_warnings()),
@@ -74,6 +83,15 @@ impl Config {
                 found.push(Problem::new(format!("stores[{index}].cache"), message));
             }
         }
+        if !self.registry.verify_tables {
+            found.push(Problem::new(
+                "registry.verify_tables",
+                match self.cluster.listen.is_empty() {
+                    true => "false: the node starts with damaged tables, and may then miss images",
+                    false => "has no effect in a cluster: replace a node whose tables are damaged",
+                },
+            ));
+        }
         if self.api.show_multiple_locations || self.api.show_image_direct_url {
             found.push(Problem::new(
                 "api",
@@ -99,11 +117,46 @@ impl Config {
                 "has no effect on pages that only \"*\" allows: browsers refuse the two together",
             ));
         }
+        found.extend(self.single_copy_warning(is_shared));
         self.warn_of_key_manager(&mut found);
         self.warn_of_no_effect(&mut found);
         self.warn_of_slips(&mut found);
         self.warn_of_pinned_sets(&mut found);
         found
+    }
+
+    /// Warns if a cluster keeps some images on the disk of one node only.
+    fn single_copy_warning(&self, is_shared: impl Fn(&str) -> bool) -> Option<Problem> {
+        let stores = self.stores.iter();
+        let local =
+            Vec::from_iter(stores.filter(|store| store.kind == "file" && !is_shared(&store.name)));
+        let is_local = |name: &str| local.iter().any(|store| store.name == name);
+        let rules = self
+            .placement
+            .iter()
+            .filter(|rule| rule.selects_all() && !rule.store.is_empty());
+        let is_apart = |one: &Placement, other: &Placement| {
+            !one.nodes.is_empty()
+                && !other.nodes.is_empty()
+                && one.nodes.iter().all(|node| !other.nodes.contains(node))
+        };
+        let protects = |rule: &Placement| {
+            rule.copies > 1
+                || !is_local(&rule.store)
+                || rules.clone().any(|other| is_apart(rule, other))
+        };
+        if self.cluster.listen.is_empty() || local.is_empty() || rules.clone().any(protects) {
+            return None;
+        }
+        let names =
+            Vec::from_iter(local.iter().map(|store| format!("{:?}", store.name))).join(", ");
+        Some(Problem::new(
+            "placement",
+            format!(
+                "images in store {names} have only one copy, which is lost with its node, unless all nodes mount the same \
+                 directory: add a [[placement]] rule for all images with copies = 2 (ops/COPIES.md)"
+            ),
+        ))
     }
 
     fn warn_of_no_effect(&self, found: &mut Vec<Problem>) {

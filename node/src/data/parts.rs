@@ -18,7 +18,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::stream::BoxStream;
+use futures_util::{TryStreamExt as _, stream::BoxStream};
 use glimpse_registry::{
     View,
     image::{Image, ImageId, UploadId},
@@ -42,6 +42,8 @@ use crate::data_dir::{DataDirError, replace};
 const FOLDER: &str = ".parts";
 /// What the name of a file ends with that says what is known of an upload.
 const STATE: &str = ".json";
+/// How a state file with a checksum begins.
+const CHECKSUM: &str = r#"{"checksum":"#;
 /// Bytes that are written at once.
 const PIECE: usize = 1 << 20;
 
@@ -58,12 +60,27 @@ pub struct State {
     pub length: Option<u64>,
     /// Bytes that are here.
     pub offset: u64,
+    /// The CRC-32 of those bytes; `None` for an upload that release 8c8fe7e has written.
+    #[serde(default)]
+    pub crc32: Option<u32>,
     /// Whether a part was a delta. The beginning of a chunk is kept before its name is compared, so only the hashes of the
     /// whole show then that all is what was named.
     #[serde(default)]
     pub needs_hashes: bool,
     /// What it came to.
     pub ended: Option<Told>,
+}
+
+impl State {
+    /// Counts bytes that were appended to the file.
+    pub(crate) fn advance(&mut self, data: &[u8]) {
+        self.offset = self.offset.saturating_add(data.len() as u64);
+        self.crc32 = self.crc32.map(|before| {
+            let mut hasher = crc32fast::Hasher::new_with_initial(before);
+            hasher.update(data);
+            hasher.finalize()
+        });
+    }
 }
 
 /// What the client was told at the end; it may ask again.
@@ -160,6 +177,12 @@ impl Parts {
         let mut open = HashMap::new();
         for entry in fs::read_dir(&dir).map_err(shown)?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
+            if let Ok(image) = name.parse::<ImageId>()
+                && !dir.join(state_name(image)).exists()
+            {
+                let file = dir.join(state_name(image));
+                tracing::warn!(image.id = %image, file = %file.display(), "the state of a resumable upload is missing: the client must start again");
+            }
             let Some(Ok(image)) = name.strip_suffix(STATE).map(str::parse) else {
                 continue;
             };
@@ -171,6 +194,9 @@ impl Parts {
             if file.is_ok_and(|file| file.len() >= state.offset) {
                 space.count(&key(image), state.length.unwrap_or(state.offset));
                 open.insert(image, Part::new(image, state));
+            } else {
+                let file = dir.join(image.to_string());
+                tracing::error!(image.id = %image, file = %file.display(), "the file of a resumable upload is missing or too short: the client must start again");
             }
         }
         Ok(Self {
@@ -290,6 +316,30 @@ impl Parts {
         self.files.get(&url, 0..length).await
     }
 
+    /// Returns whether the bytes in the file are still those that were received, as far as `state` has a checksum.
+    pub(crate) async fn is_intact(
+        &self,
+        image: ImageId,
+        state: &State,
+    ) -> Result<bool, StoreError> {
+        let Some(expected) = state.crc32 else {
+            return Ok(true);
+        };
+        let (mut hasher, mut pieces) = (
+            crc32fast::Hasher::new(),
+            self.read(image, state.offset).await?,
+        );
+        while let Some(piece) = pieces.try_next().await? {
+            hasher.update(&piece);
+        }
+        let is_intact = hasher.finalize() == expected;
+        if !is_intact {
+            let file = self.dir.join(image.to_string());
+            tracing::error!(image.id = %image, file = %file.display(), "the file of a resumable upload is damaged");
+        }
+        Ok(is_intact)
+    }
+
     /// Writes down what an upload came to and drops its bytes. Until [`Parts::forget`] it keeps its place.
     pub async fn end(&self, part: &Part, state: &State) -> Result<(), StoreError> {
         part.over.store(true, Ordering::Relaxed);
@@ -367,7 +417,7 @@ impl Parts {
     /// Writes the state of an upload down, durably and at once.
     async fn record(&self, image: ImageId, state: &State) -> Result<(), StoreError> {
         let text = serde_json::to_string(state);
-        let text = text.map_err(|error| StoreError::Unavailable(error.to_string()))?;
+        let text = with_checksum(&text.map_err(StoreError::unavailable)?);
         let dir = self.dir.clone();
         blocking(move || match replace(&dir, &state_name(image), &text) {
             Ok(()) => Ok(()),
@@ -410,13 +460,31 @@ fn state_name(image: ImageId) -> String {
     format!("{image}{STATE}")
 }
 
-fn read(dir: &Path, image: ImageId) -> Option<State> {
-    let text = fs::read(dir.join(state_name(image))).ok()?;
-    let read = serde_json::from_slice(&text);
-    read.inspect_err(
-        |error| tracing::warn!(image.id = %image, %error, "an upload in parts is lost"),
+/// Adds a checksum of the other members to a JSON object, as its first member. Release 8c8fe7e ignores it.
+fn with_checksum(object: &str) -> String {
+    let members = object.strip_prefix('{').unwrap_or(object);
+    format!(
+        "{CHECKSUM}{},{members}",
+        crc32fast::hash(members.as_bytes())
     )
-    .ok()
+}
+
+fn parse(bytes: &[u8]) -> Result<State, String> {
+    let text = String::from_utf8_lossy(bytes);
+    let (_, members) = text.split_once(',').unwrap_or_default();
+    if text.starts_with(CHECKSUM) && with_checksum(members) != text {
+        return Err("it does not match its checksum".to_owned());
+    }
+    serde_json::from_slice(bytes).map_err(|error| error.to_string())
+}
+
+fn read(dir: &Path, image: ImageId) -> Option<State> {
+    let file = dir.join(state_name(image));
+    let state = parse(&fs::read(&file).ok()?);
+    let report = |error: &String| {
+        tracing::warn!(image.id = %image, file = %file.display(), error, "the state of a resumable upload is damaged: the client must start again");
+    };
+    state.inspect_err(report).ok()
 }
 
 /// The name of a file, and whether it was left alone for so long.

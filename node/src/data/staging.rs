@@ -3,6 +3,8 @@
 //!
 //! The bytes are reserved before they are written: what was announced at once, the rest in steps.
 //! Whoever removes something does so through the store, which gives the bytes back.
+//!
+//! Only the file name in a location counts, so staged data is still found after the directory has moved.
 
 use std::{
     collections::HashMap,
@@ -23,7 +25,7 @@ use glimpse_store::{
 };
 use parking_lot::Mutex;
 
-use super::{parts::Parts, places::Places};
+use super::{parts::Parts, places::Places, quarantine::Quarantined};
 use crate::{app::NamedStore, stores::Shares};
 
 /// The staging of one node.
@@ -67,8 +69,10 @@ impl Staging {
         for entry in read.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let length = entry.metadata().map_or(0, |found| found.len());
-            // Neither the marker nor what was never finished, which is removed soon.
-            if image_of(&name).is_some() {
+            // The marker, unfinished files and quarantined files do not count.
+            if image_of(&name).is_some()
+                && super::quarantine::Quarantined::from_key(&name).is_none()
+            {
                 taken.insert(name, length);
             }
         }
@@ -129,6 +133,7 @@ pub(crate) async fn unwanted(
     };
     while let Some(Ok(found)) = listed.next().await {
         if let Some(id) = image_of(&found.key)
+            && Quarantined::from_key(&found.key).is_none()
             && !wanted(&view(), id, &found.url)?
         {
             unwanted.push(found);
@@ -186,6 +191,11 @@ fn image_of(key: &str) -> Option<ImageId> {
     key.get(..36)?.parse().ok()
 }
 
+/// Returns the name of the file in a staged location.
+pub(crate) fn file_name(url: &str) -> &str {
+    url.rsplit('/').next().unwrap_or(url)
+}
+
 /// Whether somebody still needs the file.
 fn wanted(view: &View, id: ImageId, url: &str) -> Result<bool, glimpse_registry::Error> {
     let Some(image) = view.image(id)? else {
@@ -194,7 +204,7 @@ fn wanted(view: &View, id: ImageId, url: &str) -> Result<bool, glimpse_registry:
     let import = image.import.as_deref().cloned().unwrap_or_default();
     let staged = import
         .staged
-        .is_some_and(|staged| staged.location.url == url);
+        .is_some_and(|staged| file_name(&staged.location.url) == file_name(url));
     Ok(staged || import.task.is_some() || image.upload.is_some())
 }
 
@@ -293,18 +303,23 @@ impl Store for Bounded {
     }
 
     async fn get(&self, url: &str, range: Range<u64>) -> Result<BoxStream<'static, Result<Bytes>>> {
-        self.files.get(url, range).await
+        self.files
+            .get(&self.files.url(file_name(url))?, range)
+            .await
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {
-        self.files.stat(url).await
+        self.files.stat(&self.files.url(file_name(url))?).await
+    }
+
+    async fn link(&self, url: &str, key: &str) -> Result<()> {
+        self.files.link(url, key).await
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
-        let deleted = self.files.delete(url).await;
-        if let (Ok(()) | Err(StoreError::NotFound), Some((_, key))) =
-            (&deleted, url.rsplit_once('/'))
-        {
+        let key = file_name(url);
+        let deleted = self.files.delete(&self.files.url(key)?).await;
+        if let Ok(()) | Err(StoreError::NotFound) = &deleted {
             self.space.give(key);
         }
         deleted

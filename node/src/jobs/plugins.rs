@@ -225,8 +225,9 @@ impl Job {
 
     /// Where staged data lies.
     fn path(&self, staged: &Staged) -> std::path::PathBuf {
-        let url = &staged.location.url;
-        let key = url.rsplit_once('/').map_or(url.as_str(), |(_, key)| key);
-        self.app.staging.root.join(key)
+        self.app
+            .staging
+            .root
+            .join(crate::data::staging::file_name(&staged.location.url))
     }
 }

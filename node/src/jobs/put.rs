@@ -4,7 +4,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
-use glimpse_registry::command::UploadedData;
+use glimpse_registry::{command::UploadedData, task::STAGING};
 use glimpse_store::StoreError;
 use http_body::Frame;
 use http_body_util::StreamBody;
@@ -52,6 +52,9 @@ impl Job {
     ) -> Result<UploadedData, Broken> {
         let Incoming { to, key, size, .. } = incoming;
         // What an attempt that was not recorded may have left.
+        if to.name != STAGING && !self.app.quarantine(to, self.image).await? {
+            return Err(StoreError::Exists.into());
+        }
         objects::remove_key(to, key).await?;
         let mut writer = to.store.put(key, size).await?;
         let bounds = Bounds {

@@ -52,6 +52,17 @@ impl Job {
             if image.as_ref().is_some_and(|image| image.is_in(store)) {
                 continue;
             }
+            // An object that this task has not recorded may be older than the task.
+            if let Some(named) = self.app.stores.get(store)
+                && !task.run.done.contains(store)
+            {
+                match self.app.quarantine(named, self.image).await {
+                    Ok(true) => {}
+                    // The image waits for a directory, but not for a server.
+                    Err(error) if !named.store.capabilities().one_server => return Err(error),
+                    Ok(false) | Err(_) => continue,
+                }
+            }
             // A store that is gone has taken its data with it.
             match self.app.stores.get(store) {
                 Some(named) if named.store.capabilities().one_server => {

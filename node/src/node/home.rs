@@ -3,10 +3,7 @@
 use std::sync::Arc;
 
 use glimpse_registry::Registry;
-use glimpse_replication::{
-    Beginning,
-    transport::{NoPeers, Transport},
-};
+use glimpse_replication::Beginning;
 
 use super::StartError;
 use crate::{
@@ -102,11 +99,11 @@ impl Home {
             let opened = glimpse_sql::open(database, cluster_id, &settings, clock);
             return opened.map_err(failed(database));
         }
-        let transport: Box<dyn Transport> = match cluster {
-            Some(cluster) => cluster.transport(),
-            None => Box::new(NoPeers),
+        let registry = match cluster {
+            Some(cluster) => Registry::open_among(settings, clock, cluster.transport()),
+            None if config.registry.verify_tables => Registry::open(settings, clock),
+            None => Registry::open_unverified(settings, clock),
         };
-        let registry = Registry::open_among(settings, clock, transport);
         let registry = registry.map_err(|cause| StartError::Registry {
             dir: data_dir.registry(),
             cause,
@@ -149,6 +146,7 @@ pub(super) fn settings(
         keep_size,
         segment_size,
         table_cache,
+        verify_tables: _,
     } = config.registry;
     glimpse_registry::Config {
         dir: data_dir.registry(),

@@ -9,6 +9,7 @@
 
 mod client;
 mod connection;
+mod file_reads;
 pub mod open_files;
 mod peers;
 mod refuse;
@@ -43,6 +44,7 @@ pub use client::Client;
 pub(crate) use client::client;
 pub use service::Service;
 
+pub(crate) use file_reads::FileReads;
 pub(crate) use socket::Counted;
 pub(crate) use socket_file::{LOCAL, SocketFile};
 pub(crate) use sparse::Sparse;
@@ -205,6 +207,19 @@ impl Server {
     pub fn with_socket(mut self, path: &Path, mode: Option<u32>) -> io::Result<Self> {
         self.socket = Some(SocketFile::bind(path, mode)?);
         Ok(self)
+    }
+
+    /// Returns a second server for the same TCP socket. Stopping it leaves this one bound.
+    pub(crate) fn duplicate(&self) -> io::Result<Self> {
+        let socket = self.listener.as_fd().try_clone_to_owned()?;
+        Ok(Self {
+            listener: TcpListener::from_std(socket.into())?,
+            socket: None,
+            address: self.address,
+            settings: self.settings.clone(),
+            counters: Counters::default(),
+            tls: self.tls.clone(),
+        })
     }
 
     /// Where it listens, with the port that the kernel chose when 0 was asked for.

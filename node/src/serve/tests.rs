@@ -419,7 +419,8 @@ async fn bytes_of_the_memory_tier_and_others_reach_a_slow_client_in_their_order(
     mapped_bytes_and_others(4 << 20).await;
 }
 
-async fn mapped_bytes_and_others(memory: u64) {
+/// Returns a cache with one chunk: its directory, the cache, the chunk's data, and the chunk as the cache gives it.
+async fn cached_chunk(memory: u64) -> (tempfile::TempDir, Arc<Cache>, Bytes, Bytes) {
     // Not in the temporary directory, which may be memory itself.
     let program = std::env::current_exe().unwrap();
     let dir = tempfile::tempdir_in(program.parent().unwrap()).unwrap();
@@ -447,6 +448,26 @@ async fn mapped_bytes_and_others(memory: u64) {
         .await
         .unwrap()
         .bytes;
+    (dir, cache, data, chunk)
+}
+
+/// A file that is cut below its mapping raises SIGBUS on a read, as a failing disk does.
+#[tokio::test]
+async fn a_pool_that_fails_while_a_chunk_is_copied_for_tls_is_an_error_and_no_signal() {
+    let (_dir, cache, data, chunk) = cached_chunk(0).await;
+    let mut stream = super::FileReads {
+        stream: Vec::new(),
+        mappings: Arc::new(cache.mappings().clone().into()),
+    };
+    stream.write_all(&chunk).await.unwrap();
+    assert!(stream.stream == data);
+    let (file, _) = cache.mappings().file_to_read(&chunk).unwrap();
+    file.set_len(0).unwrap();
+    stream.write_all(&chunk).await.unwrap_err();
+}
+
+async fn mapped_bytes_and_others(memory: u64) {
+    let (_dir, cache, data, chunk) = cached_chunk(memory).await;
     assert_eq!(
         cache.mappings().file_of(&chunk).is_some(),
         memory == 0,

@@ -11,6 +11,7 @@ use glimpse_store::{Store, StoreError};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
+use super::fence;
 use crate::{app::NamedStore, config::StoreConfig};
 
 /// No image has it: to be told so proves server and credentials, and costs it nothing.
@@ -30,14 +31,17 @@ pub struct Health {
     late: Mutex<Option<Instant>>,
     probe_interval: Duration,
     timeout: Duration,
+    /// The cluster whose fence the probes look for.
+    cluster_id: String,
     /// How long it has for a chunk before another copy is asked besides.
     pub hedge_after: Option<Duration>,
 }
 
 impl Health {
     /// Of a store on a server.
-    pub(super) fn new(store: &StoreConfig) -> Self {
+    pub(super) fn new(store: &StoreConfig, cluster_id: &str) -> Self {
         Self {
+            cluster_id: cluster_id.to_owned(),
             probe_interval: store.probe_interval,
             timeout: store.settings("").timeout,
             hedge_after: store.hedge_after,
@@ -96,7 +100,10 @@ pub(crate) async fn watch(named: NamedStore) {
         ..
     } = named;
     loop {
-        let failure = probe(store.as_ref(), health.timeout).await.err();
+        let failure = match probe(store.as_ref(), health.timeout).await {
+            Ok(()) => fence::check(store.as_ref(), &health.cluster_id).await.err(),
+            Err(error) => Some(error),
+        };
         if failure.is_none() {
             health.reached.get_or_init(|| ());
         }

@@ -4,17 +4,41 @@ use std::sync::Arc;
 
 use glimpse_store::{
     Store, StoreError,
-    layers::{Deadline, Limit, guarded},
+    layers::{Deadline, Limit, around, guarded},
     rbd::RbdStore,
     s3::S3Store,
     swift::{SwiftStore, TenantStore},
 };
 
+use super::{fence::Fence, late_deletes::LateDeletes};
 use crate::config::StoreConfig;
 
 /// Nothing is asked of the server yet: one that is away keeps no node from starting. `cluster`: the id of whose objects
 /// are put. Blocks.
 pub(crate) fn open(store: &StoreConfig, cluster: &str) -> Result<Arc<dyn Store>, StoreError> {
+    open_within(store, cluster, |driver| driver)
+}
+
+/// Like [`open`], with the layers that keep a running node from destroying data. Each retry passes through them.
+pub(super) fn open_for_node(
+    store: &StoreConfig,
+    cluster: &str,
+    late_deletes: LateDeletes,
+) -> Result<Arc<dyn Store>, StoreError> {
+    open_within(store, cluster, |driver| {
+        let fence = Fence {
+            driver: Arc::clone(&driver),
+            cluster_id: cluster.to_owned(),
+        };
+        around(around(driver, Arc::new(late_deletes)), Arc::new(fence))
+    })
+}
+
+fn open_within(
+    store: &StoreConfig,
+    cluster: &str,
+    layers: impl FnOnce(Arc<dyn Store>) -> Arc<dyn Store>,
+) -> Result<Arc<dyn Store>, StoreError> {
     // With its name: where two stores are one place under two spellings, neither cleans up what the other has put.
     let settings = store.settings(&format!("{cluster}/{}", store.name));
     let (deadline, retry) = (Deadline(settings.timeout), settings.retry);
@@ -28,7 +52,7 @@ pub(crate) fn open(store: &StoreConfig, cluster: &str) -> Result<Arc<dyn Store>,
         _ => return Err(StoreError::Unsupported("there is no such driver")),
     };
     Ok(guarded(
-        driver,
+        layers(driver),
         Limit::new(store.concurrent_calls),
         deadline,
         retry,

@@ -62,6 +62,10 @@ pub(crate) trait Machine: Send + Sync {
     async fn cached(&self, name: ChunkName, length: u32, nodes: &[u64]) -> Option<Vec<Bytes>>;
     /// What tells this node's directories of a store from all others; nothing while one of them is not there.
     async fn disks(&self, store: &str) -> BTreeSet<String>;
+    /// Whether this node's log has a saved torn write, or cannot be listed.
+    async fn has_torn_write(&self) -> bool {
+        false
+    }
     /// Where an image lies while its only copy is replaced. `None`: it was never needed, and is not now (`is_needed`).
     async fn spool(&self, is_needed: bool) -> Result<Option<Arc<dyn Store>>, StoreError>;
 }
@@ -125,6 +129,23 @@ impl Holdings {
         Ok(roster)
     }
 
+    /// Returns whether the log of any node has a saved torn write, so that the registry may lack an acknowledged change.
+    pub(super) async fn has_torn_write(&self) -> Result<bool, Error> {
+        let roster = self.roster(&self.registry.read_local())?;
+        let mut others = roster
+            .members
+            .iter()
+            .filter(|one| !roster.is_me(Some(&one.name)));
+        Ok(others.any(|one| one.has_torn_write) || self.machine.has_torn_write().await)
+    }
+
+    /// Returns whether the copies of images that are deleted but can be restored are marked, healed and moved. Without
+    /// `keep_deleted`, such images belong to Glance's scrubber or are about to go.
+    pub(crate) fn maintains_kept_images(&self) -> bool {
+        !self.config.reaper.keep_deleted.is_zero()
+            && self.registry.can_change_kept_copies().unwrap_or(false)
+    }
+
     /// This node's part in what only one may do.
     pub(super) fn duty(&self, name: impl Into<String>) -> Duty {
         Duty::among(name, self.company, self.config.duty_lease)
@@ -148,7 +169,9 @@ impl Holdings {
     pub(crate) fn wanted(&self, image: &Image) -> BTreeMap<&str, Vec<Want<'_>>> {
         let (mut wanted, now) = (BTreeMap::<_, Vec<_>>::new(), self.registry.clock());
         for rule in &self.placement {
-            if !rule.store.is_empty() && rule.selects(image, now) {
+            // A deleted image keeps its copies, but enters no further store.
+            let may_enter = !image.is_deleted() || image.is_in(&rule.store);
+            if !rule.store.is_empty() && may_enter && rule.selects(image, now) {
                 wanted.entry(rule.store.as_str()).or_default().push(Want {
                     copies: rule.copies,
                     among: &rule.nodes,

@@ -96,6 +96,25 @@ impl Importer {
         Ok(())
     }
 
+    /// Quarantines the staged files that the next sweep removes, unless their image has data or was deleted. A file that
+    /// cannot be quarantined is not removed.
+    async fn quarantine_suspects(&mut self) -> Result<(), StepError> {
+        for suspect in std::mem::take(&mut self.suspects) {
+            if let Ok(id) = suspect.key.parse()
+                && (self.app.registry.image_local(id)?)
+                    .is_none_or(|image| image.locations.is_empty())
+                && !matches!(
+                    self.app.quarantine(&self.app.staging.named, id).await,
+                    Ok(true)
+                )
+            {
+                continue;
+            }
+            self.suspects.push(suspect);
+        }
+        Ok(())
+    }
+
     async fn sweep(&mut self) -> Result<(), StepError> {
         if self.next_sweep > Instant::now() {
             return Ok(());
@@ -105,6 +124,7 @@ impl Importer {
         let staging = self.app.staging.clone();
         let unfinished = staging.named.store.remove_unfinished().await;
         let unfinished = unfinished.map_err(|error| StepError::store("staging", error))?;
+        self.quarantine_suspects().await?;
         let registry = &self.app.registry;
         let max_age = self.app.config.limits.resumable_max_age;
         let removed = staging

@@ -88,6 +88,11 @@ impl Machine for Arc<App> {
         }
     }
 
+    async fn has_torn_write(&self) -> bool {
+        let app = Arc::clone(self);
+        !matches!(spawn_blocking(move || app.torn_writes()).await, Ok(Ok(files)) if files.is_empty())
+    }
+
     async fn spool(&self, is_needed: bool) -> Result<Option<Arc<dyn Store>>, StoreError> {
         let config = file::Config {
             file_mode: Some(0o600),

@@ -17,6 +17,9 @@
 //! - **Manifests** that no image names any more and that are older than the grace.
 //! - **Cached chunks** that only deleted images had.
 //!
+//! Only the deletion of its image proves that a complete object is not needed. Any other is quarantined before its key is
+//! freed (`data::quarantine`), and deleted when that time is over.
+//!
 //! In a cluster one node does this for all, by a lease in the registry; each looks after its own leftovers,
 //! manifests, cache and files.
 //!
@@ -30,6 +33,7 @@ mod collector;
 pub(crate) mod decide;
 mod deletes;
 mod manifests;
+mod quarantined;
 mod sweep;
 
 use std::{sync::Arc, time::Duration};
@@ -46,6 +50,7 @@ use crate::{
     app::App,
     config::ReaperConfig,
     data::upload::resolve::{Dead, Unresolved, resolve},
+    stores::late_deletes,
 };
 
 /// A delayed deletion comes so much too late at most.
@@ -62,6 +67,8 @@ pub struct Reaper {
     next_manifests: Instant,
     /// When it is looked for deleted images whose time is over.
     next_deleted: Instant,
+    /// When staging is next searched for quarantined objects whose time is over.
+    next_staging: Instant,
 }
 
 impl Reaper {
@@ -86,6 +93,7 @@ impl Reaper {
             manifests_after: None,
             next_manifests: Instant::now(),
             next_deleted: Instant::now(),
+            next_staging: Instant::now(),
         }
     }
 
@@ -102,6 +110,10 @@ impl Reaper {
         loop {
             let due = registry.read_local();
             let due = due.pending_delete_images(until, self.config.batch)?;
+            // The torn write may have restored one of them.
+            if !due.is_empty() && self.collector.holdings.has_torn_write().await? {
+                break;
+            }
             for image in &due {
                 if !self.collector.may_remove() {
                     return Ok(());
@@ -138,9 +150,19 @@ impl Reaper {
             self.app.registry.data_reaped(Vec::new()).await?;
         }
         let mut outcome = Ok(());
-        for dead in dead {
+        for mut dead in dead {
             if !self.collector.may_remove() {
                 break;
+            }
+            // A copy may take longer than one lease.
+            let saving = dead.quarantine(&self.app);
+            match self.collector.duty.during(&self.app.registry, saving).await {
+                Some(Ok(())) => {}
+                Some(Err(error)) => {
+                    outcome = outcome.and(Err(StepError::store(&dead.store, error)));
+                    continue;
+                }
+                None => break,
             }
             match resolve(&self.app, &dead, self.collector.duty.until()).await {
                 Ok(resolved) => {
@@ -216,6 +238,25 @@ impl Reaper {
         status.leads.then_some(status.leader)
     }
 
+    /// Deletes the quarantined objects in staging whose time is over.
+    async fn sweep_staging(&mut self) -> Result<(), StepError> {
+        if self.next_staging > Instant::now() {
+            return Ok(());
+        }
+        self.next_staging = Instant::now() + self.config.sweep_interval;
+        let staging = &self.app.staging.named;
+        let mut objects = quarantined::in_staging(staging).await?;
+        self.collector.delete_expired(staging, &mut objects).await
+    }
+
+    /// Removes the notes of unanswered deletes that no server can carry out any more.
+    async fn forget_late_deletes(&self) -> Result<(), StepError> {
+        if self.store().is_none() {
+            late_deletes::forget_expired(&self.app.registry).await?;
+        }
+        Ok(())
+    }
+
     /// Removes what uploads met under their keys.
     async fn leftovers(&mut self) -> Result<(), StepError> {
         let mut outcome = Ok(());
@@ -249,7 +290,11 @@ impl Worker for Reaper {
         // No part is left out because one before it has failed. The batch goes to them in this order.
         let mut results = vec![self.leftovers().await];
         if self.store().is_none() && !self.collector.is_held_back() {
-            results.extend([self.free_cache().await, self.sweep_manifests().await]);
+            results.extend([
+                self.free_cache().await,
+                self.sweep_manifests().await,
+                self.sweep_staging().await,
+            ]);
         }
         results.push(self.collector.sweep(Part::Own).await);
         match self.collector.duty.take(&self.app.registry).await {
@@ -259,6 +304,7 @@ impl Worker for Reaper {
                 self.uploads().await,
                 self.collector.deletes().await,
                 self.collector.sweep(Part::All).await,
+                self.forget_late_deletes().await,
             ]),
             Err(error) => results.push(Err(error)),
         }
@@ -289,7 +335,8 @@ impl Worker for Reaper {
     /// No grace is cut short by it.
     fn hurry(&mut self) {
         self.collector.hurry();
-        (self.next_manifests, self.next_deleted) = (Instant::now(), Instant::now());
+        let now = Instant::now();
+        (self.next_manifests, self.next_deleted, self.next_staging) = (now, now, now);
     }
 
     fn store(&self) -> Option<&str> {

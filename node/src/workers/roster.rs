@@ -37,6 +37,8 @@ struct Beat {
     full: BTreeSet<String>,
     /// Images in its spool.
     spooled: usize,
+    /// Whether its log has a saved torn write.
+    has_torn_write: bool,
 }
 
 /// What another node said last, and how often this one has spoken since.
@@ -57,6 +59,8 @@ pub(crate) struct Member {
     pub(crate) disks: BTreeMap<String, BTreeSet<String>>,
     /// The stores in which it has no room.
     pub(crate) full: BTreeSet<String>,
+    /// Whether its log has a saved torn write.
+    pub(crate) has_torn_write: bool,
 }
 
 /// All of them. A node that is alone has none.
@@ -117,7 +121,11 @@ impl Roster {
         let mut members = Vec::new();
         for node in view.cluster()?.live().filter(|_| me.is_some()) {
             let Beat {
-                time, disks, full, ..
+                time,
+                disks,
+                full,
+                has_torn_write,
+                ..
             } = beat_of(view, node.raft_id)?;
             let silence = silences.get(&node.raft_id);
             members.push(Member {
@@ -127,6 +135,7 @@ impl Roster {
                 is_draining: view.note(&draining_key(node.raft_id))?.is_some(),
                 disks,
                 full,
+                has_torn_write,
             });
         }
         let me = me.map(str::to_owned);
@@ -212,6 +221,7 @@ impl Presence {
             full.retain(|_, at| at.elapsed() < self.holdings.config.quarantine);
             full.keys().cloned().collect()
         };
+        let has_torn_write = self.holdings.machine.has_torn_write().await;
         let (time, spooled) = (registry.time(), self.holdings.tidings.spooled.lock().len());
         notes::write(
             registry,
@@ -221,6 +231,7 @@ impl Presence {
                 disks,
                 full,
                 spooled,
+                has_torn_write,
             },
         )
         .await
@@ -295,6 +306,7 @@ pub(super) mod tests {
             let disk = if word.contains('=') { "shared" } else { name };
             let disks = ("local".to_owned(), [disk.to_owned()].into());
             Member {
+                has_torn_write: false,
                 raft_id: 0,
                 name: name.to_owned(),
                 is_absent: word.contains('?'),

@@ -19,12 +19,14 @@ use std::{
 
 use glimpse_registry::{
     Error, Registry, View,
-    command::{Bounds, Command, CommandId, Envelope},
+    command::{Bounds, Command, CommandId, CopyCommand, Envelope},
     image::Timestamp,
     metadef::{Kind, MetadefCommand},
     mirror::Mirror,
     outcome::{Outcome, Rejection},
-    testing::{PROJECTS, SECOND, attributes, image_id, random_command, random_query},
+    testing::{
+        PROJECTS, SECOND, attributes, begin, finish, image_id, random_command, random_query,
+    },
 };
 use glimpse_replication::{Beginning, Clock, Unavailable};
 use glimpse_sql::{Cipher, Export, Target};
@@ -519,4 +521,37 @@ async fn an_export_that_another_has_overtaken_writes_nothing() {
     assert!(slow.open().await.is_err());
     assert!(glimpse_sql::closed(database).await.unwrap().is_some());
     source.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn the_rows_of_a_kept_image_follow_a_copy_that_has_moved() {
+    use sqlx::Connection as _;
+    let place = Place::sqlite().await;
+    let (registry, id) = (place.open("first").await, image_id(1));
+    registry.create_image(id, attributes()).await.unwrap();
+    for command in [
+        begin(1, 1, 4, None, Timestamp(u64::MAX)),
+        finish(1, 1, 4, None),
+    ] {
+        registry.propose(command).await.unwrap();
+    }
+    registry.delay_delete(id, None).await.unwrap();
+    let kept = registry.image_local(id).unwrap().unwrap();
+    let mut locations = kept.locations.clone();
+    locations[0].url = "file:///elsewhere/1".to_owned();
+    let set = CopyCommand::SetKept {
+        id,
+        expected: kept.version,
+        locations,
+        discarded: kept.locations.clone(),
+    };
+    registry.propose(Command::Copies(set)).await.unwrap();
+    registry.stop().await.unwrap();
+
+    let url = format!("sqlite://{}/glance.db", place.folder.path().display());
+    let mut database = sqlx::SqliteConnection::connect(&url).await.unwrap();
+    let rows =
+        sqlx::query_scalar("SELECT status || ' ' || deleted FROM image_locations ORDER BY id");
+    let rows: Vec<String> = rows.fetch_all(&mut database).await.unwrap();
+    assert_eq!(rows, ["deleted 1", "pending_delete 1"]);
 }

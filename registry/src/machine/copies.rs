@@ -1,6 +1,8 @@
 //! What workers change of the copies of an image. Each change is made at the version that was looked at: so of two nodes
 //! that each give up their copy, trusting in the other's, only one does.
 
+use std::sync::Arc;
+
 use glimpse_replication::planted::is_planted;
 
 use super::{Change, Draft, StateView, Step, charged, tasks::holder};
@@ -45,6 +47,33 @@ impl<V: StateView> Draft<'_, V> {
                     self.queue_delete(*id, copy)?;
                 }
                 self.put_image(before, after)?;
+            }
+            CopyCommand::SetKept {
+                id,
+                expected,
+                locations,
+                discarded,
+            } => {
+                let kept = self.view.image(*id)?.filter(|image| image.is_deleted());
+                let before = kept.ok_or(Rejection::ImageNotFound)?;
+                if before.version != *expected {
+                    let current = before.version;
+                    return Err(Rejection::VersionConflict { current }.into());
+                }
+                if locations.is_empty() {
+                    return Err(Rejection::LastLocation.into());
+                }
+                for copy in discarded {
+                    self.queue_delete(*id, copy)?;
+                }
+                // `updated_at` is the time of deletion, from which `keep_deleted` counts.
+                let after = Arc::new(Image {
+                    locations: locations.clone(),
+                    version: self.index,
+                    ..Image::clone(&before)
+                });
+                let before = Some(before);
+                self.changes.push(Change::PutImage { before, after });
             }
             CopyCommand::Reaped {
                 duty,

@@ -738,7 +738,7 @@ fn what_logs_and_tables_hold_is_encoded_as_ever() {
         id: ImageId([90; 16]),
         expected: 91,
         locations: vec![location.clone().with_defect(Some("missing"))],
-        discarded: vec![location.exact()],
+        discarded: vec![location.clone().exact()],
     }));
     golden.command(Command::Copies(CopyCommand::Reaped {
         duty: "duty".to_owned(),
@@ -748,6 +748,12 @@ fn what_logs_and_tables_hold_is_encoded_as_ever() {
     golden.command(Command::Upkeep(UpkeepCommand::Mend {
         table: 94,
         key: vec![95],
+    }));
+    golden.command(Command::Copies(CopyCommand::SetKept {
+        id: ImageId([96; 16]),
+        expected: 97,
+        locations: vec![location.clone()],
+        discarded: vec![location],
     }));
     if std::env::var("GLIMPSE_GOLDEN").as_deref() == Ok("write") {
         std::fs::write(FILE, &golden.0).unwrap();

@@ -27,10 +27,9 @@
 //! The first frame of each segment repeats everything but the entries (hard state, membership,
 //! compaction point), so that the segments before it may be removed once their entries are.
 //!
-//! At start-up frames are read in order until one is bad. If a header with a *later* sequence
-//! number stands anywhere behind it, then the bad frame had been durable: that is damage, and
-//! nothing is touched. Otherwise the bad frame is a write that a power cut tore, nobody was ever
-//! told of it, and it is cut: overwritten with zeros.
+//! At start-up frames are read in order until one is bad or missing. That frame was durable if a header with a later
+//! sequence number follows it, or if the sync marker ([`super::marker`]) has reached it. Then the log is damaged, and
+//! nothing is changed. Otherwise the frame counts as a torn write: it is saved ([`super::torn`]) and overwritten with zeros.
 
 use std::{fs, io, os::unix::fs::FileExt as _, path::Path};
 

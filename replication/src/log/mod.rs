@@ -9,6 +9,7 @@ use std::sync::Arc;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 
 use self::{
+    marker::{Marker, Synced},
     record::{Position, Record},
     scan::{FIRST_SEGMENT, FIRST_SEQUENCE, Scanned, Segment},
     state::State,
@@ -20,16 +21,22 @@ use crate::{
 };
 
 pub(crate) mod format;
+mod marker;
 mod open;
 pub(crate) mod record;
 pub(crate) mod scan;
 pub(crate) mod state;
 mod storage;
+mod torn;
 
 #[cfg(test)]
 mod tests;
 
-pub use self::format::{LOG_FORMAT, found_format};
+pub use self::{
+    format::{LOG_FORMAT, found_format},
+    marker::SYNC_MARKER,
+    torn::torn_writes,
+};
 pub(crate) use self::{open::Options, storage::SnapshotSlot};
 
 /// An open log.
@@ -49,6 +56,7 @@ pub(crate) struct Log {
     capacity: u64,
     /// The next segment, so that a full disk is met while this one still has room.
     spare: Option<Box<dyn File>>,
+    marker: Marker,
     /// The frame being made; kept for its memory.
     buffer: Vec<u8>,
     /// Bytes written since the log was opened.
@@ -130,6 +138,11 @@ impl Log {
         if self.end == 0 {
             self.disk.sync_dir()?;
         }
+        let synced = Synced {
+            log: self.id,
+            sequence: self.sequence,
+        };
+        self.marker.write(self.disk.as_ref(), synced)?;
         self.end += size;
         self.written += size;
         self.sequence += 1;
@@ -184,12 +197,8 @@ impl Log {
     }
 
     fn make_spare(&self) -> std::io::Result<Option<Box<dyn File>>> {
-        let full = |error: &std::io::Error| {
-            use std::io::ErrorKind::{QuotaExceeded, StorageFull};
-            matches!(error.kind(), StorageFull | QuotaExceeded)
-        };
         let file = match self.disk.open(format::SPARE, true) {
-            Err(error) if full(&error) => return Ok(None),
+            Err(error) if is_full(&error) => return Ok(None),
             file => file?,
         };
         match file.allocate(self.segment_bytes) {
@@ -197,7 +206,7 @@ impl Log {
                 file.prefill(self.segment_bytes);
                 Ok(Some(file))
             }
-            Err(error) if full(&error) => {
+            Err(error) if is_full(&error) => {
                 // What it got of the last room is better used by others.
                 self.disk.remove(format::SPARE)?;
                 Ok(None)
@@ -295,6 +304,11 @@ impl Log {
     pub(crate) fn snapshot_slot(&self) -> &SnapshotSlot {
         &self.snapshot
     }
+}
+
+fn is_full(error: &std::io::Error) -> bool {
+    use std::io::ErrorKind::{QuotaExceeded, StorageFull};
+    matches!(error.kind(), StorageFull | QuotaExceeded)
 }
 
 fn describe(snapshot: &Snapshot) -> (Position, ConfState) {

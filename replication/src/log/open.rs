@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState};
 
-use super::{FIRST_SEQUENCE, Log, Position, Record, Scanned, SnapshotSlot, State, format, scan};
+use super::{
+    FIRST_SEQUENCE, Log, Marker, Position, Record, SYNC_MARKER, Scanned, SnapshotSlot, State,
+    format, scan, torn,
+};
 use crate::{Beginning, MemberChange, StartError, disk::Disk, members};
 
 /// The term in which a new group's first members wrote themselves into the log.
@@ -26,13 +29,14 @@ impl Log {
     /// Opens the log in `disk`, or makes it. Nothing is written before everything is checked.
     pub(crate) fn open(disk: Arc<dyn Disk>, options: &Options<'_>) -> Result<Self, StartError> {
         let applied = options.applied;
-        let Some(scanned) = scan::scan(disk.as_ref())? else {
+        let Some(scanned) = scan::scan(disk.as_ref(), applied)? else {
             let founders = match options.beginning {
                 Beginning::Group(founders) => founders.as_slice(),
                 Beginning::Joining => &[],
                 Beginning::Over => {
                     return Err(StartError::Damaged(
-                        "there is no log, but this node has written one before".to_owned(),
+                        "log/*.log are missing or empty, but this node has written a log before"
+                            .to_owned(),
                     ));
                 }
             };
@@ -66,7 +70,7 @@ impl Log {
         Ok(log)
     }
 
-    /// Cuts a torn tail and removes a segment that was never begun, durably, before any write.
+    /// Saves and erases a torn write, and removes a segment without frames, durably, before any write.
     fn repair(
         disk: Arc<dyn Disk>,
         options: &Options<'_>,
@@ -75,12 +79,22 @@ impl Log {
         let Some(current) = scanned.segments.last() else {
             return Err(StartError::Damaged("the log has no segment".to_owned()));
         };
+        // The spare segment may hold part of a frame, and the replay may need its space.
+        remove_if_present(disk.as_ref(), format::SPARE)?;
+        if let Some((segment, offset)) = scanned.torn {
+            let file = torn::save(disk.as_ref(), segment, offset, scanned.sequence)?;
+            tracing::warn!(
+                segment = format::segment_name(segment),
+                offset,
+                file,
+                "the log ends with a torn or damaged write, which was saved and removed from the log"
+            );
+        }
         if let Some(number) = scanned.stillborn {
             disk.remove(&format::segment_name(number))?;
         }
-        remove_spare(disk.as_ref())?;
         let file = disk.open(&format::segment_name(current.number), false)?;
-        if scanned.torn {
+        if scanned.torn.is_some() {
             scan::walk(file.as_ref(), scanned.end, |at, chunk| {
                 file.write_at(at, &vec![0; chunk.len()])?;
                 Ok(true)
@@ -90,13 +104,6 @@ impl Log {
         file.allocate(capacity)?;
         file.sync_data()?;
         disk.sync_dir()?;
-        if scanned.torn {
-            tracing::warn!(
-                segment = format::segment_name(current.number),
-                offset = scanned.end,
-                "cut the torn end of the log: a write that never completed"
-            );
-        }
         Ok(Self {
             disk,
             segment_bytes: options.segment_bytes,
@@ -108,6 +115,7 @@ impl Log {
             end: scanned.end,
             capacity,
             spare: None,
+            marker: Marker::default(),
             buffer: Vec::new(),
             written: 0,
             broken: None,
@@ -168,7 +176,8 @@ impl Log {
         for number in scan::segment_numbers(disk.as_ref())? {
             disk.remove(&format::segment_name(number))?;
         }
-        remove_spare(disk.as_ref())?;
+        remove_if_present(disk.as_ref(), format::SPARE)?;
+        remove_if_present(disk.as_ref(), SYNC_MARKER)?;
         disk.sync_dir()?;
         let name = format::segment_name(super::FIRST_SEGMENT);
         Ok(Self {
@@ -182,6 +191,7 @@ impl Log {
             end: 0,
             capacity: 0,
             spare: None,
+            marker: Marker::default(),
             buffer: Vec::new(),
             written: 0,
             broken: None,
@@ -192,9 +202,8 @@ impl Log {
     }
 }
 
-/// It may hold what a power cut left of a frame; and the replay may need the room.
-fn remove_spare(disk: &dyn Disk) -> std::io::Result<()> {
-    match disk.remove(format::SPARE) {
+fn remove_if_present(disk: &dyn Disk, name: &str) -> std::io::Result<()> {
+    match disk.remove(name) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::{
     format::{HEADER, Header, LOG_FORMAT, SECTOR, segment_name, segment_number},
+    marker,
     record::{Record, Records},
     state::State,
 };
@@ -41,8 +42,8 @@ pub(crate) struct Scanned {
     pub(crate) segments: Vec<Segment>,
     /// Where the last one's next frame belongs.
     pub(crate) end: u64,
-    /// Whether anything but zeros stands there.
-    pub(crate) torn: bool,
+    /// The segment and offset of bytes after the last frame that are not all zeros.
+    pub(crate) torn: Option<(u64, u64)>,
     /// A segment that was being begun when the power went; holds nothing.
     pub(crate) stillborn: Option<u64>,
 }
@@ -191,8 +192,9 @@ fn look_behind(file: &dyn File, from: u64, log: Option<u64>, bad: u64) -> io::Re
     Ok(behind)
 }
 
-/// Reads the log. `None` if there is none, or only the first beginning of one.
-pub(crate) fn scan(disk: &dyn Disk) -> Result<Option<Scanned>, StartError> {
+/// Reads the log. `None` if there is none, or only the first beginning of one. `applied` is the last entry that the state
+/// machine has applied.
+pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, StartError> {
     let numbers = segment_numbers(disk)?;
     let Some(&first) = numbers.first() else {
         return Ok(None);
@@ -213,7 +215,7 @@ pub(crate) fn scan(disk: &dyn Disk) -> Result<Option<Scanned>, StartError> {
     let mut state = State::default();
     let mut segments: Vec<Segment> = Vec::new();
     let mut end = 0;
-    let mut torn = false;
+    let mut torn = None;
     let mut stillborn = None;
     for &number in &numbers {
         let name = segment_name(number);
@@ -276,12 +278,13 @@ pub(crate) fn scan(disk: &dyn Disk) -> Result<Option<Scanned>, StartError> {
                 "{name}: frame {sequence} at {at} is bad, but a later one follows"
             )));
         }
+        let tail = (behind == Behind::Torn).then_some((number, at));
         if at == 0 {
             stillborn = Some(number);
+            torn = tail.or(torn);
         } else {
             segments.push(segment);
-            end = at;
-            torn = behind == Behind::Torn;
+            (end, torn) = (at, tail);
         }
     }
     let Some(log) = log else {
@@ -295,6 +298,21 @@ pub(crate) fn scan(disk: &dyn Disk) -> Result<Option<Scanned>, StartError> {
             )))
         };
     };
+    let synced = marker::read(disk)?;
+    if let Some(synced) = synced.filter(|synced| synced.log == log && synced.sequence >= sequence) {
+        let last = segments.last().map_or(first, |segment| segment.number);
+        // The node cannot start without entries that its tables already hold.
+        let error = match applied > state.last().index {
+            true => StartError::Damaged,
+            false => StartError::LostWrites,
+        };
+        return Err(error(format!(
+            "frames up to {} were durable, but frame {sequence} is unreadable or missing, at byte {end} of {} or at the start of {}",
+            synced.sequence,
+            segment_name(last),
+            segment_name(last.saturating_add(1)),
+        )));
+    }
     state.check().map_err(damaged)?;
     Ok(Some(Scanned {
         state,

@@ -154,6 +154,28 @@ async fn the_only_good_chunk_is_kept_though_it_lay_in_no_copy_and_nothing_was_ma
 }
 
 #[tokio::test]
+async fn a_deleted_image_that_can_be_restored_is_healed_and_keeps_its_time_of_deletion() {
+    let node = two_stores()
+        .set("workers.reaper.keep_deleted", "1h")
+        .start()
+        .await;
+    let (client, data) = (node.client(), random_bytes(MIB + 1, 11));
+    let (id, files) = twice(&node, &data).await;
+    client.remove(&id).await.expect(204);
+    let deleted = client.get("/v2/deleted_images").await.expect(200).json();
+    rot(&files[0], 0);
+    order(&node, "worker run store-auditor").await;
+    holds(&files[0], &data).await;
+    fs::remove_file(&files[1]).unwrap();
+    order(&node, "worker run store-scanner").await;
+    holds(&files[1], &data).await;
+    client.show(&id).await.expect(404);
+    assert_eq!(client.get("/v2/deleted_images").await.json(), deleted);
+    client.act(&id, "restore").await.expect(204);
+    assert!(client.download(&id).await.expect(200).body == data);
+}
+
+#[tokio::test]
 async fn a_delete_that_comes_late_and_takes_the_new_copy_loses_nothing_also_after_a_restart() {
     let setup = brisk(Setup::new()).set("workers.replicator.keep_spooled", "1h");
     let (mut node, data) = (setup.start().await, random_bytes(MIB + 1, 6));
@@ -446,7 +468,8 @@ async fn the_doctor_names_all_that_is_left_behind_or_missing_and_changes_nothing
     fs::write(node.data().join("staging").join(&lost), "forgotten").unwrap();
     let told = node.command(&["doctor", "orphans", "objects"]).await;
     for words in [
-        "orphans: 3 WRONG",
+        "orphans: 4 WRONG",
+        &format!("object {stranger}"),
         "overdue for removal",
         &format!("such as {stranger}"),
         &format!("staged file {lost}"),

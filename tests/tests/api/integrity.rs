@@ -151,7 +151,12 @@ async fn a_byte_flipped_in_the_tables_is_never_served_as_a_record() {
         "no table holds the hash"
     );
     std::fs::rename(&aside, &log).unwrap();
+    node.spawn();
+    assert_eq!(node.wait_for_exit().await.code(), Some(1));
+    assert!(node.log().contains("tables.redb"), "{}", node.log());
+    node.configure("registry.verify_tables", false);
     node.restart().await;
+    node.logs("may then miss images").await;
     client.get(&format!("/v2/images/{id}")).await.expect(500);
     client.get("/v2/images").await.expect(500);
     // What is whole is served.

@@ -11,6 +11,7 @@ mod cluster;
 mod commands;
 mod cors;
 mod create;
+mod data_loss;
 mod delete;
 mod doctor;
 mod download;

@@ -78,6 +78,42 @@ async fn a_moved_data_directory_keeps_the_data_in_it() {
 }
 
 #[tokio::test]
+async fn a_moved_data_directory_keeps_its_staged_data() {
+    let mut node = eager().start().await;
+    let (imported, deleted) = (
+        node.client().created(json!({})).await,
+        node.client().created(json!({})).await,
+    );
+    for id in [&imported, &deleted] {
+        node.client().stage(id, "staged").await.expect(204);
+    }
+    node.stop().await;
+    let moved = node.folder().join("moved");
+    std::fs::rename(node.data(), &moved).unwrap();
+    node.configure("node.data_dir", text(&moved));
+    node.restart().await;
+    let (client, staging) = (node.client(), moved.join("staging"));
+    swept(&client, &staging).await;
+    client.remove(&deleted).await.expect(204);
+    client
+        .import(&imported, json!({"method": {"name": "glance-direct"}}))
+        .await
+        .expect(202);
+    assert_eq!(client.task_ends(&imported).await["status"], "success");
+    assert_eq!(
+        client.download(&imported).await.expect(200).text(),
+        "staged"
+    );
+    let are_gone = async || {
+        [&imported, &deleted]
+            .iter()
+            .all(|id| !staging.join(id).exists())
+            .then_some(())
+    };
+    eventually("the staged files are gone", are_gone).await;
+}
+
+#[tokio::test]
 async fn a_moved_store_keeps_its_data() {
     let mut node = eager().start().await;
     let kept = images(&mut node).await;

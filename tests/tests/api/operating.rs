@@ -475,7 +475,7 @@ async fn what_keeps_a_node_from_starting_is_also_a_line_of_its_log() {
         .unwrap();
     let cause = line["cause"].as_str().unwrap();
     assert!(cause.contains(&*node.data().to_string_lossy()), "{cause}");
-    assert!(cause.contains("Back up and restore"), "{cause}");
+    assert!(cause.contains("Damaged files"), "{cause}");
 }
 
 #[tokio::test]

@@ -209,37 +209,47 @@ async fn a_node_whose_disk_is_full_is_passed_over() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_drain_waits_for_a_deleted_image_that_could_be_restored_only_from_that_node() {
+async fn a_drain_moves_a_deleted_image_that_could_be_restored_only_from_that_node() {
     let setup = || brisk(patient(Setup::new())).set("workers.reaper.keep_deleted", "1h");
     let nodes = start_each(2, setup).await;
     let images = upload(&nodes[1..], 1).await;
     let id = images[0].0.as_str();
     nodes[1].client().remove(id).await.expect(204);
-    drain_waits(&nodes[0], "is deleted and kept here only").await;
+    drain_waits(&nodes[0], "holds no copies").await;
+    nodes[1].keeps(0).await;
     let restored = nodes[0].command(&["image", "restore", id]).await;
     assert_eq!(restored.code, Some(0), "{}", restored.stderr);
-    nodes[1].keeps(0).await;
     settled(&nodes[..1], &images, 1).await;
+    are_served(&nodes[..1], &images).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drain_believes_no_record_of_a_deleted_image_and_waits_for_the_spool() {
     let setup = || {
-        twice(Setup::new())
+        brisk(patient(Setup::new()))
             .set("workers.absence", "2s")
             .set("workers.reaper.keep_deleted", "1h")
             .set("workers.replicator.keep_spooled", "1h")
     };
-    let mut nodes = start_each(2, setup).await;
+    let copies = |count: usize| json!([{"store": "local", "copies": count}]);
+    let mut nodes = start_each(2, || placing(setup(), copies(2))).await;
     let images = upload(&nodes, 1).await;
     settled(&nodes, &images, 2).await;
     let (id, data) = &images[0];
     nodes[0].client().remove(id).await.expect(204);
-    let other = nodes[0].images().join(id);
-    fs::remove_file(&other).unwrap();
-    drain_waits(&nodes[0], "is deleted and kept here only").await;
+    drain_waits(&nodes[0], "needs 2 nodes").await;
 
-    fs::write(&other, data).unwrap();
+    // With one copy wanted the drain can go on, but the record's other copy is gone.
+    let other = nodes[0].images().join(id);
+    nodes.iter_mut().for_each(Node::kill);
+    fs::remove_file(&other).unwrap();
+    for node in &mut nodes {
+        node.configure("placement", toml::Value::try_from(copies(1)).unwrap());
+    }
+    futures_util::future::join_all(nodes.iter_mut().map(Node::restart)).await;
+    nodes[1].keeps(0).await;
+    assert!(fs::read(&other).unwrap() == *data);
+
     nodes[1].kill();
     let spool = nodes[1].data().join("spool");
     fs::create_dir(&spool).unwrap();

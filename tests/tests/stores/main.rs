@@ -6,6 +6,7 @@
 mod audit;
 mod check;
 mod copies;
+mod data_loss;
 mod exchange;
 mod healing;
 mod keystone;

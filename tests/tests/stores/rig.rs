@@ -28,6 +28,8 @@ pub fn setup<'a>(places: impl IntoIterator<Item = &'a Place>) -> Setup {
         // The servers keep the same disk busy, and uploads stand while a test waits for other things.
         .set("registry.timeout", "1m")
         .set("limits.upload_idle_timeout", "10m")
+        // Most tests expect the servers to be empty in the end; `data_loss` covers the quarantine.
+        .set("workers.reaper.orphan_quarantine", "0s")
         .set("workers.max_backoff", "1s")
         .set("workers.reaper.max_backoff", "1s");
     let keys = |place: &Place| toml::Table::try_from(&place.store).unwrap();

@@ -1,11 +1,12 @@
 //! `glimpse store`: the stores of a configuration, asked by this process itself and with its rights.
 
 mod check;
+mod get;
 mod place;
 mod probe;
 mod step;
 
-use std::{cmp::Reverse, process::ExitCode};
+use std::{cmp::Reverse, path::PathBuf, process::ExitCode};
 
 use clap::{Args, Subcommand};
 use futures_util::future::join_all;
@@ -47,6 +48,13 @@ enum Action {
         /// The location, as an image has it
         url: String,
     },
+    /// Copy an object into a new file, for example one that `glimpse doctor` lists as quarantined
+    Get {
+        /// The object's location
+        url: String,
+        /// The file to create
+        file: PathBuf,
+    },
 }
 
 pub(super) fn run(command: &StoreCommand) -> ExitCode {
@@ -68,12 +76,25 @@ pub(super) fn run(command: &StoreCommand) -> ExitCode {
         Err(cause) => return fail(1, &format!("cannot start threads: {cause}")),
     };
     let code = runtime.block_on(async {
-        let places = Vec::from_iter(stores.iter().flat_map(|store| Place::of(&config, store)));
+        let mut places = Vec::from_iter(stores.iter().flat_map(|store| Place::of(&config, store)));
         let output = command.output.output;
         match &command.action {
             Action::List => list(&places, output).await,
             Action::Check { .. } => check::run(&places, output).await,
-            Action::Stat { url } => stat(&places, url, output).await,
+            Action::Stat { url } => match find(&places, url).await {
+                Ok((Place { config, shown, .. }, _, size, clones)) => {
+                    let found = json!({"store": config.name, "type": config.kind, "where": shown, "size": size, "clones": clones});
+                    show(&found, output)
+                }
+                Err(cause) => fail(1, &cause),
+            },
+            Action::Get { url, file } => {
+                places.push(Place::staging(&config));
+                match find(&places, url).await {
+                    Ok((_, store, size, _)) => get::run(store, url, size, file).await,
+                    Err(cause) => fail(1, &cause),
+                }
+            }
         }
     });
     // A call to a disk or a cluster that hangs may never end.
@@ -154,25 +175,21 @@ async fn list(places: &[Place], output: Output) -> ExitCode {
     print(columns(&rows).as_bytes(), 0)
 }
 
-/// The URL is never said again: credentials can be anywhere in it.
-async fn stat(places: &[Place], url: &str, output: Output) -> ExitCode {
+/// Returns the place and the store that have the object, its size, and whether it has clones. The error does not repeat the
+/// URL, which may hold credentials.
+async fn find<'a>(
+    places: &'a [Place],
+    url: &str,
+) -> Result<(&'a Place, &'a dyn Store, u64, bool), String> {
     let look =
         async |store: &dyn Store| Ok((store.stat(url).await?.size, store.has_clones(url).await?));
     let (mut failed, mut unasked) = (Vec::new(), String::new());
-    for Place {
-        config,
-        shown,
-        store,
-    } in places
-    {
-        let (name, kind) = (&config.name, &config.kind);
-        match store {
+    for place in places {
+        let name = &place.config.name;
+        match &place.store {
             Err(error) => unasked += &format!("\nstore {name:?} was not asked: {error}"),
             Ok(store) => match look(store.as_ref()).await {
-                Ok((size, clones)) => {
-                    let found = json!({"store": name, "type": kind, "where": shown, "size": size, "clones": clones});
-                    return show(&found, output);
-                }
+                Ok((size, clones)) => return Ok((place, store.as_ref(), size, clones)),
                 Err(StoreError::BadLocation) => {}
                 // Another may have it all the same: pools of two clusters can have one name.
                 Err(error) => failed.push(format!("store {name:?}: {error}")),
@@ -180,7 +197,7 @@ async fn stat(places: &[Place], url: &str, output: Output) -> ExitCode {
         }
     }
     match failed.is_empty() {
-        true => fail(1, &format!("no store takes this location{unasked}")),
-        false => fail(1, &failed.join("\n")),
+        true => Err(format!("no store takes this location{unasked}")),
+        false => Err(failed.join("\n")),
     }
 }

@@ -2,7 +2,11 @@
 
 use std::{path::Path, sync::Arc};
 
-use glimpse_store::{Store, StoreError, file::FileStore};
+use glimpse_registry::task::STAGING;
+use glimpse_store::{
+    Store, StoreError,
+    file::{self, FileStore},
+};
 
 use crate::{
     config::{Config, StoreConfig},
@@ -59,6 +63,23 @@ impl Place {
                 .places()
                 .map(|(path, _)| place(path.display().to_string(), directory(config, store, path)))
                 .collect(),
+        }
+    }
+
+    /// The staging directory, for reading.
+    pub(super) fn staging(config: &Config) -> Self {
+        let path = &config.import.staging_dir;
+        let store = match path.is_dir() {
+            true => FileStore::open(file::Config::new(path)).map(|files| Arc::new(files) as _),
+            false => Err(StoreError::unavailable("its directory is not there")),
+        };
+        Self {
+            config: StoreConfig {
+                name: STAGING.to_owned(),
+                ..StoreConfig::default()
+            },
+            shown: path.display().to_string(),
+            store,
         }
     }
 

@@ -165,6 +165,12 @@ pub struct ReaperConfig {
     /// An orphan must have been one for so long.
     #[serde(with = "values::duration")]
     pub orphan_grace: Duration,
+    /// How long a complete object that no record names is kept after it has left its image's key; 0: it is deleted.
+    #[serde(with = "values::duration_or_zero")]
+    pub orphan_quarantine: Duration,
+    /// How long a server may still carry out a delete that it did not answer. Nothing is written under that key meanwhile.
+    #[serde(with = "values::duration_or_zero")]
+    pub late_delete_window: Duration,
     /// Orphans remembered between sweeps at most; the rest wait for a later sweep.
     pub max_suspects: usize,
     /// No orphan of a store is removed without an operator's word while there are more than so many,
@@ -188,6 +194,8 @@ impl Default for ReaperConfig {
             max_failures: 16 << 10,
             sweep_interval: Duration::from_secs(3600),
             orphan_grace: Duration::from_secs(3600),
+            orphan_quarantine: Duration::from_secs(7 * 86_400),
+            late_delete_window: Duration::from_secs(15 * 60),
             max_suspects: 16 << 10,
             max_orphans: 10,
             max_orphan_percent: 10,

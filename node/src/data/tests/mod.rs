@@ -7,6 +7,7 @@ mod lost;
 mod manifests;
 mod pipeline;
 mod power_cut;
+mod quarantine;
 mod read_only;
 mod reaper;
 pub(crate) mod rig;

@@ -57,6 +57,7 @@ async fn the_reaper_removes_deleted_data_and_what_a_dead_process_left() {
 
     reaper.step().await.unwrap();
     assert_eq!(rig.files(), Vec::<PathBuf>::new());
+    assert_eq!(rig.quarantined(), ["left"]);
     let view = rig.app.registry.read().await.unwrap();
     assert_eq!(view.pending_deletes(0, 10).unwrap(), []);
     drop(view);
@@ -197,6 +198,7 @@ async fn the_reaper_removes_orphans_it_knows_and_keeps_what_is_not_its_own() {
         "notes.txt".to_owned(),
     ];
     assert_eq!(left, expected.into());
+    assert_eq!(rig.quarantined().len(), 2, "not that of the deleted image");
     assert_eq!(rig.put(queued, "x").await.unwrap().status(), 204);
 }
 
@@ -289,6 +291,7 @@ async fn what_a_failed_upload_left_keeps_no_later_one_out() {
     reaper.step().await.unwrap();
     assert_eq!(bytes(rig.get(id, &[]).await.unwrap()).await, "data");
     assert_eq!(rig.files().len(), 1);
+    assert_eq!(rig.quarantined(), ["left"]);
 }
 
 /// Each delete meets the test twice before it is made.

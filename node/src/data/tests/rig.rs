@@ -309,10 +309,24 @@ impl Rig {
         view.image(id).unwrap().map(|image| image.status)
     }
 
+    /// The files of the store, except quarantined objects.
     pub(super) fn files(&self) -> Vec<PathBuf> {
+        self.files_that_are(false)
+    }
+
+    /// The contents of the quarantined objects.
+    pub(super) fn quarantined(&self) -> Vec<String> {
+        let files = self.files_that_are(true).into_iter();
+        files
+            .map(|file| std::fs::read_to_string(file).unwrap())
+            .collect()
+    }
+
+    fn files_that_are(&self, quarantined: bool) -> Vec<PathBuf> {
         let mut files: Vec<_> = std::fs::read_dir(self.dir.path().join("images"))
             .unwrap()
             .map(|entry| entry.unwrap().path())
+            .filter(|path| path.to_string_lossy().contains("-quarantine-") == quarantined)
             .collect();
         files.sort();
         files

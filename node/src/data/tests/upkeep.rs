@@ -269,3 +269,29 @@ async fn ids_of_deleted_images_are_freed_only_by_choice_and_when_they_are_old() 
         }
     }
 }
+
+#[tokio::test]
+async fn a_purge_waits_until_no_node_has_a_program_that_would_keep_the_deleted_rows() {
+    use glimpse_registry::{Error, cluster, outcome::Rejection, upkeep::UpkeepCommand};
+    let rig = Rig::new();
+    let registry = &rig.app.registry;
+    for (features, is_refused) in [(5, true), (cluster::FEATURES, false)] {
+        let node = cluster::Node {
+            raft_id: 7,
+            name: "other".to_owned(),
+            address: "a:1".to_owned(),
+            disk: "disk".to_owned(),
+            version: String::new(),
+            removed: false,
+            features,
+        };
+        registry.put_node(node, false).await.unwrap();
+        let (ids, before) = (Vec::new(), registry.clock());
+        let purged = registry.upkeep(UpkeepCommand::Purge { ids, before }).await;
+        assert_eq!(
+            matches!(purged, Err(Error::Rejected(Rejection::NodeTooOld))),
+            is_refused
+        );
+        assert_eq!(registry.can_change_kept_copies().unwrap(), !is_refused);
+    }
+}

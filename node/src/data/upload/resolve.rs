@@ -41,6 +41,15 @@ impl Dead {
             has_object,
         }
     }
+
+    /// Quarantines a complete object under the image's key, since the registry may have lost the end of this upload or of an
+    /// earlier one. An object that cannot be quarantined is no longer taken for the upload's, and stays.
+    pub(crate) async fn quarantine(&mut self, app: &App) -> Result<(), StoreError> {
+        if let Some(named) = app.place(&self.store).filter(|_| self.has_object) {
+            self.has_object = app.quarantine(named, self.image).await?;
+        }
+        Ok(())
+    }
 }
 
 /// It could not be done now; the upload stays until it can.

@@ -177,6 +177,7 @@ pub async fn look(part: &Part) -> State {
             length,
             offset: length.unwrap_or(0),
             needs_hashes: false,
+            crc32: None,
             ended: None,
         },
     }
@@ -197,13 +198,18 @@ pub async fn cancel(app: &App, part: &Part) -> Result<bool, UploadError> {
 }
 
 async fn end(app: &App, part: &Part, state: &State) -> Result<bool, Unresolved> {
-    let dead = Dead {
+    let mut dead = Dead {
         image: part.image,
         upload: part.upload,
         lease_until: Timestamp(u64::MAX),
         store: state.store.clone(),
         has_object: true,
     };
+    let image = app.registry.image_local(part.image)?;
+    // Otherwise the upload has ended already, and the object may be the image's.
+    if image.is_some_and(|image| image.locations.is_empty()) {
+        dead.quarantine(app).await?;
+    }
     resolve(app, &dead, None).await
 }
 
@@ -241,6 +247,7 @@ async fn take(
         store,
         length,
         offset: 0,
+        crc32: Some(0),
         needs_hashes: false,
         ended: None,
     };
@@ -385,7 +392,7 @@ impl Work {
         let mut pace = Pace::default();
         let mut wanted = self.part.wanted.subscribe();
         // What was written down last, and bytes that there is room for.
-        let (mut saved, mut room) = (begun, begun);
+        let (mut saved, mut room) = ((begun, state.crc32), begun);
         let copied = async {
             loop {
                 let received = state.offset.saturating_sub(begun);
@@ -409,20 +416,20 @@ impl Work {
                         .unwrap_or(end.saturating_add(limits.reserve_step));
                     parts.reserve(image, room, state.offset).await?;
                 }
-                if end.saturating_sub(saved) > limits.reserve_step {
+                if end.saturating_sub(saved.0) > limits.reserve_step {
                     parts.save(image, &mut file, state).await?;
-                    saved = state.offset;
+                    saved = (state.offset, state.crc32);
                     lease.renew().await?;
                 }
                 lease.reserve(end).await?;
                 let written = file.write_all(&data).await;
                 written.map_err(|error| StoreError::from_io(&error))?;
-                state.offset = end;
+                state.advance(&data);
             }
         };
         let copied = copied.await;
         if let Err(error) = parts.save(image, &mut file, state).await {
-            state.offset = saved;
+            (state.offset, state.crc32) = saved;
             return Err(error.into());
         }
         // What was taken ahead; to take less never fails for want of room.
@@ -438,7 +445,24 @@ impl Work {
             let text = format!("store {:?} is not configured", state.store);
             Broken::Store(StoreError::Unavailable(text))
         })?;
+        if !app
+            .staging
+            .parts
+            .is_intact(image.id, state)
+            .await
+            .map_err(Broken::from)?
+        {
+            let text = "the received parts are damaged on the node's disk: cancel the upload and start it again";
+            return Err(Broken::Store(StoreError::Unavailable(text.to_owned())).into());
+        }
         // What a process that was killed has put there.
+        if !app
+            .quarantine(named, image.id)
+            .await
+            .map_err(Broken::from)?
+        {
+            return Err(Broken::Store(StoreError::Exists).into());
+        }
         let removed = objects::remove_key(named, &key).await;
         removed.map_err(Broken::from)?;
         let data = app.staging.parts.read(image.id, state.offset).await;

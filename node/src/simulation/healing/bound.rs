@@ -25,6 +25,8 @@ pub(super) fn config() -> WorkersConfig {
         reaper.orphan_grace,
         reaper.max_orphans,
     ) = (ms(400), ms(500), 8);
+    // The oracle expects orphans to be gone within the bound.
+    reaper.orphan_quarantine = Duration::ZERO;
     let auditor = &mut config.store_auditor;
     (auditor.interval, auditor.scan_interval) = (ms(1500), ms(1000));
     (auditor.second_look, auditor.checkpoint_interval) = (ms(200), ms(100));

@@ -10,10 +10,14 @@ use glimpse_store::{Attempt, Listed};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::decide::{self, Object, OrphanFate};
+use super::{
+    decide::{self, Object, OrphanFate},
+    quarantined,
+};
 use crate::{
     app::NamedStore,
     config::ReaperConfig,
+    data::quarantine::Quarantined,
     workers::{Finding, Report, StepError, holdings::Holdings, roster::Roster},
 };
 
@@ -74,6 +78,10 @@ pub(super) struct Census {
     foreign: Tally,
     /// [`Object::Unrecorded`]
     unrecorded: Tally,
+    /// The keys and URLs of the objects counted in `foreign`, `max_suspects` at most.
+    pub(super) unknown_images: Vec<(String, String)>,
+    /// The quarantined objects, `max_suspects` at most. No other field counts them.
+    pub(super) quarantined: Vec<Listed>,
     /// The orphans, `max_suspects` at most.
     pub(super) suspects: BTreeMap<Thing, Suspect>,
 }
@@ -110,6 +118,14 @@ impl Census {
         census.unfinished = attempts.len() as u64;
         let attempts = stream::iter(attempts).map(|attempt| Ok(Thing::Attempt(attempt)));
         let objects = named.own().list().await.map_err(failed)?;
+        let mut quarantined = Vec::new();
+        let objects = objects.try_filter(|object| {
+            let is_quarantined = Quarantined::from_key(&object.key).is_some();
+            if is_quarantined && quarantined.len() < config.max_suspects {
+                quarantined.push(object.clone());
+            }
+            std::future::ready(!is_quarantined)
+        });
         let objects = objects.map_ok(|Listed { key, url, .. }| Thing::Object { key, url });
         let mut things = attempts.chain(objects);
         while let Some(thing) = things.try_next().await.map_err(failed)? {
@@ -122,6 +138,8 @@ impl Census {
             census.count(thing, about, since, config);
             tokio::task::coop::consume_budget().await;
         }
+        drop(things);
+        census.quarantined = quarantined;
         // Where too much has become little of a sudden, a listing may have left the rest out.
         if before.is_some_and(|before| before.is_too_much(config))
             && !census.is_too_much(config)
@@ -151,6 +169,11 @@ impl Census {
                 self.unknown += 1;
                 if thing.key().parse::<ImageId>().is_ok() {
                     self.foreign.add(thing.key());
+                    if let Thing::Object { key, url } = thing
+                        && self.unknown_images.len() < config.max_suspects
+                    {
+                        self.unknown_images.push((key, url));
+                    }
                 }
             }
             // An attempt may be the replicator's.
@@ -207,12 +230,13 @@ impl Census {
             "temporary": self.temporary,
             "unknown": self.unknown,
             "unrecorded": self.unrecorded.0,
+            "quarantined": self.quarantined.len(),
         })
     }
 
     pub(super) fn findings(&self, store: &str, config: &ReaperConfig) -> Vec<Finding> {
         let (mut findings, subject) = (Vec::new(), format!("store {store}"));
-        let mut remedy = "the reaper removes it if it still is one after workers.reaper.orphan_grace, and its image does not need it";
+        let mut remedy = "after workers.reaper.orphan_grace the reaper removes it, or quarantines it if it is complete and its image exists. If the log says that it cannot be quarantined, save it with `glimpse store get` and delete it";
         if self.is_too_much(config) {
             findings.push(Finding::new(
                 &subject,
@@ -247,6 +271,9 @@ impl Census {
                 remedy,
             )
         };
+        let quarantined = self.quarantined.iter().take(Report::MOST_FINDINGS);
+        findings
+            .extend(quarantined.filter_map(|object| quarantined::finding(store, object, config)));
         findings.extend(self.suspects.keys().take(Report::MOST_FINDINGS).map(orphan));
         findings
     }

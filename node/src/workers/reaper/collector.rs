@@ -9,6 +9,7 @@ use glimpse_registry::{
     Error,
     image::{ImageId, UploadId},
     outcome::Rejection,
+    status::Status,
     task::STAGING,
 };
 use glimpse_store::StoreError;
@@ -18,7 +19,7 @@ use tokio::time::{Instant, timeout_at};
 use super::{Reaper, census::Census};
 use crate::{
     config::{ReaperConfig, WorkersConfig},
-    data::objects,
+    data::{objects, quarantine},
     workers::{
         Progress, Report, Retries, StepError, Work, Worker as _, duty::Duty, holdings::Holdings,
         notes,
@@ -150,13 +151,22 @@ impl Collector {
         report
     }
 
-    /// Removes what lies under the key of an image without data. An upload of the reaper's own keeps everybody else
+    /// Quarantines and removes what lies under the key of an image without data. An upload of the reaper's own keeps everybody else
     /// from the key meanwhile, and is refused where the image has data or another upload. Says whether something is removed.
     pub(super) async fn leftover(&self, name: &str, id: ImageId) -> Result<bool, StepError> {
         let Some(named) = self.holdings.stores.get(name) else {
             return Ok(false);
         };
         let registry = &self.holdings.registry;
+        let image = registry.image_local(id)?;
+        if image.is_none_or(|image| image.status != Status::Queued) {
+            return Ok(false);
+        }
+        // Before the lease begins, since a copy may take longer than that.
+        let saved = quarantine::save(registry, self.config.orphan_quarantine, named, id).await;
+        if !saved.map_err(|error| StepError::store(name, error))? {
+            return Ok(false);
+        }
         // Unique without chance, which a simulation could not repeat.
         let upload = UploadId(registry.incarnation() ^ u128::from(registry.time().0));
         // Once its lease is over, what lies under the key may be the next upload's.

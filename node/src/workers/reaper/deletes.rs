@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::{Collector, Reaper};
 use crate::{
     app::NamedStore,
-    data::{kept_boots, objects},
+    data::{kept_boots, objects, references::References},
     outbound::shown,
     stores::healing,
     workers::{Finding, Report, StepError, Worker as _, holdings::Holdings},
@@ -27,6 +27,8 @@ enum Errand<'a> {
     Forget,
     /// Its store may be configured again.
     Wait,
+    /// It is a defective copy that is to be replaced, but another image has the object too.
+    Shared,
 }
 
 impl<'a> Errand<'a> {
@@ -51,6 +53,37 @@ impl<'a> Errand<'a> {
             .place(store)
             .or_else(renamed)
             .map_or(Self::Wait, Self::Remove))
+    }
+
+    /// Spares an object on a server that another image names: it is deleted with the last of them. `references` keeps the scan
+    /// of the records for the rest of the batch.
+    async fn unless_shared(
+        self,
+        holdings: &Holdings,
+        pending: &PendingDelete,
+        references: &mut Option<References>,
+    ) -> Result<Self, Error> {
+        let named = match self {
+            Self::Remove(named) if named.store.capabilities().one_server => named,
+            Self::Remove(_) | Self::Forget | Self::Wait | Self::Shared => return Ok(self),
+        };
+        let view = holdings.registry.read_local();
+        let references = match references {
+            Some(references) => references,
+            None => references.insert(References::scan(&view, named).await?),
+        };
+        let (id, url) = (pending.image_id, &pending.location.url);
+        let Some(other) = references.other_image(&view, named, url, id)? else {
+            return Ok(self);
+        };
+        tracing::warn!(image.id = %id, %other, url = shown(url), "an object stays, because another image has it too");
+        let image = view.image(id)?;
+        let is_replaced = image.is_some_and(|image| image.copies().any(|copy| copy.url == *url));
+        Ok(if is_replaced {
+            Self::Shared
+        } else {
+            Self::Forget
+        })
     }
 }
 
@@ -78,6 +111,8 @@ impl Collector {
                 return self.reaped().await;
             };
             after = last.sequence;
+            // A store on a server has a collector of its own, so one scan serves the batch.
+            let mut references = None;
             for pending in &queue {
                 let entry = (pending.sequence, pending.image_id);
                 let waiting = !self.failed.is_due(&entry);
@@ -89,7 +124,7 @@ impl Collector {
                 let errand = Errand::of(&holdings, pending)?;
                 let store = match errand {
                     Errand::Remove(named) => &named.name,
-                    Errand::Forget | Errand::Wait => &location.store,
+                    Errand::Forget | Errand::Wait | Errand::Shared => &location.store,
                 };
                 if !self.sees_to(store) {
                     continue;
@@ -97,6 +132,9 @@ impl Collector {
                 if !self.may_remove() {
                     return self.reaped().await;
                 }
+                let errand = errand
+                    .unless_shared(&holdings, pending, &mut references)
+                    .await?;
                 // How the account of one project is says nothing of the others.
                 let is_one =
                     (holdings.place(store)).is_none_or(|named| named.store.projects().is_none());
@@ -156,6 +194,7 @@ impl Collector {
                 tracing::info!(image.id = %pending.image_id, url = shown(&location.url), "a location is given up, and its data stays");
                 return Ok(());
             }
+            Errand::Shared => return Err(StoreError::InUse),
             Errand::Wait => {
                 let why = format!("store {:?} is not configured", location.store);
                 return Err(StoreError::Unavailable(why));

@@ -3,19 +3,23 @@
 use std::sync::Arc;
 
 use glimpse_registry::image::ImageId;
-use glimpse_store::Listed;
+use glimpse_store::{Listed, Stat};
 use tokio::time::Instant;
 
 use super::{
     Collector,
     census::{Census, Suspect, Thing},
     decide::{self, Object, OrphanFate},
+    quarantined,
 };
 use crate::{
     app::{App, NamedStore},
-    data::{objects, staging},
+    data::{objects, references::References, staging},
     workers::{Finding, StepError, holdings::Holdings},
 };
+
+/// How many objects with unknown ids the doctor asks a store about. A store that Glance shares may have thousands.
+const MAX_UNKNOWN_LOOKUPS: usize = 1000;
 
 /// Which stores one node searches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,15 +74,16 @@ impl Collector {
         }
         // What it knew before is forgotten only when the whole store has been seen.
         let before = self.censuses.get(name);
-        let census = Census::take(&self.holdings, named, before, &self.config).await?;
+        let mut census = Census::take(&self.holdings, named, before, &self.config).await?;
         let is_new =
             |thing: &&Thing| before.is_none_or(|before| !before.suspects.contains_key(*thing));
         self.totals.found += census.suspects.keys().filter(is_new).count() as u64;
         self.raise_alarm(name, &census);
+        let expired = self.delete_expired(named, &mut census.quarantined).await;
         self.censuses.insert(name.clone(), census);
         self.totals.passes += 1;
         self.totals.last_pass = Some(self.holdings.registry.clock());
-        Ok(())
+        expired
     }
 
     /// If too much looks orphaned; else it ends.
@@ -183,6 +188,11 @@ impl Collector {
             strays.extend(has_room.then(|| ((id, name.clone()), url.clone())));
             return Ok(has_room);
         }
+        let references = References::scan(&view, named).await?;
+        if let Some(other) = references.other_image(&view, named, url, id)? {
+            tracing::warn!(image.id = key, %other, store = name, "an object stays, because another image has it");
+            return Ok(false);
+        }
         // Another node may search the same directory, and an image without data may get some meanwhile: an upload of
         // its own keeps both out.
         if view.image(id)?.is_some() {
@@ -221,11 +231,31 @@ pub(crate) async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
         if named.store.capabilities().writable && named.health.check().is_ok() {
             let census = Census::take(&holdings, named, None, config).await?;
             findings.extend(census.findings(name, config));
+            for (key, url) in census.unknown_images.iter().take(MAX_UNKNOWN_LOOKUPS) {
+                if let Ok(Stat { foreign: false, .. }) = named.own().stat(url).await {
+                    findings.push(Finding::new(
+                        format!("object {key} in store {name}"),
+                        "it seems to be this cluster's, but the registry has no image of that id",
+                        format!(
+                            "it is never deleted. Create the image again with that id; {}",
+                            quarantined::recovery(url, key)
+                        ),
+                    ));
+                }
+            }
         }
     }
     for collector in Collector::all(&holdings) {
         findings.extend(collector.waiting()?);
     }
+    let in_staging = quarantined::in_staging(&holdings.staging)
+        .await
+        .unwrap_or_default();
+    findings.extend(
+        in_staging
+            .iter()
+            .filter_map(|object| quarantined::finding(&holdings.staging.name, object, config)),
+    );
     let staged = staging::unwanted(app.staging.named.store.as_ref(), || {
         app.registry.read_local()
     });

@@ -22,6 +22,7 @@ use std::{
 
 use glimpse_registry::{
     Error, View,
+    copies::KEPT_COPIES_CHANGED,
     image::{Image, ImageId, Timestamp},
 };
 use glimpse_replication::planted::is_planted;
@@ -68,6 +69,8 @@ pub(crate) struct Replicator {
     picker: Picker,
     /// As it was at the last step.
     roster: Roster,
+    /// The note [`KEPT_COPIES_CHANGED`] at the last step.
+    kept_change: Option<String>,
     /// What was found to do, and when. It is only a hint: the errand is decided when its turn comes.
     queue: VecDeque<(Item, Timestamp)>,
     /// What waits for the reaper or for a lease, or has failed.
@@ -97,6 +100,7 @@ impl Replicator {
             retries: Retries::new(&holdings.config),
             holdings,
             roster: Roster::default(),
+            kept_change: None,
             queue: VecDeque::new(),
             waiting: BTreeMap::new(),
             next_poll: Instant::now(),
@@ -345,6 +349,12 @@ impl Replicator {
         if is_dry != self.announced.is_some() {
             (self.announced, self.running) = (is_dry.then(BTreeMap::new), None);
             self.hurry();
+        }
+        // The picker finds changed records by `updated_at`, which those of deleted images keep.
+        let kept_change = view.note(KEPT_COPIES_CHANGED)?;
+        if kept_change != self.kept_change {
+            self.kept_change = kept_change;
+            self.picker.hurry();
         }
         if roster != self.roster {
             self.roster = roster;

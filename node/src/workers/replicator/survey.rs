@@ -33,7 +33,8 @@ pub(super) fn facts<'a>(
             && store_at(&holdings.stores, &at.url).is_some_and(|new| !image.is_in(&new.name))
     };
     let locations = &image.locations;
-    if !image.is_at_rest() || !locations.iter().any(is_known) || locations.iter().any(is_renamed) {
+    let may_change = image.is_at_rest() || image.is_deleted() && holdings.maintains_kept_images();
+    if !may_change || !locations.iter().any(is_known) || locations.iter().any(is_renamed) {
         return Vec::new();
     }
     let wanted = holdings.wanted(image);

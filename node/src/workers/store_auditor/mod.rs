@@ -239,7 +239,8 @@ impl<const READS: bool> Auditor<READS> {
     fn can_mark(&self, image: &Image) -> Result<bool, Error> {
         let registry = &self.holdings.registry;
         let is_dry = notes::settings(registry, Self::NAME).dry_run;
-        Ok(!is_dry && !image.is_deleted() && registry.has_upkeep()?)
+        let is_maintained = !image.is_deleted() || self.holdings.maintains_kept_images();
+        Ok(!is_dry && is_maintained && registry.has_upkeep()?)
     }
 
     /// Whether the ledger is full of what waits for its second look: a further defect would be forgotten.

@@ -116,3 +116,39 @@ fn only_who_has_the_duty_strikes_a_removal() {
     assert_eq!(node.run(reaped(7)), Outcome::Done);
     assert!(queued(&node).is_empty());
 }
+
+#[test]
+fn the_copies_of_a_deleted_image_change_only_by_their_own_command_and_keep_its_time_of_deletion() {
+    let mut node = Node::new();
+    let image = active(&mut node, &["file:///images/1"]);
+    let set_kept = |image: &Image| {
+        Command::Copies(CopyCommand::SetKept {
+            id: image.id,
+            expected: image.version,
+            locations: vec![on("b")],
+            discarded: vec![on("a")],
+        })
+    };
+    assert_eq!(
+        rejection(node.run(set_kept(&image))),
+        Rejection::ImageNotFound
+    );
+    let (id, expected) = (image.id, None);
+    node.run(Command::DelayDelete { id, expected });
+    let kept = node.view().image(id).unwrap().unwrap();
+    // Logs of earlier releases must replay as they ran.
+    assert_eq!(
+        rejection(node.run(set(&kept, &["b"], &[]))),
+        Rejection::ImageNotFound
+    );
+    assert_eq!(node.run(set_kept(&kept)), Outcome::Done);
+    let healed = node.view().image(id).unwrap().unwrap();
+    assert_eq!(
+        (&healed.locations, healed.updated_at),
+        (&vec![on("b")], kept.updated_at)
+    );
+    assert!(healed.is_deleted());
+    let late = rejection(node.run(set_kept(&kept)));
+    assert!(matches!(late, Rejection::VersionConflict { .. }));
+    assert_eq!(queued(&node), ["a"]);
+}

@@ -11,16 +11,32 @@ use raft::Storage;
 use super::{SEGMENT, append, entry, hard, open, open_at};
 use crate::{
     Beginning, StartError,
-    log::{Log, Options, format, record::Record},
+    log::{Log, Options, SYNC_MARKER, format, record::Record},
     testing::SimDisk,
 };
 
 type Image = BTreeMap<String, Vec<u8>>;
 
 /// A log of several segments: entries 1 to 40, one to a frame.
-fn written() -> Image {
+fn written_with_marker() -> Image {
     static WRITTEN: LazyLock<Image> = LazyLock::new(write);
     WRITTEN.clone()
+}
+
+/// The segments of [`written_with_marker`], as release 8c8fe7e or a power cut leaves them.
+fn written() -> Image {
+    segments(written_with_marker())
+}
+
+fn segments(mut image: Image) -> Image {
+    image.retain(|name, _| format::segment_number(name).is_some());
+    image
+}
+
+fn torn_writes(disk: &SimDisk) -> Vec<Vec<u8>> {
+    let files = disk.image().into_iter();
+    let saved = files.filter(|(name, _)| name.starts_with("torn-"));
+    saved.map(|(_, content)| content).collect()
 }
 
 fn write() -> Image {
@@ -83,13 +99,53 @@ fn a_flipped_bit_in_any_frame_but_the_last_is_damage() {
                 let mut image = image.clone();
                 image.get_mut(segment).unwrap()[offset + within] ^= 4;
                 if last {
-                    // Nobody can tell this from a write that a power cut tore.
+                    // Without the sync marker this looks like a torn write.
                     let log = try_open(&image).unwrap();
                     assert_eq!(log.last_index().unwrap(), 39);
                 } else {
                     assert!(is_damage(&image), "{segment} {offset} {within}");
                 }
             }
+        }
+    }
+}
+
+#[test]
+fn with_the_marker_every_flipped_bit_and_every_cut_of_the_last_frame_is_refused() {
+    let image = written_with_marker();
+    let segment = name(&image, written().len() - 1);
+    let start = *frames(&image[&segment]).last().unwrap();
+    let header = format::Header::decode(&image[&segment][start..]).unwrap();
+    let is_refused = |damage: &dyn Fn(&mut Vec<u8>)| {
+        let mut image = image.clone();
+        damage(image.get_mut(&segment).unwrap());
+        matches!(try_open(&image), Err(StartError::LostWrites(why)) if why.contains(&segment))
+    };
+    for at in start..start + format::HEADER + header.length as usize {
+        for bit in 0..8 {
+            assert!(is_refused(&|content| content[at] ^= 1 << bit), "{at} {bit}");
+        }
+        assert!(is_refused(&|content| content.truncate(at)), "{at}");
+    }
+    assert!(is_refused(&|content| content[start..].fill(0)));
+    let mut image = image.clone();
+    image.remove(&segment);
+    assert!(matches!(try_open(&image), Err(StartError::LostWrites(_))));
+}
+
+#[test]
+fn a_damaged_marker_is_ignored_and_rewritten() {
+    let image = written_with_marker();
+    for at in 0..image[SYNC_MARKER].len() {
+        for is_cut in [false, true] {
+            let mut image = image.clone();
+            let marker = image.get_mut(SYNC_MARKER).unwrap();
+            marker[at] ^= 0x40;
+            marker.truncate(if is_cut { at } else { usize::MAX });
+            let disk = SimDisk::from_image(image);
+            assert_eq!(open(&disk).unwrap().last_index().unwrap(), 40);
+            assert!(torn_writes(&disk).is_empty());
+            assert!(crate::log::marker::read(&disk).unwrap().is_some());
         }
     }
 }
@@ -102,15 +158,17 @@ fn a_torn_tail_is_cut_at_start_and_its_place_is_used_again() {
     append(&mut log, [entry(3, 1, 2200)]);
     drop(log);
     // Of the last frame's sectors only some in its midst came to the disk.
-    let mut torn = disk.image();
+    let mut torn = segments(disk.image());
     let segment = name(&torn, 0);
     let content = torn.get_mut(&segment).unwrap();
     let offset = *frames(content).last().unwrap();
     content[offset..offset + 512].fill(0);
     content[offset + 1536..offset + 2048].fill(7);
+    let tail = content[offset..offset + 2048].to_vec();
     let disk = SimDisk::from_image(torn);
     let mut log = open(&disk).unwrap();
     assert_eq!(log.last_index().unwrap(), 2);
+    assert!(matches!(&torn_writes(&disk)[..], [saved] if saved.starts_with(&tail)));
     append(&mut log, [entry(3, 2, 10)]);
     drop(log);
     let content = &disk.image()[&segment];
@@ -163,7 +221,8 @@ fn a_segment_that_was_never_begun_is_removed() {
     let log = open(&disk).unwrap();
     assert_eq!(log.last_index().unwrap(), 40);
     drop(log);
-    assert!(disk.image().len() <= before + 1);
+    assert!(segments(disk.image()).len() <= before + 1);
+    assert_eq!(torn_writes(&disk).len(), 1);
     assert_eq!(open(&disk).unwrap().last_index().unwrap(), 40);
 
     // Two such cannot be: the second is begun only after the first.
@@ -242,7 +301,7 @@ fn a_command_that_looks_like_a_frame_does_not_make_a_torn_tail_damage() {
     hostile.data = data.into();
     append(&mut log, [hostile]);
     drop(log);
-    let mut image = disk.image();
+    let mut image = segments(disk.image());
     let segment = name(&image, image.len() - 1);
     let offset = *frames(&image[&segment]).last().unwrap();
     image.get_mut(&segment).unwrap()[offset] ^= 1;

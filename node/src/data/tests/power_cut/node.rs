@@ -22,7 +22,7 @@ use super::{
     power::{self, Power},
     script::{Action, Data, Fact, Known, Script},
 };
-use crate::{api::error::ApiError, config::Config, workers::Worker};
+use crate::{api::error::ApiError, config::Config, data::quarantine::Quarantined, workers::Worker};
 
 /// What reapers found to do after power cuts.
 #[derive(Debug, Default)]
@@ -245,7 +245,14 @@ impl Life {
 
         let listing = self.answered("the store", self.rig.store().list().await)?;
         let listed: Vec<_> = self.answered("the store", listing.try_collect().await)?;
-        let found: BTreeSet<_> = listed.into_iter().map(|one| (one.key, one.size)).collect();
+        // A complete object of an upload that was never acknowledged stays in quarantine.
+        let is_of_known_image =
+            |saved: Quarantined| self.known.ids().into_iter().any(|id| id == saved.image);
+        let found: BTreeSet<_> = listed
+            .into_iter()
+            .filter(|one| !Quarantined::from_key(&one.key).is_some_and(is_of_known_image))
+            .map(|one| (one.key, one.size))
+            .collect();
         assert_eq!(found, objects, "in the store, and of active images");
         // A real directory, which has no power to lose.
         let bodies = app.manifests.list(None, 1000).unwrap();

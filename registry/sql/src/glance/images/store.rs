@@ -125,7 +125,13 @@ impl<'c> Writer<'c> {
             };
         };
         let known = before.and_then(|before| before.image.as_ref());
-        if image.is_deleted() && known.is_some_and(Image::is_deleted) {
+        if let Some(known) = known.filter(|known| known.is_deleted() && image.is_deleted()) {
+            // The workers heal and move the copies of a kept image. Nothing else in its record changes.
+            if known.locations != image.locations {
+                self.locations(db, rows, &image.locations).await?;
+                self.flush(db).await?;
+                (self.delete(db, rows, Status::PendingDelete, image.updated_at)).await?;
+            }
             return Ok(());
         }
         self.image(db, rows, known.filter(|_| !is_new), image)

@@ -1,0 +1,41 @@
+//! `glimpse store get`: copies an object into a file, whether or not an image names it.
+
+use std::{path::Path, process::ExitCode};
+
+use futures_util::TryStreamExt as _;
+use glimpse_store::{Store, StoreError};
+use tokio::io::AsyncWriteExt as _;
+
+use crate::cli::output::fail;
+
+/// Writes the `size` bytes at `url` to a new file, which only its owner can read. Removes the file if that fails.
+pub(super) async fn run(store: &dyn Store, url: &str, size: u64, path: &Path) -> ExitCode {
+    let in_file = |cause: std::io::Error| format!("{}: {cause}", path.display());
+    let mut options = tokio::fs::OpenOptions::new();
+    let mut file = match options
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)
+        .await
+    {
+        Ok(file) => file,
+        Err(cause) => return fail(1, &in_file(cause)),
+    };
+    let copied = async {
+        let in_store = |error: StoreError| error.to_string();
+        let mut pieces = store.get(url, 0..size).await.map_err(in_store)?;
+        while let Some(piece) = pieces.try_next().await.map_err(in_store)? {
+            file.write_all(&piece).await.map_err(in_file)?;
+        }
+        file.flush().await.map_err(in_file)?;
+        file.sync_all().await.map_err(in_file)
+    };
+    match copied.await {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(cause) => {
+            drop(tokio::fs::remove_file(path).await);
+            fail(1, &cause)
+        }
+    }
+}

@@ -1,0 +1,27 @@
+//! The checksum in the first line of the data directory's TOML files.
+//!
+//! A flipped bit in an id or a path often leaves valid TOML. The checksum is a comment, so release 8c8fe7e reads these files,
+//! and the files that it wrote are accepted without one.
+
+use std::path::Path;
+
+use super::DataDirError;
+
+const PREFIX: &str = "# crc32 ";
+
+/// Returns `text` with its checksum as a new first line.
+pub(super) fn prepend(text: &str) -> String {
+    format!("{PREFIX}{:08x}\n{text}", crc32fast::hash(text.as_bytes()))
+}
+
+/// Fails if the content of the file begins with a checksum that does not match the rest.
+pub(super) fn verify(path: &Path, text: &str) -> Result<(), DataDirError> {
+    let (_, rest) = text.split_once('\n').unwrap_or_default();
+    if !text.starts_with(PREFIX) || prepend(rest) == text {
+        return Ok(());
+    }
+    Err(DataDirError::Damaged {
+        path: path.to_owned(),
+        cause: "it does not match the checksum in its first line (after a deliberate edit, delete that line)".to_owned(),
+    })
+}

@@ -1,0 +1,110 @@
+//! The first start of a node that `cluster.bootstrap` names.
+//!
+//! Two clusters may have the same list, so the list cannot give the cluster its id. The members agree on a random id through
+//! the registry (`cluster::founders`). Until then the node opens no store and runs no worker, and its listeners answer 503.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{
+    Router,
+    body::Body,
+    response::Response,
+    routing::{any, get},
+};
+use glimpse_cache::Mappings;
+use glimpse_registry::Registry;
+use http::{Request, StatusCode, header};
+use serde_json::json;
+use tokio_util::sync::CancellationToken;
+
+use super::StartError;
+use crate::{
+    admin,
+    api::error::ApiError,
+    cluster::Cluster,
+    serve::{Server, Service},
+};
+
+/// How often the node looks for the agreed id.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Waits until a quorum of the first members has agreed on the id of the cluster, and returns it.
+pub(super) async fn cluster_id(
+    cluster: &Arc<Cluster>,
+    registry: &Registry,
+    api: &Server,
+    admin: Option<&Server>,
+) -> Result<String, StartError> {
+    let stop = CancellationToken::new();
+    let _stops = stop.clone().drop_guard();
+    serve_until_founded("api.listen", api, Unavailable, &stop)?;
+    if let Some(admin) = admin {
+        serve_until_founded("admin.listen", admin, admin_routes(cluster), &stop)?;
+    }
+    tracing::info!("waiting for a quorum of the nodes in cluster.bootstrap");
+    loop {
+        let known = registry.read_local().cluster();
+        let known = known.map_err(|error| StartError::Home(error.to_string()))?;
+        if let Some(id) = cluster.agreed_id(&known) {
+            return Ok(id);
+        }
+        if let Some(cause) = registry.status().stopped {
+            return Err(StartError::Home(format!(
+                "the registry has stopped: {cause}"
+            )));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn serve_until_founded(
+    key: &'static str,
+    server: &Server,
+    service: impl Service,
+    stop: &CancellationToken,
+) -> Result<(), StartError> {
+    let server = server.duplicate().map_err(|cause| StartError::Listen {
+        key,
+        address: server.address().to_string(),
+        cause,
+    })?;
+    tokio::spawn(server.run(service, Mappings::default(), stop.clone()));
+    Ok(())
+}
+
+struct Unavailable;
+
+impl Service for Unavailable {
+    async fn answer(&self, request: Request<Body>) -> Response {
+        ApiError::unavailable("This node is waiting for its cluster to form.")
+            .render(request.headers().get(header::ACCEPT))
+    }
+}
+
+fn admin_routes(cluster: &Arc<Cluster>) -> Router {
+    let respond = |status, body: fn(String, String) -> serde_json::Value| {
+        let cluster = Arc::clone(cluster);
+        any(async move || {
+            let missed = cluster.missed().map(|cause| format!("; last, {cause}"));
+            let reason = format!(
+                "the registry has no leader: waiting for a quorum of the nodes in cluster.bootstrap{}",
+                missed.unwrap_or_default()
+            );
+            admin::json(status, &body(cluster.name(), reason))
+        })
+    };
+    let unavailable = StatusCode::SERVICE_UNAVAILABLE;
+    let ready = respond(
+        unavailable,
+        |_, reason| json!({"ready": false, "reasons": [reason]}),
+    );
+    let status = respond(StatusCode::OK, |name, reason| {
+        let version = env!("CARGO_PKG_VERSION");
+        json!({"name": name, "version": version, "pid": std::process::id(), "not_ready": [reason]})
+    });
+    Router::new()
+        .route("/live", get(async || "alive\n"))
+        .route("/ready", ready)
+        .route("/status", status)
+        .fallback_service(respond(unavailable, |_, reason| json!({"error": reason})))
+}

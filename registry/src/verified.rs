@@ -1,0 +1,133 @@
+//! Detects pages of the tables that change on disk while the node runs.
+//!
+//! redb verifies its checksums when the tables are opened, but not when it reads a page again later. It would answer from a
+//! damaged key, and give the page a new checksum at the next write. This backend remembers a CRC-32 of every page that it
+//! has read or written, and fails a read that does not match.
+
+use std::{
+    io,
+    ops::Bound,
+    sync::{Arc, OnceLock},
+};
+
+use parking_lot::Mutex;
+use redb::{BackendError, StorageBackend};
+
+/// The page size of redb. Only the file header is read or written in smaller pieces.
+const PAGE_BYTES: usize = 4 << 10;
+
+/// Whether the checksums of all pages are verified when the tables are opened.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Checksums {
+    Verify,
+    Skip,
+}
+
+/// Describes the first damage that was found in the tables.
+pub(crate) type Damage = Arc<OnceLock<Arc<str>>>;
+
+/// A backend whose reads are compared with earlier reads and writes.
+#[derive(Debug)]
+pub(crate) struct Verified<B> {
+    backend: B,
+    /// The checksum of each page by its number; `None` for a page that has not been seen.
+    checksums: Mutex<Vec<Option<u32>>>,
+    damage: Damage,
+}
+
+impl<B> Verified<B> {
+    pub(crate) fn new(backend: B, damage: Damage) -> Self {
+        Self {
+            backend,
+            checksums: Mutex::default(),
+            damage,
+        }
+    }
+
+    /// Calls `visit` with the offset, the remembered checksum and the checksum in `bytes` of each page that `bytes` touches.
+    /// The last is `None` if `bytes` does not consist of whole pages.
+    fn each_page(
+        &self,
+        offset: u64,
+        bytes: &[u8],
+        mut visit: impl FnMut(usize, &mut Option<u32>, Option<u32>),
+    ) -> io::Result<()> {
+        let start = usize::try_from(offset).map_err(io::Error::other)?;
+        let is_whole = start.is_multiple_of(PAGE_BYTES) && bytes.len().is_multiple_of(PAGE_BYTES);
+        let pages = start / PAGE_BYTES..(start + bytes.len()).div_ceil(PAGE_BYTES);
+        let mut contents = bytes.chunks(PAGE_BYTES).filter(|_| is_whole);
+        for page in pages {
+            let found = contents.next().map(crc32fast::hash);
+            let mut checksums = self.checksums.lock();
+            if checksums.len() <= page {
+                checksums.resize(page + 1, None);
+            }
+            visit(page * PAGE_BYTES, &mut checksums[page], found);
+        }
+        Ok(())
+    }
+
+    fn report(&self, what: &str) -> io::Error {
+        let message = self.damage.get_or_init(|| {
+            let message = format!(
+                "{} is damaged: {what}. Check the disk and restart the node, which verifies the whole file",
+                crate::TABLES
+            );
+            tracing::error!("{message}");
+            message.into()
+        });
+        io::Error::new(io::ErrorKind::InvalidData, message.to_string())
+    }
+}
+
+impl<B: StorageBackend> StorageBackend for Verified<B> {
+    fn len(&self) -> io::Result<u64> {
+        self.backend.len()
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        match self.backend.read(offset, out) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                return Err(self.report("the file is too short"));
+            }
+            read => read?,
+        }
+        let mut changed = None;
+        self.each_page(offset, out, |at, known, found| {
+            if found.is_some_and(|found| *known.get_or_insert(found) != found) {
+                changed = Some(at);
+            }
+        })?;
+        match changed {
+            Some(at) => Err(self.report(&format!("the page at byte {at} changed on disk"))),
+            None => Ok(()),
+        }
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        let pages = usize::try_from(len).unwrap_or(usize::MAX) / PAGE_BYTES;
+        self.checksums.lock().truncate(pages);
+        self.backend.set_len(len)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.backend.sync_data()
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.backend.write(offset, data)?;
+        self.each_page(offset, data, |_, known, written| *known = written)
+    }
+
+    fn close(&self) -> io::Result<()> {
+        self.backend.close()
+    }
+
+    fn try_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
+        self.backend.try_lock_range(start, end)
+    }
+
+    fn unlock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<(), BackendError> {
+        self.backend.unlock_range(start, end)
+    }
+}

@@ -1,0 +1,384 @@
+//! A registry that has lost acknowledged writes: the node says so, and keeps the data for the operator.
+
+use std::{fs, path::PathBuf};
+
+use glimpse_tests::{Node, Setup, eventually, free_port, glimpse, random_bytes};
+use serde_json::{Value, json};
+
+use crate::{
+    cluster::{self, patient, start_each},
+    healing::{placing, rot},
+    moves::{eager, swept},
+};
+
+/// A node that keeps its own registry, also in the stages that use a database.
+fn replicated() -> Setup {
+    eager().set("registry.type", "replicated")
+}
+
+fn log_dir(node: &Node) -> PathBuf {
+    node.data().join("registry/log")
+}
+
+/// Flips a bit in the frame that holds `text`, and erases all later frames. Returns the name of the segment.
+fn damage_log_at(node: &Node, text: &str) -> &'static str {
+    const SEGMENT: &str = "0000000000000001.log";
+    let path = log_dir(node).join(SEGMENT);
+    let mut log = fs::read(&path).unwrap();
+    let at = log
+        .windows(text.len())
+        .position(|bytes| bytes == text.as_bytes())
+        .unwrap();
+    log[at] ^= 1;
+    log[at + text.len()..].fill(0);
+    fs::write(path, log).unwrap();
+    SEGMENT
+}
+
+/// Follows the commands that `glimpse doctor` gives for the one quarantined object.
+async fn recover(node: &Node, id: &str) {
+    eventually("a quarantined object", async || {
+        (node.quarantined_files().len() == 1).then_some(())
+    })
+    .await;
+    node.client().reaches(id, "queued").await;
+    let doctor = node.command(&["doctor", "orphans"]).await;
+    assert!(
+        doctor.code == Some(1) && doctor.stdout.contains("quarantined until"),
+        "{doctor:?}"
+    );
+    let commands = doctor
+        .stdout
+        .split('`')
+        .filter_map(|part| part.strip_prefix("glimpse "));
+    let commands = Vec::from_iter(commands.map(|command| Vec::from_iter(command.split(' '))));
+    let [get, upload] = &commands[..] else {
+        panic!("{doctor:?}");
+    };
+    let got = node.command(get).await;
+    assert_eq!(got.code, Some(0), "{got:?}");
+    let endpoint = format!("http://{}", node.address());
+    let cloud = [("OS_AUTH_TYPE", "none"), ("OS_ENDPOINT", &endpoint)];
+    let uploaded = glimpse(node.folder(), upload, &cloud).await;
+    assert_eq!(uploaded.code, Some(0), "{uploaded:?}");
+}
+
+#[tokio::test]
+async fn a_damaged_end_of_the_log_is_refused_and_after_the_way_out_the_upload_can_be_recovered() {
+    let (mut node, data) = (replicated().start().await, random_bytes(100_000, 1));
+    let id = node.client().active(json!({}), data.clone()).await;
+    let checksum = node.client().show(&id).await.field("checksum");
+    node.kill();
+    let segment = damage_log_at(&node, &checksum);
+    let (code, said) = node.start_second().await;
+    assert!(
+        code == Some(1)
+            && said.contains(segment)
+            && said.contains("rename log/synced to log/torn-synced"),
+        "{said}"
+    );
+
+    let marker = log_dir(&node).join("synced");
+    fs::rename(&marker, marker.with_file_name("torn-synced")).unwrap();
+    node.restart().await;
+    node.logs("torn or damaged write").await;
+    let status = node.command(&["status"]).await.stdout;
+    assert!(status.contains("registry/log/torn-"), "{status}");
+    assert_eq!(node.metric("registry_torn_writes").await, 2.0);
+    assert_eq!(node.command(&["doctor", "node"]).await.code, Some(1));
+    recover(&node, &id).await;
+    assert!(node.client().download(&id).await.expect(200).body == data);
+}
+
+#[tokio::test]
+async fn while_a_torn_write_is_saved_neither_a_quarantine_nor_a_kept_image_expires() {
+    let mut node = replicated()
+        .set("workers.reaper.keep_deleted", "1h")
+        .start()
+        .await;
+    let kept = node.client().active(json!({}), "kept").await;
+    node.client().remove(&kept).await.expect(204);
+    node.client()
+        .created(json!({"name": "in the torn write"}))
+        .await;
+    node.kill();
+    damage_log_at(&node, "in the torn write");
+    fs::remove_file(log_dir(&node).join("synced")).unwrap();
+    let quarantined = |date: &str| format!("{kept}-quarantine-{date}-0");
+    let expired =
+        [node.images(), node.data().join("staging")].map(|dir| dir.join(quarantined("2001-01-01")));
+    let today = jiff::Timestamp::now().to_string();
+    let recent = node.images().join(quarantined(&today[..10]));
+    for file in expired.iter().chain([&recent]) {
+        fs::write(file, "quarantined").unwrap();
+    }
+    node.configure("workers.reaper.keep_deleted", "1ms");
+    node.restart().await;
+    swept(&node.client(), &node.images()).await;
+    assert!(expired.iter().all(|file| file.exists()) && node.images().join(&kept).exists());
+
+    for entry in fs::read_dir(log_dir(&node)).unwrap().flatten() {
+        if entry.file_name().to_string_lossy().starts_with("torn-") {
+            fs::remove_file(entry.path()).unwrap();
+        }
+    }
+    assert_eq!(node.metric("registry_torn_writes").await, 0.0);
+    node.keeps(0).await;
+    eventually("only the recent object", async || {
+        (node.quarantined_files() == [recent.clone()]).then_some(())
+    })
+    .await;
+}
+
+/// Returns a node whose registry is older than the data that `write` gave to an image, and that image.
+async fn with_older_registry(setup: Setup, write: impl AsyncFnOnce(&Node, &str)) -> (Node, String) {
+    let mut node = setup.start().await;
+    let id = node.client().created(json!({})).await;
+    node.stop().await;
+    let (registry, older) = (node.data().join("registry"), node.folder().join("older"));
+    fs::create_dir_all(older.join("log")).unwrap();
+    for entry in [&registry, &log_dir(&node)]
+        .into_iter()
+        .flat_map(fs::read_dir)
+        .flatten()
+    {
+        let file = entry.unwrap().path();
+        if file.is_file() {
+            fs::copy(&file, older.join(file.strip_prefix(&registry).unwrap())).unwrap();
+        }
+    }
+    node.restart().await;
+    write(&node, &id).await;
+    node.stop().await;
+    fs::remove_dir_all(&registry).unwrap();
+    fs::rename(older, registry).unwrap();
+    node.restart().await;
+    (node, id)
+}
+
+async fn upload(node: &Node, id: &str) {
+    node.client().upload(id, "only copy").await.expect(204);
+}
+
+#[tokio::test]
+async fn uploaded_and_staged_data_that_an_older_registry_does_not_know_can_be_recovered() {
+    let stage =
+        async |node: &Node, id: &str| drop(node.client().stage(id, "only copy").await.expect(204));
+    let uploaded = with_older_registry(replicated(), upload).await;
+    for (node, id) in [uploaded, with_older_registry(replicated(), stage).await] {
+        let is_free = async || {
+            (node.stored_files().is_empty() && node.staged_files().is_empty()).then_some(())
+        };
+        eventually("the key is free", is_free).await;
+        recover(&node, &id).await;
+        assert_eq!(
+            node.client().download(&id).await.expect(200).text(),
+            "only copy"
+        );
+    }
+}
+
+#[tokio::test]
+async fn no_upload_or_import_destroys_an_object_that_an_older_registry_does_not_know() {
+    for way in ["upload", "resumable upload", "import", "failed import"] {
+        let setup = Setup::new()
+            .set("registry.type", "replicated")
+            .http_store("web");
+        let (node, id) = with_older_registry(setup, upload).await;
+        let client = node.client();
+        let method = match way {
+            "upload" => {
+                client.upload(&id, "new").await.expect(409);
+                None
+            }
+            "resumable upload" => {
+                let call = client.file(&id).header("upload-complete", "?1");
+                call.body("new").send().await.expect(204);
+                None
+            }
+            "import" => {
+                client.stage(&id, "new").await.expect(204);
+                Some(json!({"name": "glance-direct"}))
+            }
+            _ => Some(
+                json!({"name": "web-download", "uri": format!("http://127.0.0.1:{}/none", free_port())}),
+            ),
+        };
+        if let Some(method) = method {
+            client
+                .import(&id, json!({"method": method}))
+                .await
+                .expect(202);
+            client.task_ends(&id).await;
+        }
+        let file = eventually(way, async || node.quarantined_files().pop()).await;
+        assert_eq!(fs::read_to_string(file).unwrap(), "only copy", "{way}");
+    }
+}
+
+#[tokio::test]
+async fn the_doctor_lists_an_object_whose_image_the_registry_has_lost() {
+    let create = async |node: &Node, _: &str| drop(node.client().active(json!({}), "data").await);
+    let (node, _) = with_older_registry(replicated(), create).await;
+    swept(&node.client(), &node.images()).await;
+    let [file] = &node.stored_files()[..] else {
+        panic!("{:?}", node.stored_files());
+    };
+    let doctor = node.command(&["doctor", "orphans"]).await;
+    let way_back = format!("glimpse store get file://{}", file.display());
+    assert!(
+        doctor.code == Some(1) && doctor.stdout.contains(&way_back),
+        "{doctor:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_key_of_the_tables_that_changes_below_a_running_node_is_an_error() {
+    let mut node = replicated()
+        .set("registry.table_cache", "1MiB")
+        .start()
+        .await;
+    let mut ids = Vec::new();
+    // More than the node keeps in memory.
+    for number in 0..60 {
+        let attributes =
+            json!({"name": format!("needle-{number:02}"), "filler": "x".repeat(30_000)});
+        ids.push(node.client().created(attributes).await);
+    }
+    node.stop().await;
+    node.restart().await;
+    let tables = node.data().join("registry/tables.redb");
+    let (content, file) = (
+        fs::read(&tables).unwrap(),
+        fs::File::options().write(true).open(tables).unwrap(),
+    );
+    for (at, _) in content
+        .windows(7)
+        .enumerate()
+        .filter(|(_, bytes)| *bytes == b"needle-")
+    {
+        std::os::unix::fs::FileExt::write_all_at(&file, b"o", at as u64).unwrap();
+    }
+    for (number, id) in ids.iter().enumerate() {
+        let listed = node
+            .client()
+            .list(&format!("name=needle-{number:02}"))
+            .await;
+        assert!(
+            listed.status >= 500 || listed.ids("images") == [id.clone()],
+            "{listed:?}"
+        );
+    }
+    node.logs("tables.redb is damaged").await;
+    let ready = node.admin().call("GET", "/ready").attempt().await;
+    assert!(ready.is_err() || ready.is_ok_and(|ready| ready.status == 503));
+}
+
+#[tokio::test]
+async fn a_flipped_bit_in_the_parts_of_a_resumable_upload_does_not_become_the_image() {
+    let node = Node::start().await;
+    let (client, id) = (node.client(), node.client().created(json!({})).await);
+    let first = client
+        .file(&id)
+        .header("upload-complete", "?0")
+        .body("first");
+    let first = first.send().await.expect(201);
+    let location = first.header("location").unwrap();
+    rot(&node.staged_files()[0], 2);
+    let rest = client
+        .call("PATCH", &location[location.find("/v2/").unwrap()..])
+        .header("content-type", "application/partial-upload")
+        .header("upload-offset", "5")
+        .header("upload-complete", "?1");
+    let refused = rest.body("rest").send().await.expect(503);
+    assert!(refused.text().contains("damaged"), "{refused:?}");
+    assert_eq!(client.show(&id).await.field("status"), "saving");
+}
+
+async fn cluster_id(node: &Node) -> Value {
+    node.admin().get("/status").await.expect(200).json()["cluster_id"].take()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clusters_with_the_same_bootstrap_list_get_different_ids_and_cannot_share_a_directory() {
+    let (shared, ports) = (
+        tempfile::tempdir().unwrap(),
+        [free_port(), free_port(), free_port()],
+    );
+    let prepare = |setup: &dyn Fn() -> Setup| {
+        [0, 1, 2].map(|number| setup().member(&ports, number).prepare())
+    };
+    let mut first = prepare(&|| cluster::setup(shared.path()));
+    first[0].restart_until(503).await;
+    first[0].client().get("/v2/images").await.expect(503);
+    let status = first[0].command(&["status"]).await;
+    assert!(
+        status.code == Some(1) && status.stdout.contains("waiting for a quorum"),
+        "{status:?}"
+    );
+    assert!(first[0].stop().await.success());
+    let [a, b, late] = &mut first;
+    tokio::join!(a.restart(), b.restart());
+    let image = a.client().active(json!({}), "data").await;
+    late.restart().await;
+    let id = cluster_id(late).await;
+    assert_eq!(
+        [cluster_id(a).await, cluster_id(b).await],
+        [id.clone(), id.clone()]
+    );
+    first.iter_mut().for_each(Node::kill);
+
+    let [mut a, mut b, _] = prepare(&|| patient(Setup::new()));
+    tokio::join!(a.restart(), b.restart());
+    assert_ne!(cluster_id(&a).await, id);
+    drop((a, b));
+
+    let [mut a, mut b, _] = prepare(&|| cluster::setup(shared.path()));
+    a.spawn();
+    b.spawn();
+    let exited = tokio::select! {
+        status = a.wait_for_exit() => status,
+        status = b.wait_for_exit() => status,
+    };
+    let said = a.log() + &b.log();
+    assert!(
+        exited.code() == Some(1) && said.contains(&format!("of cluster {}", id.as_str().unwrap())),
+        "{said}"
+    );
+    assert!(shared.path().join("images").join(image).exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clusters_warn_of_images_with_one_copy_unless_a_rule_or_a_shared_directory_protects_them() {
+    let warns = async |node: &Node, command: &str| {
+        node.command(&[command])
+            .await
+            .stdout
+            .contains("only one copy")
+    };
+    let nodes = start_each(2, || patient(Setup::new())).await;
+    for command in ["check", "status", "doctor"] {
+        assert!(warns(&nodes[0], command).await, "{command}");
+    }
+    let (_shared, nodes) = cluster::start(2).await;
+    eventually("no warning", async || {
+        (!warns(&nodes[0], "status").await).then_some(())
+    })
+    .await;
+    let racks = json!([{"store": "local", "nodes": ["a"]}, {"store": "local", "nodes": ["b"]}]);
+    for (rules, expected) in [
+        (json!([{"store": "local", "copies": 2}]), false),
+        (racks, false),
+        (
+            json!([{"store": "local", "copies": 2, "visibility": "public"}]),
+            true,
+        ),
+        (json!([{"store": "local"}, {"store": "local"}]), true),
+    ] {
+        let node = placing(Setup::new(), rules.clone())
+            .member(&[free_port()], 0)
+            .prepare();
+        assert_eq!(warns(&node, "check").await, expected, "{rules}");
+    }
+    assert!(!warns(&Setup::new().prepare(), "check").await);
+}

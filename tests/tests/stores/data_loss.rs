@@ -1,0 +1,181 @@
+//! On servers: an object has one owner, a restore fences the old cluster, and unknown objects are quarantined.
+
+use glimpse_tests::eventually;
+use serde_json::json;
+
+use crate::{
+    place::Place,
+    rig::{add, chill, is_up, large, post, serves, setup, small, to},
+};
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn an_object_is_refused_to_a_second_image_and_while_its_delete_is_queued() {
+    let places = Place::all().await;
+    let node = setup(&places).start().await;
+    let client = node.client();
+    for place in &places {
+        let (first, second) = (
+            client.created(json!({})).await,
+            client.created(json!({})).await,
+        );
+        place.put("golden", &small()).await;
+        let url = place.url("golden").await;
+        add(&client, &first, place.kind, &url).await.expect(200);
+        add(&client, &second, place.kind, &url).await.expect(409);
+        post(&client, &second, &url).await.expect(409);
+
+        assert_eq!(
+            node.command(&["worker", "pause", "reaper"]).await.code,
+            Some(0)
+        );
+        client.remove(&first).await.expect(204);
+        add(&client, &second, place.kind, &url).await.expect(409);
+        assert_eq!(
+            node.command(&["worker", "resume", "reaper"]).await.code,
+            Some(0)
+        );
+        place.empties().await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn an_object_that_two_images_have_stays_until_the_last_of_them_is_deleted() {
+    let places = Place::all().await;
+    let mut node = setup(&places).start().await;
+    for place in &places {
+        for first_deleted in 0..2 {
+            // An image may always name the object that has its id, and here another image has taken it before.
+            let (client, data, id) = (node.client(), small(), uuid::Uuid::new_v4().to_string());
+            place.put(&id, &data).await;
+            let (url, other) = (place.url(&id).await, client.created(json!({})).await);
+            add(&client, &other, place.kind, &url).await.expect(200);
+            client.created(json!({"id": id})).await;
+            add(&client, &id, place.kind, &url).await.expect(200);
+
+            let ids = [id, other];
+            client.remove(&ids[first_deleted]).await.expect(204);
+            let is_reaped =
+                async || (node.metric("reaper_pending_deletes").await == 0.0).then_some(());
+            eventually("an empty queue", is_reaped).await;
+            let (client, last) = (chill(&mut node).await, &ids[1 - first_deleted]);
+            serves(&client, last, &data).await;
+            client.remove(last).await.expect(204);
+            place.empties().await;
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn after_a_restore_no_earlier_cluster_can_write_or_delete() {
+    let (places, data) = (Place::all().await, small());
+    let (mut old, mut ids) = (setup(&places).start().await, Vec::new());
+    for place in &places {
+        ids.push(
+            to(&old.client(), place.kind)
+                .active(json!({}), data.clone())
+                .await,
+        );
+    }
+    let file = old.folder().join("backup").display().to_string();
+    assert_eq!(
+        old.command(&["cluster", "snapshot", "save", &file])
+            .await
+            .code,
+        Some(0)
+    );
+    // The second restore also fences the cluster that the first has made.
+    for _ in 0..2 {
+        let mut new = setup(&places).prepare();
+        std::fs::create_dir(new.images()).unwrap();
+        std::fs::write(new.images().join(glimpse_tests::MARKER), "").unwrap();
+        let restored = new
+            .command(&["cluster", "snapshot", "restore", &file])
+            .await;
+        assert_eq!(restored.code, Some(0), "{restored:?}");
+        new.restart().await;
+        for (place, id) in places.iter().zip(&ids) {
+            let client = to(&old.client(), place.kind);
+            client
+                .upload(&client.created(json!({})).await, "late")
+                .await
+                .expect(503);
+            client.remove(id).await.expect(204);
+        }
+        let are_refused = async || {
+            (old.log()
+                .matches("deleted data could not be removed")
+                .count()
+                >= ids.len())
+            .then_some(())
+        };
+        eventually("the deletes are refused", are_refused).await;
+        chill(&mut old).await;
+        for (place, id) in places.iter().zip(&ids) {
+            is_up(&old, place.kind, false).await;
+            serves(&new.client(), id, &data).await;
+            to(&new.client(), place.kind).active(json!({}), "new").await;
+        }
+        assert!(
+            old.command(&["status"])
+                .await
+                .stdout
+                .contains("a restore has given it to another cluster")
+        );
+        old = new;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn an_object_that_an_older_registry_does_not_know_is_quarantined_and_can_be_fetched() {
+    let (places, data) = (Place::all().await, large());
+    let mut node = setup(&places)
+        .set("workers.reaper.orphan_quarantine", "1d")
+        .set("workers.reaper.sweep_interval", "1s")
+        .set("workers.reaper.orphan_grace", "1ms")
+        .start()
+        .await;
+    let mut ids = Vec::new();
+    for _ in &places {
+        ids.push(node.client().created(json!({})).await);
+    }
+    node.stop().await;
+    let [registry, older] = [node.data().join("registry"), node.folder().join("older")]
+        .map(|path| path.display().to_string());
+    crate::place::run("cp", &["-a", &registry, &older]).await;
+    node.restart().await;
+    for (place, id) in places.iter().zip(&ids) {
+        to(&node.client(), place.kind)
+            .upload(id, data.clone())
+            .await
+            .expect(204);
+    }
+    node.stop().await;
+    std::fs::remove_dir_all(&registry).unwrap();
+    std::fs::rename(older, registry).unwrap();
+    node.restart().await;
+
+    for (place, id) in places.iter().zip(&ids) {
+        let url = eventually("the doctor lists it", async || {
+            let doctor = node.command(&["doctor", "orphans"]).await.stdout;
+            let mut urls = doctor
+                .split("glimpse store get ")
+                .skip(1)
+                .filter_map(|rest| rest.split(' ').next());
+            urls.find(|url| url.contains(&format!("{id}-quarantine-")))
+                .map(str::to_owned)
+        })
+        .await;
+        let got = node.command(&["store", "get", &url, place.kind]).await;
+        assert_eq!(got.code, Some(0), "{got:?}");
+        assert!(std::fs::read(node.folder().join(place.kind)).unwrap() == data);
+        let client = to(&node.client(), place.kind);
+        eventually("the image takes data again", async || {
+            (client.upload(id, "again").await.status == 204).then_some(())
+        })
+        .await;
+    }
+}
