@@ -44,6 +44,7 @@ const POWER_CUTS: &[&str] = &[
 const CLUSTERS: &[&str] = &[
     "backup::",
     "cluster::",
+    "data_loss::clusters_",
     "elsewhere::",
     "membership::",
     "once::",
@@ -122,6 +123,17 @@ pub(crate) fn crash(workspace: &Workspace, budget: Budget) -> Result<Outcome, St
         .env("GLIMPSE_CRASH_POINTS", points)
         .env("GLIMPSE_FAULTS", faults);
     command::run_tests(&mut cuts, 10, POWER_CUTS)?;
+    Ok(Outcome::Passed)
+}
+
+/// A flipped bit, a cut or a removal in each kind of file of real nodes.
+pub(crate) fn damage(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+    workspace.build()?;
+    let mut rounds = black_box(workspace);
+    rounds
+        .args(["--test", "damage", "--", "--nocapture"])
+        .env("GLIMPSE_DAMAGE_ROUNDS", budget.of(("300", "10000")));
+    command::run_tests(&mut rounds, 1, &[])?;
     Ok(Outcome::Passed)
 }
 

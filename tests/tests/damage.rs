@@ -1,0 +1,114 @@
+//! Flips a bit in, cuts or removes one file of a stopped or killed node, alone and in a cluster.
+//!
+//! After each round the service has every acknowledged record and byte, or the node reports the damage by the name of the file
+//! or image. It never gives a wrong answer, and never deletes a sound object. `GLIMPSE_DAMAGE_ROUNDS` sets the number of
+//! rounds, and `GLIMPSE_DAMAGE_SEED` repeats the choices of a run.
+
+#[path = "damage/files.rs"]
+mod files;
+#[path = "damage/service.rs"]
+mod service;
+
+use std::collections::BTreeMap;
+
+use futures_util::future::join_all;
+use glimpse_tests::Random;
+
+use crate::{
+    files::{Action, Damage, Files},
+    service::{Outcome, Service},
+};
+
+const DEFAULT_ROUNDS: usize = 300;
+
+/// From this number of rounds on, a run must flip a bit in every byte of the last log frame.
+const FULL_ROUNDS: usize = 10_000;
+
+/// A cluster gets at least this many rounds, enough for each action on each kind of file. Its rounds wait for elections.
+const MIN_CLUSTER_ROUNDS: usize = 70;
+
+/// Runs the rounds of one scenario, and counts their outcomes.
+async fn run(
+    nodes: usize,
+    is_killed: bool,
+    rounds: usize,
+    seed: u64,
+    is_full: bool,
+) -> BTreeMap<Outcome, usize> {
+    let mut service = Service::fill(nodes, is_killed).await;
+    let copies = Vec::from_iter(service.nodes.iter().map(Files::read));
+    let (kinds, (segment, mut last_frame)) = (copies[0].kinds(), copies[0].last_frame());
+    let pairs = kinds.len() * Action::ALL.len();
+    assert!(rounds >= pairs, "{rounds} rounds cannot cover {kinds:?}");
+    let (mut random, mut outcomes) = (Random::new(seed), BTreeMap::new());
+    for round in 0..rounds {
+        let in_frame = (round >= pairs && round % 2 == 0).then(|| last_frame.next());
+        let damage = match in_frame.flatten() {
+            Some(at) => Damage::flip(&segment, at, &mut random),
+            None => {
+                let pair = if round < pairs {
+                    round
+                } else {
+                    random.below(pairs)
+                };
+                let (kind, action) = (
+                    &kinds[pair / Action::ALL.len()],
+                    Action::ALL[pair % Action::ALL.len()],
+                );
+                copies[0].choose(kind, action, &mut random)
+            }
+        };
+        for (node, copy) in service.nodes.iter().zip(&copies) {
+            copy.put_back(node);
+        }
+        damage.apply(&service.nodes[0]);
+        let context = format!("{nodes} nodes, killed: {is_killed}, round {round}: {damage:?}");
+        *outcomes
+            .entry(service.check(&damage, &context).await)
+            .or_default() += 1;
+    }
+    assert!(
+        !is_full || nodes > 1 || last_frame.is_empty(),
+        "bytes {last_frame:?} of the last frame were left out"
+    );
+    println!(
+        "{nodes} nodes, killed: {is_killed}, {} kinds of files: {outcomes:?}",
+        kinds.len()
+    );
+    outcomes
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damage_to_any_file_is_repaired_or_reported() {
+    let rounds =
+        std::env::var("GLIMPSE_DAMAGE_ROUNDS").map_or(DEFAULT_ROUNDS, |text| text.parse().unwrap());
+    let seed = Random::from_env("GLIMPSE_DAMAGE_SEED").seed;
+    let in_cluster = MIN_CLUSTER_ROUNDS.max(rounds / 40);
+    let alone = rounds.div_ceil(2).saturating_sub(in_cluster);
+    let scenarios = [
+        (1, false, alone),
+        (1, true, alone),
+        (3, false, in_cluster),
+        (3, true, in_cluster),
+    ];
+    let runs = scenarios
+        .into_iter()
+        .zip(0..)
+        .map(|((nodes, is_killed, count), number)| {
+            tokio::spawn(run(
+                nodes,
+                is_killed,
+                count,
+                seed ^ number,
+                rounds >= FULL_ROUNDS,
+            ))
+        });
+    for outcomes in join_all(runs).await {
+        // A node that refused everything, or noticed nothing, would pass each single round.
+        let outcomes = outcomes.unwrap();
+        assert!(
+            outcomes.contains_key(&Outcome::Complete) && outcomes.contains_key(&Outcome::Refused),
+            "{outcomes:?}"
+        );
+    }
+}

@@ -1,0 +1,331 @@
+//! One or three nodes with acknowledged writes, and what they must show after the first of them was damaged.
+
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use glimpse_tests::{Client, Node, Setup, eventually, free_port, random_bytes};
+use serde_json::{Value, json};
+
+use crate::files::Damage;
+
+/// The fields of a record that no worker changes.
+const FIELDS: [&str; 7] = [
+    "name",
+    "status",
+    "size",
+    "os_hash_value",
+    "tags",
+    "created_at",
+    "note",
+];
+
+/// A refusal must say one of these.
+const WAYS_OUT: [&str; 3] = ["a backup", "start the node again", "join --replace"];
+
+/// The resumable upload has this many of its bytes.
+const FIRST_PART: usize = 3000;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Outcome {
+    /// The damaged node serves all records and data.
+    Complete,
+    /// It serves all records, and has logged the image whose data it cannot give.
+    Reported,
+    /// It exited or is not ready, and has named the file and a way out.
+    Refused,
+}
+
+pub struct Service {
+    pub nodes: Vec<Node>,
+    records: Vec<Value>,
+    /// The ids and data of the active images.
+    active: Vec<(String, Bytes)>,
+    deleted: String,
+    staged: (String, Bytes),
+    resumable: (String, Bytes),
+    upload_path: String,
+}
+
+fn setup(nodes: usize) -> Setup {
+    let rules = json!([{"store": "local", "copies": nodes.min(2)}]);
+    Setup::new()
+        .set("placement", toml::Value::try_from(rules).unwrap())
+        .set("cache.size", "8MiB")
+        .set("cache.memory", 0)
+        .set("registry.segment_size", "1MiB")
+        .set("registry.max_command_size", "128KiB")
+        .set("registry.max_batch_size", "128KiB")
+        .set("registry.tick", "50ms")
+        .set("registry.timeout", "30s")
+        .set("workers.duty_lease", "2s")
+        .set("workers.replicator.poll", "50ms")
+        .set("workers.reaper.interval", "20ms")
+        .set("workers.reaper.sweep_interval", "20ms")
+        .set("workers.reaper.orphan_grace", "1ms")
+}
+
+fn fields(record: &Value) -> Value {
+    Value::from_iter(FIELDS.map(|name| (name, record[name].clone())))
+}
+
+impl Service {
+    /// Starts the nodes, writes through the first one, and stops or kills them. Half of the images are written before a
+    /// restart, so that a killed node has records both in its tables and only in its log.
+    pub async fn fill(count: usize, is_killed: bool) -> Self {
+        let ports = Vec::from_iter((0..count).map(|_| free_port()));
+        let start = |number| match count {
+            1 => setup(count).start(),
+            _ => setup(count).member(&ports, number).start(),
+        };
+        let mut nodes = join_all((0..count).map(start)).await;
+        let (mut active, mut ids) = (Vec::new(), Vec::new());
+        let mut upload = async |client: &Client, number: u64| {
+            let (attributes, data) = (
+                json!({"name": format!("image-{number}"), "note": "kept"}),
+                random_bytes(70_000, number),
+            );
+            let id = client.active(attributes, data.clone()).await;
+            active.push((id.clone(), data));
+            id
+        };
+        for number in 0..2 {
+            let client = nodes[0].client();
+            let id = upload(&client, number).await;
+            client.tag(&id, "tag").await.expect(204);
+            client.download(&id).await.expect(200);
+            ids.push(id);
+        }
+        nodes[0].stop().await;
+        nodes[0].restart().await;
+
+        let client = nodes[0].client();
+        let deleted = client.created(json!({})).await;
+        client.remove(&deleted).await.expect(204);
+        let staged = (
+            client.created(json!({"name": "staged"})).await,
+            random_bytes(5000, 7),
+        );
+        client.stage(&staged.0, staged.1.clone()).await.expect(204);
+        let resumable = (client.created(json!({})).await, random_bytes(5000, 8));
+        let first = client.file(&resumable.0).header("upload-complete", "?0");
+        let first = first
+            .body(resumable.1.slice(..FIRST_PART))
+            .send()
+            .await
+            .expect(201);
+        let location = first.header("location").unwrap();
+        let upload_path = location[location.find("/v2/").unwrap()..].to_owned();
+        ids.extend([
+            staged.0.clone(),
+            client.created(json!({"name": "queued"})).await,
+        ]);
+        for number in 2..4 {
+            ids.push(upload(&client, number).await);
+        }
+        // The damaged node must have an object, and in a cluster no image may depend on it.
+        let mut number = 4;
+        loop {
+            let has_copies = async || {
+                let found = nodes[0].admin().call("POST", "/doctor/copies").send().await;
+                let files: usize = nodes.iter().map(|node| node.stored_files().len()).sum();
+                (found.json()["well"] == true && files == number as usize * count.min(2))
+                    .then_some(())
+            };
+            eventually("all copies", has_copies).await;
+            if !nodes[0].stored_files().is_empty() {
+                break;
+            }
+            ids.push(upload(&client, number).await);
+            number += 1;
+        }
+        let mut records = Vec::new();
+        for id in &ids {
+            records.push(client.show(id).await.expect(200).json());
+        }
+        for node in &mut nodes {
+            match is_killed {
+                true => node.kill(),
+                false => assert!(node.stop().await.success()),
+            }
+        }
+        Self {
+            nodes,
+            records,
+            active,
+            deleted,
+            staged,
+            resumable,
+            upload_path,
+        }
+    }
+
+    /// Starts the nodes, checks them, and kills them.
+    pub async fn check(&mut self, damage: &Damage, context: &str) -> Outcome {
+        let objects = Vec::from_iter(
+            self.nodes[0]
+                .stored_files()
+                .into_iter()
+                .filter(|file| !file.ends_with(&damage.file)),
+        );
+        self.nodes.iter_mut().for_each(Node::spawn);
+        let outcome = match self.refusal(damage, context).await {
+            Some(said) => {
+                assert!(
+                    damage.is_named_in(&said),
+                    "{context}: the file is not named: {said}"
+                );
+                assert!(
+                    WAYS_OUT.iter().any(|way| said.contains(way)),
+                    "{context}: no way out: {said}"
+                );
+                if let Some(other) = self.nodes.get(1) {
+                    let is_ready = async || {
+                        (other
+                            .admin()
+                            .call("GET", "/ready")
+                            .attempt()
+                            .await
+                            .ok()?
+                            .status
+                            == 200)
+                            .then_some(())
+                    };
+                    eventually(&format!("{context}: the other nodes are ready"), is_ready).await;
+                    self.check_records(&other.client(), context).await;
+                    for (id, data) in &self.active {
+                        let is_served =
+                            async || (download(&other.client(), id).await? == *data).then_some(());
+                        eventually(&format!("{context}: another node serves {id}"), is_served)
+                            .await;
+                    }
+                }
+                Outcome::Refused
+            }
+            None => self.check_running(damage, context).await,
+        };
+        for file in objects {
+            assert!(
+                fs::exists(&file).unwrap(),
+                "{context}: {file:?} was deleted"
+            );
+        }
+        self.nodes.iter_mut().for_each(Node::kill);
+        outcome
+    }
+
+    /// Waits until the damaged node is ready, and otherwise returns why it exited or is not ready.
+    async fn refusal(&mut self, damage: &Damage, context: &str) -> Option<String> {
+        let (node, deadline) = (&mut self.nodes[0], Instant::now() + PATIENCE);
+        let admin = node.admin();
+        loop {
+            if !node.is_running() {
+                let (status, log) = (node.wait_for_exit().await, node.log());
+                assert!(
+                    status.code() == Some(1) && !log.contains("panicked"),
+                    "{context}: {status}"
+                );
+                return log.lines().last().map(str::to_owned);
+            }
+            match admin.call("GET", "/ready").attempt().await {
+                Ok(ready) if ready.status == 200 => return None,
+                Ok(ready) if ready.text().contains(damage.file_name()) => {
+                    return Some(ready.text());
+                }
+                last => assert!(
+                    Instant::now() < deadline,
+                    "{context}: neither ready nor refused: {last:?}"
+                ),
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    async fn check_records(&self, client: &Client, context: &str) {
+        for record in &self.records {
+            let (id, name) = (
+                record["id"].as_str().unwrap(),
+                record["name"].as_str().unwrap(),
+            );
+            let shown = client.show(id).await;
+            assert_eq!(
+                (shown.status, fields(&shown.json())),
+                (200, fields(record)),
+                "{context}"
+            );
+            assert_eq!(
+                client.list(&format!("name={name}")).await.ids("images"),
+                [id],
+                "{context}"
+            );
+        }
+        assert_eq!(
+            client.list("").await.ids("images").len(),
+            self.records.len() + 1,
+            "{context}"
+        );
+        assert_eq!(
+            client.create(json!({"id": self.deleted})).await.status,
+            409,
+            "{context}"
+        );
+    }
+
+    async fn check_running(&self, damage: &Damage, context: &str) -> Outcome {
+        let (node, client) = (&self.nodes[0], self.nodes[0].client());
+        self.check_records(&client, context).await;
+        let direct = json!({"method": {"name": "glance-direct"}});
+        if client.import(&self.staged.0, direct).await.status == 202 {
+            client.task_ends(&self.staged.0).await;
+        }
+        let rest = client
+            .call("PATCH", &self.upload_path)
+            .header("content-type", "application/partial-upload")
+            .header("upload-offset", &FIRST_PART.to_string())
+            .header("upload-complete", "?1");
+        rest.body(self.resumable.1.slice(FIRST_PART..)).send().await;
+
+        let mut outcome = Outcome::Complete;
+        for (id, data) in self.active.iter().chain([&self.staged, &self.resumable]) {
+            if !damage.file_name().starts_with(id.as_str()) {
+                // In a cluster the node with the data may still be starting.
+                let served = eventually(&format!("{context}: the data of {id}"), || {
+                    download(&client, id)
+                })
+                .await;
+                assert!(served == *data, "{context}: wrong data of {id}");
+            } else if let Some(served) = download(&client, id).await {
+                assert!(served == *data, "{context}: wrong data of {id}");
+            } else {
+                let is_report = |line: &str| {
+                    line.contains(id.as_str())
+                        && ["WARN", "ERROR"].iter().any(|level| line.contains(level))
+                };
+                let is_logged = async || node.log().lines().any(is_report).then_some(());
+                eventually(&format!("{context}: a report on {id}"), is_logged).await;
+                outcome = Outcome::Reported;
+            }
+        }
+        // The second search is the one that would remove an object.
+        node.worker("reaper", |status| {
+            status["report"]["passes"].as_u64() > Some(2)
+        })
+        .await;
+        outcome
+    }
+}
+
+/// Returns the image's data, or `None` if the download is refused, empty or broken off.
+async fn download(client: &Client, id: &str) -> Option<Bytes> {
+    let answer = client
+        .call("GET", &format!("/v2/images/{id}/file"))
+        .attempt()
+        .await
+        .ok()?;
+    (answer.status == 200).then_some(answer.body)
+}
