@@ -1,0 +1,89 @@
+//! Reads the text files that people write: configuration, passwords, PEM, JSON and YAML.
+//!
+//! Editors add a byte-order mark or CRLF line ends, and PowerShell writes UTF-16. Such a file gives the same text as a clean one.
+
+use std::{
+    fs::File,
+    io::{self, ErrorKind, Read as _},
+    path::Path,
+};
+
+/// The size limit of [`read`].
+pub const MAX_BYTES: u64 = 4 << 20;
+
+/// Reads a text file of at most [`MAX_BYTES`]. See [`read_at_most`].
+pub fn read(path: impl AsRef<Path>) -> io::Result<String> {
+    read_at_most(path, MAX_BYTES)
+}
+
+/// Reads and [`decode`]s a text file of at most `max_bytes`. The error does not name the file. Blocks.
+pub fn read_at_most(path: impl AsRef<Path>, max_bytes: u64) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    let mut file = File::open(path)?.take(max_bytes.saturating_add(1));
+    if file.read_to_end(&mut bytes)? as u64 > max_bytes {
+        let message = format!("the file is larger than {max_bytes} bytes");
+        return Err(io::Error::new(ErrorKind::FileTooLarge, message));
+    }
+    decode(&bytes)
+}
+
+/// Returns the text without its byte-order mark and with LF line ends. The bytes are UTF-8, or UTF-16 with a byte-order mark.
+/// The error never quotes them, because they may be a password.
+pub fn decode(bytes: &[u8]) -> io::Result<String> {
+    let text = match bytes {
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => decode_utf8(rest),
+    };
+    let text = text.map_err(|message| io::Error::new(ErrorKind::InvalidData, message))?;
+    Ok(text.replace("\r\n", "\n"))
+}
+
+fn decode_utf8(bytes: &[u8]) -> Result<String, String> {
+    str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
+        let valid = bytes.iter().take(error.valid_up_to());
+        let line = 1 + valid.filter(|byte| **byte == b'\n').count();
+        format!("line {line} is not valid UTF-8: save the file as UTF-8")
+    })
+}
+
+fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
+    let (pairs, rest) = bytes.as_chunks();
+    let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
+    let text = text.ok().filter(|_| rest.is_empty());
+    text.ok_or_else(|| "the file is not valid UTF-16: save it as UTF-8".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_from_any_editor_gives_the_same_text() {
+        let saved = "\u{feff}a = \"é\"\r\nb\r\n";
+        let utf16 =
+            |bytes: fn(u16) -> [u8; 2]| Vec::from_iter(saved.encode_utf16().flat_map(bytes));
+        for bytes in [
+            saved.into(),
+            utf16(u16::to_le_bytes),
+            utf16(u16::to_be_bytes),
+        ] {
+            assert_eq!(decode(&bytes).unwrap(), "a = \"é\"\nb\n");
+        }
+    }
+
+    #[test]
+    fn other_encodings_are_refused_by_line() {
+        let error = decode(b"a\nsecr\xe9t").unwrap_err().to_string();
+        assert_eq!(error, "line 2 is not valid UTF-8: save the file as UTF-8");
+        decode(b"\xff\xfea").unwrap_err();
+    }
+
+    #[test]
+    fn an_endless_file_is_refused() {
+        assert_eq!(
+            read("/dev/zero").unwrap_err().kind(),
+            ErrorKind::FileTooLarge
+        );
+    }
+}
