@@ -31,6 +31,7 @@ use crate::{
     data::{slots::Slots, staging::Staging},
     data_dir::{DataDir, DataDirError, RECOVERY},
     key_manager::KeyManager,
+    keystone::Keystone,
     metrics::Metrics,
     moving,
     outbound::{self, Outbound},
@@ -574,6 +575,9 @@ fn build(
 ) -> Result<Arc<App>, StartError> {
     let policy = Arc::new(build_policy(&config, &metrics)?);
     let auth = Auth::new(&config.auth, &metrics)?;
+    let limits_client = Keystone::for_limits(&config)?.map(Arc::new);
+    let auth_client = auth.tokens().map(Tokens::keystone);
+    let quotas = Quotas::new(&config, limits_client.as_ref().or(auth_client));
     // Before the log is touched: a pool of another format stops the start.
     glimpse_cache::check_pool(&data_dir.cache())?;
     let manifests = Arc::new(glimpse_cache::Manifests::open(data_dir.manifests())?);
@@ -606,7 +610,7 @@ fn build(
     let data = crate::data::DataState::new(&config.cache, data_dir.root());
     let app = App {
         outbound: Arc::new(Outbound::new(&config, outbound::Tls::default())),
-        quotas: Quotas::new(&config, auth.tokens().map(Tokens::keystone)),
+        quotas,
         creates: CreateRate::default(),
         overload: Overload::default(),
         key_manager: Arc::new(KeyManager::new(

@@ -53,7 +53,7 @@ struct Unified {
 }
 
 impl Quotas {
-    /// Of this configuration; `keystone` is there in the mode that has one.
+    /// `keystone` is the client that reads the limits if `limits.unified` is on.
     pub fn new(config: &Config, keystone: Option<&Arc<Keystone>>) -> Self {
         let unified = keystone.filter(|_| config.limits.unified);
         Self {

@@ -105,7 +105,7 @@ pub(crate) fn now_and_then(tell: impl Fn(&str, u64) + Send + Sync + 'static) -> 
 }
 
 fn secret(key: &'static str, file: Option<&PathBuf>) -> Result<Option<String>, Problem> {
-    let read = |path: &PathBuf| match std::fs::read_to_string(path) {
+    let read = |path: &PathBuf| match glimpse_text::read(path) {
         Ok(text) => Ok(text.trim_end_matches(['\r', '\n']).to_owned()),
         Err(cause) => Err(Problem::new(key, format!("{}: {cause}", path.display()))),
     };

@@ -7,8 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     AuthMode, Config, Problem,
+    validate::is_url,
     values::{self, Secret, strings},
 };
+
+const NOT_A_URL: &str = "must be a URL such as \"https://identity.example.org/v3\"";
 
 /// `[auth.keystone]`
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -175,34 +178,77 @@ impl KeystoneConfig {
 
     /// Reads the secrets that are in files.
     pub(super) fn read_secrets(&mut self) -> Vec<Problem> {
-        let secrets = [
-            (
-                &mut self.password,
-                &self.password_file,
-                "auth.keystone.password_file",
-                "is set together with password",
-            ),
+        read_secret_files(
+            "auth.keystone",
+            (&mut self.password, &self.password_file),
             (
                 &mut self.application_credential_secret,
                 &self.application_credential_secret_file,
-                "auth.keystone.application_credential_secret_file",
-                "is set together with application_credential_secret",
             ),
-        ];
-        let mut found = Vec::new();
-        for (secret, path, key, twice) in secrets {
-            let Some(path) = path else { continue };
-            if !secret.is_empty() {
-                found.push(Problem::new(key, twice));
-                continue;
-            }
-            match std::fs::read_to_string(path) {
-                Ok(text) => *secret = Secret::new(text.trim_end_matches(['\r', '\n'])),
-                Err(cause) => found.push(Problem::new(key, format!("{}: {cause}", path.display()))),
+        )
+    }
+
+    /// Checks the URL and the TLS files.
+    pub(super) fn check_connection(&self, section: &str, found: &mut Vec<Problem>) {
+        if !is_url(&self.auth_url) {
+            found.push(Problem::new(format!("{section}.auth_url"), NOT_A_URL));
+        }
+        for (key, path) in [
+            ("cafile", &self.cafile),
+            ("certfile", &self.certfile),
+            ("keyfile", &self.keyfile),
+        ] {
+            if let Some(path) = path
+                && let Err(cause) = std::fs::File::open(path)
+            {
+                let message = format!("{}: {cause}", path.display());
+                found.push(Problem::new(format!("{section}.{key}"), message));
             }
         }
-        found
+        if self.certfile.is_some() != self.keyfile.is_some() {
+            let key = format!("{section}.certfile");
+            found.push(Problem::new(key, "and keyfile go together"));
+        }
     }
+
+    /// Checks that the account has its password or secret. `reason` says why the account is needed.
+    pub(super) fn check_secret(&self, section: &str, reason: &str, found: &mut Vec<Problem>) {
+        let (key, secret) = match self.has_application_credential() {
+            false => ("password", &self.password),
+            true => (
+                "application_credential_secret",
+                &self.application_credential_secret,
+            ),
+        };
+        if secret.is_empty() {
+            let message = format!("must be set: {reason}");
+            found.push(Problem::new(format!("{section}.{key}"), message));
+        }
+    }
+}
+
+/// Fills in an account's password and application credential secret from their files.
+pub(super) fn read_secret_files(
+    section: &str,
+    password: (&mut Secret, &Option<PathBuf>),
+    credential: (&mut Secret, &Option<PathBuf>),
+) -> Vec<Problem> {
+    let mut found = Vec::new();
+    let mut read = |name: &str, (secret, path): (&mut Secret, &Option<PathBuf>)| {
+        let Some(path) = path else { return };
+        let key = format!("{section}.{name}_file");
+        if !secret.is_empty() {
+            found.push(Problem::new(key, format!("is set together with {name}")));
+            return;
+        }
+        match glimpse_text::read(path) {
+            Ok(text) => *secret = Secret::new(text.trim_end_matches(['\r', '\n'])),
+            Err(cause) => found.push(Problem::new(key, format!("{}: {cause}", path.display()))),
+        }
+    };
+    read("password", password);
+    read("application_credential_secret", credential);
+    found
 }
 
 impl Config {
@@ -224,20 +270,11 @@ impl Config {
 
     pub(super) fn check_keystone(&self, found: &mut Vec<Problem>) {
         let keystone = &self.auth.keystone;
-        for (key, url) in [
-            ("auth.keystone.auth_url", &*keystone.auth_url),
-            (
-                "auth.keystone.www_authenticate_uri",
-                &*keystone.www_authenticate_uri,
-            ),
-        ] {
-            let may_be_empty = key.ends_with("uri");
-            if !(super::validate::is_url(url) || url.is_empty() && may_be_empty) {
-                found.push(Problem::new(
-                    key,
-                    "must be a URL such as \"https://identity.example.org/v3\"",
-                ));
-            }
+        keystone.check_connection("auth.keystone", found);
+        let uri = &keystone.www_authenticate_uri;
+        if !uri.is_empty() && !is_url(uri) {
+            let key = "auth.keystone.www_authenticate_uri";
+            found.push(Problem::new(key, NOT_A_URL));
         }
         for (key, count) in [
             ("concurrent_calls", keystone.concurrent_calls),
@@ -253,43 +290,8 @@ impl Config {
             let key = "auth.keystone.answer_size";
             found.push(Problem::new(key, "must be at least 16KiB"));
         }
-        for (key, path) in [
-            ("cafile", &keystone.cafile),
-            ("certfile", &keystone.certfile),
-            ("keyfile", &keystone.keyfile),
-        ] {
-            if let Some(path) = path
-                && let Err(cause) = std::fs::File::open(path)
-            {
-                let message = format!("{}: {cause}", path.display());
-                found.push(Problem::new(format!("auth.keystone.{key}"), message));
-            }
-        }
-        if keystone.certfile.is_some() != keystone.keyfile.is_some() {
-            let key = "auth.keystone.certfile";
-            found.push(Problem::new(key, "and keyfile go together"));
-        }
-        if self.auth.mode != AuthMode::Keystone {
-            if self.limits.unified {
-                let message = "needs auth.mode = \"keystone\"";
-                found.push(Problem::new("limits.unified", message));
-            }
-            return;
-        }
-        if self.limits.unified && keystone.password.is_empty() {
-            let message = "needs auth.keystone.password: an application credential reads no limits";
-            found.push(Problem::new("limits.unified", message));
-        }
-        let (key, secret) = match keystone.has_application_credential() {
-            false => ("password", &keystone.password),
-            true => (
-                "application_credential_secret",
-                &keystone.application_credential_secret,
-            ),
-        };
-        if secret.is_empty() {
-            let message = "must be set: auth.mode is \"keystone\"";
-            found.push(Problem::new(format!("auth.keystone.{key}"), message));
+        if self.auth.mode == AuthMode::Keystone {
+            keystone.check_secret("auth.keystone", "auth.mode is \"keystone\"", found);
         }
     }
 }

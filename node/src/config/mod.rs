@@ -9,6 +9,7 @@ mod environment;
 mod import;
 mod key_manager;
 mod keystone;
+mod limits_keystone;
 mod listener;
 mod live;
 mod pinned_sets;
@@ -36,6 +37,7 @@ pub use environment::Override;
 pub use import::{ConversionConfig, ImportConfig};
 pub use key_manager::KeyManagerConfig;
 pub use keystone::KeystoneConfig;
+pub use limits_keystone::LimitsKeystoneConfig;
 pub use listener::{CorsConfig, Tls};
 pub use live::Live;
 pub(crate) use live::is_live;
@@ -293,7 +295,7 @@ impl Config {
 }
 
 fn read(path: &Path) -> Result<toml::Table, ConfigError> {
-    let text = std::fs::read_to_string(path).map_err(|cause| ConfigError::Unreadable {
+    let text = glimpse_text::read(path).map_err(|cause| ConfigError::Unreadable {
         path: path.to_owned(),
         cause,
     })?;

@@ -35,9 +35,25 @@ pub(crate) fn changed_keys(old: &Config, new: &Config) -> Vec<String> {
     let mut found = Vec::new();
     compare(&table(old), &table(new), "", &mut found);
     // Secrets are all written alike.
-    let password = "auth.keystone.password".to_owned();
-    if old.auth.keystone.password != new.auth.keystone.password && !found.contains(&password) {
-        found.push(password);
+    let secrets = |config: &Config| {
+        let (auth, limits) = (&config.auth.keystone, &config.limits.keystone);
+        [
+            ("auth.keystone.password", auth.password.clone()),
+            (
+                "auth.keystone.application_credential_secret",
+                auth.application_credential_secret.clone(),
+            ),
+            ("limits.keystone.password", limits.password.clone()),
+            (
+                "limits.keystone.application_credential_secret",
+                limits.application_credential_secret.clone(),
+            ),
+        ]
+    };
+    for ((key, before), (_, after)) in secrets(old).into_iter().zip(secrets(new)) {
+        if before != after && !found.iter().any(|known| known == key) {
+            found.push(key.to_owned());
+        }
     }
     let mut stores = old.stores.iter().zip(&new.stores);
     if stores.any(|(old, new)| old.s3 != new.s3 || old.swift != new.swift)

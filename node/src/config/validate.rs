@@ -24,6 +24,7 @@ impl Config {
         self.check_proxies(&mut found);
         self.check_listeners(&mut found);
         self.check_keystone(&mut found);
+        self.check_unified_limits(&mut found);
         self.check_key_manager(&mut found);
         self.check_upkeep(&mut found);
         self.check_pinned_sets(&mut found);
@@ -110,7 +111,9 @@ impl Config {
 
     /// Reads the secrets that are in files.
     pub(super) fn read_secrets(&mut self) -> Vec<Problem> {
-        self.auth.keystone.read_secrets()
+        let mut found = self.auth.keystone.read_secrets();
+        found.extend(self.limits.keystone.read_secrets());
+        found
     }
 }
 

@@ -118,6 +118,7 @@ impl Config {
             ));
         }
         found.extend(self.single_copy_warning(is_shared));
+        self.warn_of_limits_keystone(&mut found);
         self.warn_of_key_manager(&mut found);
         self.warn_of_no_effect(&mut found);
         self.warn_of_slips(&mut found);

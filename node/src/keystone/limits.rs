@@ -7,10 +7,11 @@ use reqwest::Method;
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{
-    Error, Keystone,
+    Error, Keystone, SetupError,
     catalog::{Catalog, Service, parsed},
     own_token::OwnToken,
 };
+use crate::config::Config;
 
 /// By the resource's name; -1: as much as it likes. What is not registered is not there.
 pub type Limits = BTreeMap<String, i64>;
@@ -33,23 +34,75 @@ struct Limit {
     region_id: Option<String>,
 }
 
+#[derive(Deserialize)]
+struct Services {
+    services: Vec<Service>,
+}
+
+#[derive(Deserialize)]
+struct EndpointBody {
+    endpoint: Endpoint,
+}
+
+#[derive(Deserialize)]
+struct Endpoint {
+    service_id: String,
+    region_id: Option<String>,
+}
+
 impl Keystone {
+    /// Returns a client with the account of `[limits.keystone]`, if unified limits are on and that section has one.
+    pub(crate) fn for_limits(config: &Config) -> Result<Option<Self>, SetupError> {
+        let Some(account) = config.limits_account().filter(|_| config.limits.unified) else {
+            return Ok(None);
+        };
+        let mut client = Self::from_section("limits.keystone", &account)?;
+        let has_project = !(account.project_id.is_empty() && account.project_name.is_empty());
+        if has_project || account.has_application_credential() {
+            client.system = OwnToken::new(&account);
+        }
+        client.limits_endpoint = Some(config.limits.keystone.endpoint_id.clone());
+        Ok(Some(client))
+    }
+
     /// The limits of a project: its own, or else what is registered for all. Read with a role on the
     /// system, which this node's user needs.
     pub async fn limits(&self, project: &str) -> Result<Limits, Error> {
         self.noted(self.limits_of(project).await)
     }
 
-    async fn limits_of(&self, project: &str) -> Result<Limits, Error> {
-        let found: Catalog = self.read(&self.own, "/auth/catalog").await?;
-        let is_ours = |service: &&Service| service.kind == self.service_type;
-        let Some(service) = found.catalog.iter().find(is_ours) else {
-            let kind = &self.service_type;
-            return Err(Error::Answer(format!(
-                "no service of type {kind:?} in its catalog"
-            )));
+    /// Returns this service's id in Keystone and the region whose limits count (empty: any).
+    async fn find_service(&self) -> Result<(String, String), Error> {
+        let kind = &self.service_type;
+        let services = match self.limits_endpoint.as_deref() {
+            None => {
+                let found: Catalog = self.read(&self.own, "/auth/catalog").await?;
+                found.catalog
+            }
+            // Keystone gives a system-scoped token no catalog at `/auth/catalog`.
+            Some("") => {
+                let kind = utf8_percent_encode(kind, NON_ALPHANUMERIC);
+                let path = format!("/services?type={kind}");
+                let found: Services = self.read(&self.system, &path).await?;
+                found.services
+            }
+            Some(id) => {
+                let path = format!("/endpoints/{}", utf8_percent_encode(id, NON_ALPHANUMERIC));
+                let EndpointBody { endpoint } = self.read(&self.system, &path).await?;
+                return Ok((endpoint.service_id, endpoint.region_id.unwrap_or_default()));
+            }
         };
-        let service = utf8_percent_encode(&service.id, NON_ALPHANUMERIC);
+        match services.into_iter().find(|service| service.kind == *kind) {
+            Some(service) => Ok((service.id, self.region.clone())),
+            None => Err(Error::Answer(format!(
+                "no service of type {kind:?} in its catalog"
+            ))),
+        }
+    }
+
+    async fn limits_of(&self, project: &str) -> Result<Limits, Error> {
+        let (service_id, own_region) = self.find_service().await?;
+        let service = utf8_percent_encode(&service_id, NON_ALPHANUMERIC);
         let project = utf8_percent_encode(project, NON_ALPHANUMERIC);
         let registered = format!("/registered_limits?service_id={service}");
         let own = format!("/limits?service_id={service}&project_id={project}");
@@ -59,7 +112,7 @@ impl Keystone {
         )?;
         let here = |limit: &Limit| {
             let region = limit.region_id.as_deref();
-            self.region.is_empty() || region.is_none_or(|region| region == self.region)
+            own_region.is_empty() || region.is_none_or(|region| region == own_region)
         };
         let all = registered_limits.into_iter().chain(limits);
         let of_here = all.filter(here);

@@ -83,6 +83,8 @@ pub struct Keystone {
     service_type: String,
     /// and where it is; empty: anywhere.
     region: String,
+    /// `limits.keystone.endpoint_id`, if this client has the account of that section.
+    limits_endpoint: Option<String>,
     /// For a call with all that it needs.
     timeout: Duration,
     /// Whether the log has been told that the service fails.
@@ -92,9 +94,13 @@ pub struct Keystone {
 impl Keystone {
     /// Of this configuration. Reads the certificates; calls nobody.
     pub fn new(config: &KeystoneConfig) -> Result<Self, SetupError> {
+        Self::from_section("auth.keystone", config)
+    }
+
+    fn from_section(section: &'static str, config: &KeystoneConfig) -> Result<Self, SetupError> {
         let bare = config.auth_url.trim_end_matches('/');
         let reach = Reach {
-            section: "auth.keystone",
+            section,
             base: match bare.ends_with("/v3") {
                 true => bare.to_owned(),
                 false => format!("{bare}/v3"),
@@ -114,6 +120,7 @@ impl Keystone {
             system: OwnToken::of_system(config),
             service_type: config.service_type.clone(),
             region: config.region_name.clone(),
+            limits_endpoint: None,
             timeout: config.timeout,
             failing: AtomicBool::new(false),
         })
@@ -134,7 +141,11 @@ impl Keystone {
             }
             Err(cause) => {
                 if !self.failing.swap(true, Ordering::Relaxed) {
-                    tracing::error!(%cause, "the identity service cannot be asked: requests with new tokens are 503");
+                    let affected = match self.limits_endpoint {
+                        Some(_) => "that need a project's limits",
+                        None => "with new tokens",
+                    };
+                    tracing::error!(%cause, "the identity service cannot be asked: requests {affected} are 503");
                 }
             }
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::values;
+use crate::config::{LimitsKeystoneConfig, values};
 
 /// `[limits]`; counts of `None` are unlimited.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -39,6 +39,8 @@ pub struct Limits {
     /// How long they are remembered.
     #[serde(with = "values::duration_or_zero")]
     pub unified_cache_time: Duration,
+    /// `[limits.keystone]`
+    pub keystone: LimitsKeystoneConfig,
     /// Images that one project may make per minute; 0: any.
     pub create_rate: u32,
     /// Images that it may make at once after a rest.
@@ -158,6 +160,7 @@ impl Default for Limits {
             user_storage_quota: None,
             unified: false,
             unified_cache_time: Duration::from_secs(60),
+            keystone: LimitsKeystoneConfig::default(),
             create_rate: 0,
             create_burst: 100,
             metadef_namespaces: 1000,
