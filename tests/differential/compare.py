@@ -95,7 +95,9 @@ def differences(left, right):
 def walk(place, theirs, ours, found):
     if isinstance(theirs, dict) and isinstance(ours, dict):
         for key in sorted({*theirs, *ours}):
-            walk(f"{place}.{key}", theirs.get(key, ABSENT), ours.get(key, ABSENT), found)
+            # The accepted difference about refused data must not cover an image that has data in the node.
+            name = f"{key} of stored data" if key in ("direct_url", "locations") and "stores" in ours else key
+            walk(f"{place}.{name}", theirs.get(key, ABSENT), ours.get(key, ABSENT), found)
     elif isinstance(theirs, list) and isinstance(ours, list) and len(theirs) == len(ours):
         for one, other in zip(theirs, ours):
             walk(f"{place}[]", one, other, found)

@@ -14,7 +14,7 @@ use crate::{
     api::error::ApiError,
     auth::Context,
     policy::{
-        Policy,
+        Policy, Rule,
         image::{self, Denied},
     },
 };
@@ -63,6 +63,18 @@ pub(super) fn check(
     image: &Image,
 ) -> Result<(), Denied> {
     image::check(policy, rule, context, image, is_member(context, image))
+}
+
+/// Whether the record of a visible image shows the caller `direct_url` and `locations`.
+///
+/// Glance shows both to every project that sees the image, and Nova needs them to clone another
+/// project's image on Ceph. So `get_image_location` decides only if a policy file overrides it, or
+/// if the caller has no project.
+pub(super) fn sees_locations(policy: &Policy, context: &Context, image: &Image) -> bool {
+    const RULE: &str = "get_image_location";
+    let rules = policy.rules();
+    let is_default = rules.named(RULE).is_some_and(Rule::is_default);
+    (is_default && context.project_id.is_some()) || allows(policy, RULE, context, image)
 }
 
 /// A rule about the row of one member.

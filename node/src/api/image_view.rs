@@ -169,7 +169,7 @@ fn locations(out: &mut Vec<u8>, app: &App, context: &Context, image: &Image) {
     if !api.show_image_direct_url && !api.show_multiple_locations {
         return;
     }
-    let may_see = authorize::allows(&app.policy, "get_image_location", context, image);
+    let may_see = authorize::sees_locations(&app.policy, context, image);
     let locations = if may_see { locations } else { &[] };
     if api.show_image_direct_url {
         // The first of the heaviest.

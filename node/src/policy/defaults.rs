@@ -1,6 +1,8 @@
 //! The default rules of image-api 4.2, word for word, with what they are for. All of them apply to
 //! tokens scoped to a project only, but for those that other rules refer to.
 
+use super::Rule;
+
 /// One default rule.
 #[derive(Debug, Clone, Copy)]
 pub struct DefaultRule {
@@ -65,6 +67,13 @@ pub(super) fn beside_old(rule: &str) -> Option<&'static str> {
         | "delete_member" => Some("is_admin:True or project_id:%(project_id)s"),
         "modify_member" => Some("is_admin:True or not project_id:%(project_id)s"),
         _ => None,
+    }
+}
+
+impl Rule {
+    /// Whether the rule is built in, that is, no policy file overrides it.
+    pub(crate) fn is_default(&self) -> bool {
+        self.place.starts_with("the default rules")
     }
 }
 

@@ -1,6 +1,6 @@
 //! `GET /v2/images/{id}` and what an image shows of itself (image-api 2.1).
 
-use glimpse_tests::{Node, Setup, md5_hex, random_bytes, sha512_hex};
+use glimpse_tests::{Node, Persona, Setup, md5_hex, random_bytes, sha512_hex};
 use serde_json::{Value, json};
 
 #[tokio::test]
@@ -37,6 +37,62 @@ async fn locations_and_direct_url_are_shown_only_when_configured() {
     let image = node.client().show(&queued).await.expect(200).json();
     assert_eq!(image["locations"], json!([]));
     assert_eq!(image.get("direct_url"), None);
+}
+
+fn showing_locations() -> Setup {
+    Setup::trusted()
+        .set("api.show_image_direct_url", true)
+        .set("api.show_multiple_locations", true)
+}
+
+#[tokio::test]
+async fn every_project_that_sees_an_image_sees_its_locations() {
+    let node = showing_locations().start().await;
+    let admin = node.client_of(&Persona::admin());
+    for visibility in ["public", "community", "shared"] {
+        let attributes = json!({"visibility": visibility, "owner": "alpha"});
+        let id = admin.active(attributes, "data").await;
+        if visibility == "shared" {
+            admin.share(&id, "beta").await.expect(200);
+            admin.decide(&id, "beta", "accepted").await.expect(200);
+        }
+        let expected = admin.show(&id).await.expect(200).json();
+        assert_eq!(expected["locations"][0]["url"], expected["direct_url"]);
+        assert!(expected["direct_url"].is_string());
+        for persona in [Persona::member("beta"), Persona::reader("beta")] {
+            let client = node.client_of(&persona);
+            assert_eq!(client.show(&id).await.expect(200).json(), expected);
+            let list = client.list(&format!("visibility={visibility}")).await;
+            assert_eq!(list.expect(200).json()["images"][0], expected);
+        }
+        admin.act(&id, "deactivate").await.expect(204);
+        let client = node.client_of(&Persona::member("beta"));
+        let deactivated = client.show(&id).await.expect(200).json();
+        assert_eq!(deactivated["locations"], json!([]));
+        assert_eq!(deactivated.get("direct_url"), None);
+    }
+}
+
+#[tokio::test]
+async fn an_override_of_get_image_location_decides_who_sees_locations() {
+    let setup = showing_locations();
+    let policy = setup.folder().join("policy.yaml");
+    std::fs::write(&policy, "get_image_location: role:storage\n").unwrap();
+    let setup = setup.set("auth.policy_file", policy.to_str().unwrap());
+    let node = setup.start().await;
+    let owner = node.client_of(&Persona::member("alpha"));
+    let id = owner
+        .active(json!({"visibility": "community"}), "data")
+        .await;
+    for (persona, is_shown) in [
+        (Persona::member("alpha"), false),
+        (Persona::member("beta"), false),
+        (Persona::new("beta", &["reader", "storage"]), true),
+    ] {
+        let image = node.client_of(&persona).show(&id).await.expect(200).json();
+        assert_eq!(image.get("direct_url").is_some(), is_shown);
+        assert_eq!(image["locations"] != json!([]), is_shown);
+    }
 }
 
 #[tokio::test]
