@@ -98,19 +98,19 @@ pub(super) fn parse(query: &str, scope: Scope, limits: &Limits) -> Result<Listin
             "sort_key" => sorting.keys.push(sort_key(value)?),
             "sort_dir" => sorting.directions.push(direction(value)?),
             "member_status" => {
-                member = match value.as_str() {
+                member = match value.to_ascii_lowercase().as_str() {
                     "all" => MemberFilter::All,
                     other => MemberStatus::parse(other)
                         .map(MemberFilter::Only)
-                        .ok_or_else(|| unknown("member_status", other))?,
+                        .ok_or_else(|| unknown("member_status", value))?,
                 };
             }
             "visibility" => {
-                visibility = match value.as_str() {
+                visibility = match value.to_ascii_lowercase().as_str() {
                     "all" => VisibilityFilter::All,
                     other => Visibility::parse(other)
                         .map(VisibilityFilter::Only)
-                        .ok_or_else(|| unknown("visibility", other))?,
+                        .ok_or_else(|| unknown("visibility", value))?,
                 };
             }
             "os_hidden" => {
@@ -415,24 +415,32 @@ fn filter(name: &str, value: &str) -> Result<Option<Filter>, BadQuery> {
     if let Some(column) = name.strip_suffix("_max") {
         return range(column, None, Some(value)).map(Some);
     }
-    let text = |column| Filter::Text(column, vec![value.to_owned()]);
+    let text = |column| any_case(column, vec![value.to_owned()]);
     let equals = |column| match number(value).map(u64::try_from) {
         Some(Ok(number)) => Filter::Number(column, number, number),
         _ => Filter::Nothing,
     };
     Ok(Some(match name {
-        "name" => in_or_eq(value, |values| Filter::Text(TextColumn::Name, values))?,
-        "disk_format" => in_or_eq(value, |values| Filter::Text(TextColumn::DiskFormat, values))?,
+        "name" if has_operator(value) => {
+            in_or_eq(value, |values| Filter::Text(TextColumn::Name, values))?
+        }
+        "name" => Filter::Text(TextColumn::Name, vec![value.to_owned()]),
+        "disk_format" => in_or_eq(value, |values| any_case(TextColumn::DiskFormat, values))?,
         "container_format" => in_or_eq(value, |values| {
-            Filter::Text(TextColumn::ContainerFormat, values)
+            any_case(TextColumn::ContainerFormat, values)
         })?,
         "id" => in_or_eq(value, |values| {
             Filter::Id(values.iter().filter_map(|id| id.parse().ok()).collect())
         })?,
         "status" => in_or_eq(value, |values| {
-            Filter::Status(values.iter().filter_map(|s| Status::parse(s)).collect())
+            let lowered = values.iter().map(|status| status.to_ascii_lowercase());
+            Filter::Status(
+                lowered
+                    .filter_map(|status| Status::parse(&status))
+                    .collect(),
+            )
         })?,
-        "owner" => text(TextColumn::Owner),
+        "owner" => Filter::Text(TextColumn::Owner, vec![value.to_owned()]),
         "checksum" => text(TextColumn::Checksum),
         "os_hash_algo" => text(TextColumn::OsHashAlgo),
         "os_hash_value" => text(TextColumn::OsHashValue),
@@ -446,6 +454,26 @@ fn filter(name: &str, value: &str) -> Result<Option<Filter>, BadQuery> {
         "deleted_at" => Filter::Nothing,
         _ => Filter::Property(name.to_owned(), value.to_owned()),
     }))
+}
+
+/// A filter on a column of lower-case words or hexadecimal digits, given in any letter case. Each
+/// value is also looked up as given, because an operator may configure a format with capitals.
+fn any_case(column: TextColumn, values: Vec<String>) -> Filter {
+    let mut all = Vec::with_capacity(values.len());
+    for value in values {
+        if value.bytes().any(|byte| byte.is_ascii_uppercase()) {
+            all.push(value.to_ascii_lowercase());
+        }
+        all.push(value);
+    }
+    Filter::Text(column, all)
+}
+
+/// Whether a known operator precedes the first colon. In `base:24.04` none does, so it is a name.
+fn has_operator(value: &str) -> bool {
+    const OPERATORS: [&str; 7] = ["in", "eq", "neq", "gt", "gte", "lt", "lte"];
+    let first = value.split_once(':');
+    first.is_some_and(|(operator, _)| OPERATORS.contains(&operator))
 }
 
 /// `X_min=` or `X_max=`.

@@ -246,7 +246,8 @@ fn operators_are_in_and_eq() {
         [Filter::Id(vec![ID.parse().unwrap()])]
     );
     assert_eq!(filters("name=in:"), [Filter::Nothing]);
-    for bad in ["name=a:b", "name=gt:a", "status=neq:active", "id=:x"] {
+    assert_eq!(filters("name=a:b"), texts(TextColumn::Name, &["a:b"]));
+    for bad in ["status=a:b", "name=gt:a", "status=neq:active", "id=:x"] {
         assert!(matches!(read(bad), Err(BadQuery::Operator(_))), "{bad}");
     }
 }

@@ -146,6 +146,15 @@ fn is_listed(record: &Value, query: Option<&str>) -> bool {
     };
     pairs
         .map(|(key, value)| (decoded(key), decoded(value)))
+        .map(|(key, value)| match key.as_str() {
+            "status" | "visibility" | "disk_format" | "container_format" | "checksum"
+            | "os_hash_algo" | "os_hash_value"
+                if record[&key] != value =>
+            {
+                (key, value.to_ascii_lowercase())
+            }
+            _ => (key, value),
+        })
         .all(|(key, value)| match (key.as_str(), &record[&key]) {
             ("limit" | "sort" | "sort_key" | "sort_dir", _) => true,
             ("visibility", _) if value == "all" => true,

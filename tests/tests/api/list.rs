@@ -355,6 +355,51 @@ async fn in_and_eq_work_on_text_with_quotes_for_commas() {
 }
 
 #[tokio::test]
+async fn a_name_may_contain_colons() {
+    let node = Node::start().await;
+    let client = node.client();
+    for name in [
+        "base:24.04",
+        "nightly 2024-03-05T04:10:00",
+        ":",
+        "a:",
+        "IN:a",
+        "x:in:y",
+    ] {
+        client.created(json!({"name": name})).await;
+        let query = format!("name={}", name.replace(' ', "+"));
+        assert_eq!(names(&client, &query).await, [name]);
+    }
+}
+
+#[tokio::test]
+async fn enumerated_values_and_hashes_match_in_any_letter_case() {
+    let node = Node::start().await;
+    let client = node.client();
+    let id = client
+        .active(json!({"name": "wanted", "visibility": "public"}), "data")
+        .await;
+    let other = json!({"disk_format": "iso", "container_format": "ovf"});
+    client.created(other).await;
+    let image = client.show(&id).await;
+    let upper = |field: &str| format!("{field}={}", image.field(field).to_uppercase());
+    for query in [
+        upper("status"),
+        upper("disk_format"),
+        upper("container_format"),
+        upper("visibility"),
+        upper("checksum"),
+        upper("os_hash_algo"),
+        upper("os_hash_value"),
+        "status=in:Active,SAVING&member_status=ALL".to_owned(),
+        "disk_format=in:Raw,QCOW2&visibility=All".to_owned(),
+    ] {
+        assert_eq!(names(&client, &query).await, ["wanted"], "{query}");
+    }
+    assert!(names(&client, "name=WANTED").await.is_empty());
+}
+
+#[tokio::test]
 async fn times_compare() {
     let node = Node::start().await;
     let client = node.client();
