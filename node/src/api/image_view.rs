@@ -1,5 +1,7 @@
 //! An image as JSON, written straight to bytes: show and list spend their time here.
 
+use std::cmp::Reverse;
+
 use glimpse_registry::{
     copies::is_internal,
     image::{Attributes, Image, Location},
@@ -157,7 +159,18 @@ fn imports(out: &mut Vec<u8>, context: &Context, image: &Image, import: &Import)
 /// shows none of them but to admins (image-api 2.4).
 fn locations(out: &mut Vec<u8>, app: &App, context: &Context, image: &Image) {
     let withheld = image.status == Status::Deactivated && !context.is_admin;
-    let locations: &[Location] = if withheld { &[] } else { &image.locations };
+    let sorted;
+    let locations: &[Location] = if withheld {
+        &[]
+    } else if image
+        .locations
+        .is_sorted_by_key(|location| rank(app, location))
+    {
+        &image.locations
+    } else {
+        sorted = by_weight(app, image.locations.clone());
+        &sorted
+    };
     if !locations.is_empty() {
         out.extend_from_slice(b",\"stores\":\"");
         separated(out, locations, |out, location| {
@@ -171,23 +184,29 @@ fn locations(out: &mut Vec<u8>, app: &App, context: &Context, image: &Image) {
     }
     let may_see = authorize::sees_locations(&app.policy, context, image);
     let locations = if may_see { locations } else { &[] };
-    if api.show_image_direct_url {
-        // The first of the heaviest.
-        let weight = |location: &Location| app.stores.get(&location.store).map_or(0, |s| s.weight);
-        if let Some(best) = locations
-            .iter()
-            .rev()
-            .max_by_key(|location| weight(location))
-        {
-            out.extend_from_slice(b",\"direct_url\":");
-            string(out, &without_credentials(&best.url));
-        }
+    if api.show_image_direct_url
+        && let Some(best) = locations.first()
+    {
+        out.extend_from_slice(b",\"direct_url\":");
+        string(out, &without_credentials(&best.url));
     }
     if api.show_multiple_locations {
         out.extend_from_slice(b",\"locations\":[");
         separated(out, locations, location);
         out.push(b']');
     }
+}
+
+/// Sorts locations as clients see them: highest store weight first, equal weights in stored order.
+pub(super) fn by_weight(app: &App, mut locations: Vec<Location>) -> Vec<Location> {
+    locations.sort_by_key(|location| rank(app, location));
+    locations
+}
+
+/// The sort key of a location. A store that is not configured has weight 0.
+fn rank(app: &App, location: &Location) -> Reverse<i64> {
+    let store = app.stores.get(&location.store);
+    Reverse(store.map_or(0, |store| store.weight))
 }
 
 /// Appends `{"url":..., "metadata":{...}}`.

@@ -21,7 +21,7 @@ use crate::{
         attribute, authorize, body,
         create_rate::CreateRate,
         error::ApiError,
-        image_view,
+        image_view, info,
         layers::Api,
         list_query::{self, BadQuery, Listing},
         memory::{self, Room},
@@ -104,7 +104,8 @@ pub(super) async fn create(
     {
         headers.insert(IMPORT_METHODS, methods);
     }
-    let stores: Vec<&str> = app.stores.by_name.keys().map(String::as_str).collect();
+    let stores = info::configured_stores(app).map(|store| store.name.as_str());
+    let stores: Vec<&str> = stores.collect();
     if let Ok(stores) = HeaderValue::try_from(stores.join(",")) {
         headers.insert(STORE_IDS, stores);
     }
@@ -494,6 +495,13 @@ async fn changed(
     precondition::write(headers, image.version)?;
     let mut attributes = image.attributes.clone();
     let mut data = ImageData::of(image);
+    if changes
+        .iter()
+        .any(|change| matches!(change, Change::Locations(_)))
+    {
+        // An index in `/locations/N` refers to the order that the client was shown.
+        data.locations = image_view::by_weight(app, data.locations);
+    }
     for change in changes {
         may_change(app, context, image, change)?;
         if let Change::Locations(change) = change {

@@ -50,19 +50,31 @@ pub(super) async fn usage(app: &App, context: &Context) -> Result<Response, ApiE
 
 /// `GET /v2/info/stores`
 pub(super) fn stores(app: &App) -> Response {
-    answer(app.stores.by_name.values().map(|store| brief(app, store)))
+    answer(configured_stores(app).map(|store| brief(app, store)))
 }
 
 /// `GET /v2/info/stores/detail`
 pub(super) fn stores_detail(app: &App, context: &Context) -> Result<Response, ApiError> {
     check_project(&app.policy, "stores_info_detail", context)?;
-    Ok(answer(app.stores.by_name.values().map(|store| {
+    Ok(answer(configured_stores(app).map(|store| {
         let mut shown = brief(app, store);
         shown.insert("type".into(), store.store.kind().into());
         shown.insert("weight".into(), store.weight.into());
         shown.insert("properties".into(), properties(app, store));
         shown
     })))
+}
+
+/// The stores in the order of the configuration, which is the order that Glance lists them in.
+pub(super) fn configured_stores(app: &App) -> impl Iterator<Item = &NamedStore> {
+    let configured = &app.config.stores;
+    let mut stores: Vec<&NamedStore> = app.stores.by_name.values().collect();
+    stores.sort_by_key(|store| {
+        configured
+            .iter()
+            .position(|config| config.name == store.name)
+    });
+    stores.into_iter()
 }
 
 fn answer(stores: impl Iterator<Item = Map<String, Value>>) -> Response {

@@ -33,11 +33,12 @@ pub(super) async fn list(app: &App, context: &Context, id: &str) -> Result<Respo
     let image = images::find(app, context, id).await?;
     authorize::check(&app.policy, "fetch_image_location", context, &image)?;
     let withheld = image.status == Status::Deactivated && !context.is_admin;
+    let locations = image_view::by_weight(app, image.locations.clone());
     let mut out = Vec::with_capacity(256);
     out.push(b'[');
     separated(
         &mut out,
-        image.locations.iter().filter(|_| !withheld),
+        locations.iter().filter(|_| !withheld),
         image_view::location,
     );
     out.push(b']');

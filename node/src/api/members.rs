@@ -159,6 +159,8 @@ async fn existing(
     let view = app.registry.read().await?;
     let image = authorize::find(&view, context, id)?;
     shared(app, context, &image)?;
+    // Glance answers 403 here before it looks for the member, so the answer reveals no member.
+    authorize::check(&app.policy, "get_member", context, &image)?;
     look_up(app, context, &view, &image, member)?;
     Ok(image)
 }
@@ -183,9 +185,14 @@ fn look_up(
     })
 }
 
-/// Whom a caller sees among the members: the owner and admins all, a member itself.
+/// Whether the caller sees a member. The owner and admins see all members, and any other project
+/// only itself. As in Glance, `get_member` can narrow this but not widen it.
 fn sees(app: &App, context: &Context, image: &Image, member: &str) -> bool {
-    authorize::check_member(&app.policy, "get_member", context, image, member).is_ok()
+    let is_involved = context.project_id.as_deref().is_some_and(|project| {
+        project == member || image.attributes.owner.as_deref() == Some(project)
+    });
+    (context.is_admin || is_involved)
+        && authorize::check_member(&app.policy, "get_member", context, image, member).is_ok()
 }
 
 /// Whether the image may have members; one that the caller may not see says nothing about itself.

@@ -12,7 +12,18 @@ struct Cast {
 }
 
 async fn cast() -> Cast {
-    let node = Setup::trusted().start().await;
+    cast_on(Setup::trusted()).await
+}
+
+fn with_policy(rules: &str) -> Setup {
+    let setup = Setup::trusted();
+    let policy = setup.folder().join("policy.yaml");
+    std::fs::write(&policy, rules).unwrap();
+    setup.set("auth.policy_file", policy.to_str().unwrap())
+}
+
+async fn cast_on(setup: Setup) -> Cast {
+    let node = setup.start().await;
     Cast {
         owner: node.client_of(&Persona::member("alpha")),
         member: node.client_of(&Persona::member("beta")),
@@ -207,4 +218,46 @@ async fn members_of_a_deleted_image_are_gone() {
         .expect(200)
         .json();
     assert_eq!(list["images"], Value::Array(Vec::new()));
+}
+
+#[tokio::test]
+async fn a_change_of_a_member_is_403_where_get_member_refuses() {
+    let cast = cast_on(with_policy("get_member: role:admin\n")).await;
+    let id = cast.owner.created(json!({"visibility": "shared"})).await;
+    cast.owner.share(&id, "beta").await.expect(200);
+    for (client, status) in [(&cast.owner, 403), (&cast.member, 403), (&cast.other, 404)] {
+        for member in ["beta", "unknown"] {
+            let path = format!("/v2/images/{id}/members/{member}");
+            client.get(&path).await.expect(404);
+            client.decide(&id, member, "accepted").await.expect(status);
+            client.delete(&path).await.expect(status);
+        }
+    }
+}
+
+#[tokio::test]
+async fn no_policy_lets_a_member_see_or_change_another_member() {
+    for setup in [
+        with_policy("get_member: '@'\nmodify_member: '@'\ndelete_member: '@'\n"),
+        Setup::trusted().set("auth.enforce_new_defaults", false),
+    ] {
+        let cast = cast_on(setup).await;
+        let id = cast.owner.created(json!({"visibility": "shared"})).await;
+        cast.owner.share(&id, "beta").await.expect(200);
+        cast.owner.share(&id, "gamma").await.expect(200);
+        let members = format!("/v2/images/{id}/members");
+        let list = cast.member.get(&members).await.expect(200).json();
+        assert_eq!(list["members"].as_array().unwrap().len(), 1);
+        let other = format!("{members}/gamma");
+        cast.member.get(&other).await.expect(404);
+        cast.member
+            .decide(&id, "gamma", "accepted")
+            .await
+            .expect(404);
+        cast.member.delete(&other).await.expect(404);
+        cast.member
+            .decide(&id, "beta", "accepted")
+            .await
+            .expect(200);
+    }
 }

@@ -28,12 +28,17 @@ fn files(node: &Node, folder: &str) -> usize {
 
 /// An image in `local` of which an http store has a copy.
 async fn twice(client: &Client, origin: &Origin, data: &'static str) -> String {
+    twice_as(client, origin, data, "local,web").await
+}
+
+/// Makes an image with a copy in `local` and one in `web`, and checks the order of its `stores`.
+async fn twice_as(client: &Client, origin: &Origin, data: &'static str, stores: &str) -> String {
     let id = client.active(json!({}), data).await;
     origin.put(&id, data);
     let value = json!({"url": origin.url(&id), "metadata": {}});
     let operation = json!([{"op": "add", "path": "/locations/-", "value": value}]);
     let image = client.patch(&id, operation).await.expect(200).json();
-    assert_eq!(image["stores"], "local,web");
+    assert_eq!(image["stores"], stores);
     id
 }
 
@@ -87,10 +92,10 @@ async fn an_upload_goes_to_the_store_it_names_and_a_delete_finds_it_there() {
 #[tokio::test]
 async fn a_download_falls_back_to_the_next_store() {
     let origin = Origin::start().await;
-    for weight in [-1, 1] {
+    for (weight, stores) in [(-1, "local,web"), (1, "web,local")] {
         let mut node = with_web().last_store("weight", weight).start().await;
         let client = node.client();
-        let id = twice(&client, &origin, "data").await;
+        let id = twice_as(&client, &origin, "data", stores).await;
         // A new process has nothing in memory, a new pool nothing on disk.
         node.stop().await;
         std::fs::remove_dir_all(node.data().join("cache")).unwrap();
@@ -184,8 +189,39 @@ async fn the_direct_url_is_that_of_the_heaviest_store() {
     let setup = with_web().last_store("weight", 5);
     let node = setup.set("api.show_image_direct_url", true).start().await;
     let client = node.client();
-    let id = twice(&client, &origin, "data").await;
+    let id = twice_as(&client, &origin, "data", "web,local").await;
     assert_eq!(client.show(&id).await.field("direct_url"), origin.url(&id));
+}
+
+#[tokio::test]
+async fn locations_are_shown_and_indexed_by_store_weight() {
+    let origin = Origin::start().await;
+    let node = with_web().last_store("weight", 5).start().await;
+    let client = node.client();
+    let id = twice_as(&client, &origin, "data", "web,local").await;
+    let shown = client.show(&id).await.expect(200).json();
+    assert_eq!(shown["locations"][0]["url"], origin.url(&id));
+    let listed = client.get(&format!("/v2/images/{id}/locations")).await;
+    assert_eq!(listed.expect(200).json(), shown["locations"]);
+    let remove = json!([{"op": "remove", "path": "/locations/0"}]);
+    let image = client.patch(&id, remove).await.expect(200);
+    assert_eq!(image.field("stores"), "local");
+}
+
+#[tokio::test]
+async fn stores_are_listed_in_the_order_of_the_configuration() {
+    let setup = Setup::new().more_stores("zeta").more_stores("alpha");
+    let node = setup.start().await;
+    let client = node.client();
+    for path in ["/v2/info/stores", "/v2/info/stores/detail"] {
+        let stores = client.get(path).await.expect(200).ids("stores");
+        assert_eq!(stores, ["local", "zeta", "alpha"]);
+    }
+    let made = client.create(json!({})).await.expect(201);
+    assert_eq!(
+        made.header("openstack-image-store-ids"),
+        Some("local,zeta,alpha")
+    );
 }
 
 #[tokio::test]
