@@ -18,7 +18,7 @@ use crate::{
         chunks::Edges,
         cors,
         error::ApiError,
-        framing, healthcheck,
+        framing, gzip, healthcheck,
         images::{self, Turns},
         openapi, resumable,
         router::{self, Resource},
@@ -196,6 +196,8 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
     let mut line = Line::new(api.log, method.clone(), id.clone());
     line.client = request.extensions().get::<Client>().cloned();
     let granted = cors::granted(&api.app.config.api.cors, &method, request.headers());
+    let uses_gzip = api.app.config.api.gzip;
+    let accepts_gzip = uses_gzip && gzip::is_accepted(request.headers());
     let result = match refused {
         None => {
             // Nothing of ours is left half done by a panic but what the handler itself owned.
@@ -206,6 +208,10 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
             }
         }
         Some(error) => Err(error),
+    };
+    let result = match result {
+        Ok(response) if uses_gzip => gzip::encode(&api.app.memory, response, accepts_gzip).await,
+        other => other,
     };
     let mut response = match result {
         Ok(response) => response,

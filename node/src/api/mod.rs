@@ -18,6 +18,7 @@ mod deleted;
 pub(crate) mod delivery;
 pub mod error;
 pub(crate) mod framing;
+mod gzip;
 pub(crate) mod healthcheck;
 pub(crate) mod image_data;
 mod image_view;

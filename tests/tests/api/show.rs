@@ -1,5 +1,7 @@
 //! `GET /v2/images/{id}` and what an image shows of itself (image-api 2.1).
 
+use std::io::Read as _;
+
 use glimpse_tests::{Node, Persona, Setup, md5_hex, random_bytes, sha512_hex};
 use serde_json::{Value, json};
 
@@ -127,4 +129,45 @@ async fn an_answer_is_json_and_says_so() {
     );
     assert_eq!(answer.field("name"), "quo\"te \\ <b>\u{7}");
     assert_eq!(answer.json()["checksum"], Value::Null);
+}
+
+#[tokio::test]
+async fn json_is_compressed_where_configured_and_accepted() {
+    let node = Setup::new().set("api.gzip", true).start().await;
+    let client = node.client();
+    let id = client.active(json!({}), "data").await;
+    // A page above 64 KiB is compressed on another thread.
+    for _ in 0..3 {
+        client.created(json!({"text": "x".repeat(30_000)})).await;
+    }
+    for path in [format!("/v2/images/{id}"), "/v2/images".to_owned()] {
+        let plain = client.get(&path).await.expect(200);
+        assert_eq!(plain.header("content-encoding"), None);
+        for accepted in ["gzip", "deflate, GZIP;q=0.5", "*"] {
+            let client = client.with("accept-encoding", accepted);
+            let answer = client.get(&path).await.expect(200);
+            assert_eq!(answer.header("content-encoding"), Some("gzip"));
+            assert_eq!(answer.header("vary"), Some("Accept-Encoding"));
+            assert_eq!(answer.header("etag"), plain.header("etag"));
+            let mut text = String::new();
+            let mut decoder = flate2::read::GzDecoder::new(&answer.body[..]);
+            decoder.read_to_string(&mut text).unwrap();
+            assert_eq!(text, plain.text());
+        }
+        for refused in ["identity", "br", "gzip;q=0", "*, gzip; q=0.0", "gzip;q=x"] {
+            let client = client.with("accept-encoding", refused);
+            assert_eq!(client.get(&path).await.body, plain.body, "{refused}");
+        }
+    }
+    let download = client.with("accept-encoding", "gzip").download(&id).await;
+    assert_eq!(download.expect(200).text(), "data");
+}
+
+#[tokio::test]
+async fn json_is_not_compressed_by_default() {
+    let node = Node::start().await;
+    let client = node.client().with("accept-encoding", "gzip");
+    let answer = client.list("").await.expect(200);
+    assert_eq!(answer.header("content-encoding"), None);
+    assert_eq!(answer.json()["images"], json!([]));
 }

@@ -123,6 +123,8 @@ fn passed_on(request: &Parts, method: &Method, path: &str) -> Option<Request<Bod
     passed.headers_mut().remove(header::CONTENT_LENGTH);
     // It may have named the version.
     passed.headers_mut().remove(header::ACCEPT);
+    // This node reads the answer itself.
+    passed.headers_mut().remove(header::ACCEPT_ENCODING);
     Some(passed)
 }
 

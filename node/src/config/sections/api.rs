@@ -36,6 +36,8 @@ pub struct ApiConfig {
     pub show_image_direct_url: bool,
     /// Show `locations`.
     pub show_multiple_locations: bool,
+    /// Compress JSON answers for clients that accept gzip.
+    pub gzip: bool,
     /// The hash beside MD5 of every upload.
     pub hashing_algorithm: Algorithm,
     /// Offer what is below `glimpse/v1/` to edges and other sites.
@@ -82,6 +84,7 @@ impl Default for ApiConfig {
             tls: Tls::default(),
             show_image_direct_url: false,
             show_multiple_locations: false,
+            gzip: false,
             hashing_algorithm: Algorithm::Sha512,
             chunks: true,
             events: EventsConfig::default(),
