@@ -1,7 +1,10 @@
-//! Disks with a partition table: the boot sector that MBR and GPT share. FAT file systems begin
-//! with a sector of the same signature and are not meant.
+//! Disks with a partition table: the boot sector that MBR and GPT share. File systems and x86 kernels begin
+//! with a sector of the same signature, but have code or text where the table would be.
 
-use super::{Format, Found, Violation, capture::bytes, header::Header};
+use super::{
+    Format, Found, Step, Violation,
+    capture::{Region, bytes},
+};
 
 const SIGNATURE: usize = 510;
 const FAT_COUNT: usize = 0x10;
@@ -13,16 +16,60 @@ const GPT_PROTECTIVE: u8 = 0xee;
 /// Name of the one check, for `gpt_safety_checks_nonfatal`.
 pub(super) const MBR: &str = "mbr";
 
+/// Offset and signature of NTFS, exFAT, FAT12 or FAT16, and FAT32.
+const FILE_SYSTEMS: [(usize, &[u8]); 4] = [
+    (3, b"NTFS    "),
+    (3, b"EXFAT   "),
+    (54, b"FAT1"),
+    (82, b"FAT32"),
+];
+/// Offset of `HdrS` in a kernel that follows the Linux boot protocol.
+const KERNEL_MAGIC: usize = 514;
+
+/// The first sector, and the place of a kernel's magic number after it.
+struct BootSector(Region);
+
 pub(super) fn format() -> Box<dyn Format> {
-    Header::boxed("gpt", 0, 512, b"", |sector| {
-        let [fats] = bytes(sector, FAT_COUNT)?;
-        let [media] = bytes(sector, FAT_MEDIA)?;
-        let fat = fats == 2 && media == FIXED_DISK;
-        if bytes(sector, SIGNATURE)? != [0x55, 0xaa] || fat {
-            return None;
+    Box::new(BootSector(Region::new(0, KERNEL_MAGIC + 4)))
+}
+
+impl Format for BootSector {
+    fn name(&self) -> &'static str {
+        "gpt"
+    }
+
+    fn update(&mut self, at: u64, piece: &[u8]) -> Step {
+        self.0.take(at, piece);
+        if !self.0.is_complete() {
+            return Step::More;
         }
-        Some(Found::of_stream_size(0).checked(check(sector)?))
-    })
+        parse(self.0.data()).map_or(Step::NotThis, Step::This)
+    }
+
+    fn finish(&mut self) -> Option<Found> {
+        parse(self.0.data())
+    }
+
+    fn held(&self) -> usize {
+        self.0.data().len()
+    }
+}
+
+fn parse(head: &[u8]) -> Option<Found> {
+    let [fats] = bytes(head, FAT_COUNT)?;
+    let [media] = bytes(head, FAT_MEDIA)?;
+    let fat = fats == 2 && media == FIXED_DISK;
+    if bytes(head, SIGNATURE)? != [0x55, 0xaa] || fat {
+        return None;
+    }
+    let has = |at: usize, magic: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(magic));
+    let needs_no_table =
+        has(KERNEL_MAGIC, b"HdrS") || FILE_SYSTEMS.iter().any(|row| has(row.0, row.1));
+    let checked = check(head)?;
+    if checked.is_err() && needs_no_table {
+        return None;
+    }
+    Some(Found::of_stream_size(0).checked(checked))
 }
 
 fn check(sector: &[u8]) -> Option<Result<(), Violation>> {

@@ -12,7 +12,7 @@ const BLOCK_SIZE: usize = 128;
 pub(super) fn format() -> Box<dyn Format> {
     Header::boxed("iso", DESCRIPTOR, 2048, b"", |descriptor| {
         let [kind, signature @ ..] = bytes::<6>(descriptor, 0)?;
-        if !matches!(&signature, b"CD001" | b"NSR02" | b"NSR03") {
+        if !matches!(&signature, b"CD001" | b"BEA01" | b"NSR02" | b"NSR03") {
             return None;
         }
         if kind != PRIMARY {

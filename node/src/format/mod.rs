@@ -56,12 +56,16 @@ pub const VMDK_TYPES: [&str; 2] = ["streamOptimized", "monolithicSparse"];
 /// What `gpt_safety_checks_nonfatal` may hold.
 pub const GPT_CHECKS: [&str; 1] = [gpt::MBR];
 
+/// The setting that lifts the refusal of data that is not of the declared format.
+const MATCH_SETTING: &str = "image_format.require_image_format_match";
 /// The name of data that is nothing else.
 const RAW: &str = "raw";
 /// What can be told apart. Other disk formats (ami, aki, ari, ploop) are not inspectable.
 const INSPECTABLE: [&str; 10] = [
     RAW, "qcow2", "qed", "vhd", "vhdx", "vmdk", "vdi", "iso", "gpt", "luks",
 ];
+/// Formats that describe the content of a raw disk.
+const RAW_LAYOUTS: [&str; 3] = ["gpt", "iso", "luks"];
 /// Kernels and ramdisks: a kernel begins with what looks like a boot sector.
 const BOOT_FILES: [&str; 2] = ["aki", "ari"];
 
@@ -166,9 +170,10 @@ pub struct Inspector {
 impl Inspector {
     /// Starts.
     pub fn new(rules: Rules) -> Self {
-        let open = match &*rules.container_format {
+        let mut open = match &*rules.container_format {
             "bare" => vec![
                 qcow2::format(),
+                qcow2::version_1_format(),
                 qed::format(),
                 vhd::format(),
                 vhdx::format(),
@@ -180,6 +185,9 @@ impl Inspector {
             ],
             _ => Vec::new(),
         };
+        if !open.is_empty() && rules.disk_format == "vhd" {
+            open.push(vhd::fixed_format());
+        }
         Self {
             rules,
             position: 0,
@@ -239,6 +247,13 @@ impl Inspector {
                 virtual_size: None,
             });
         }
+        // Nova activates the snapshot of a volume-backed server with an empty upload, whatever format it has declared.
+        if self.position == 0 {
+            return Ok(Verdict {
+                format: RAW,
+                virtual_size: (self.rules.disk_format == RAW).then_some(0),
+            });
+        }
         for mut format in std::mem::take(&mut self.open) {
             if let Some(what) = format.finish() {
                 self.found.push((format.name(), what));
@@ -246,6 +261,18 @@ impl Inspector {
         }
         if self.found.is_empty() {
             self.found.push((RAW, Found::of_stream_size(0)));
+        }
+        if let Some(refused) = self.violation() {
+            return Err(refused);
+        }
+        // A partition table or an ISO at the start of a fixed VHD is its content, not a second format.
+        if let Some((name, _)) = self
+            .found
+            .iter_mut()
+            .find(|(name, _)| *name == vhd::FIXED_NAME)
+        {
+            *name = "vhd";
+            self.found.retain(|(name, _)| !RAW_LAYOUTS.contains(name));
         }
         self.judge()?;
         Ok(self.verdict())
@@ -278,8 +305,12 @@ impl Inspector {
                         .any(|name| name.eq_ignore_ascii_case(violation.check)));
             (!tolerated).then(|| {
                 let Violation { check, reason } = violation;
+                let setting = match *name {
+                    "gpt" => "; image_format.gpt_safety_checks_nonfatal can waive this check",
+                    _ => "",
+                };
                 Refused(format!(
-                    "Image failed safety checks: as {name}, {reason} ({check})"
+                    "Image failed safety checks: as {name}, {reason} ({check}){setting}"
                 ))
             })
         })
@@ -290,9 +321,23 @@ impl Inspector {
         if !self.rules.require_match {
             return None;
         }
+        let may_be_fixed_vhd = self
+            .open
+            .iter()
+            .any(|format| format.name() == vhd::FIXED_NAME);
+        if may_be_fixed_vhd
+            && self
+                .found
+                .iter()
+                .all(|(name, _)| RAW_LAYOUTS.contains(name))
+        {
+            return None;
+        }
         let declared = &*self.rules.disk_format;
         let refuse = |what: &str| {
-            let text = format!("Image disk_format {declared} does not match stream data {what}");
+            let text = format!(
+                "Image disk_format {declared} does not match stream data {what} ({MATCH_SETTING})"
+            );
             Some(Refused(text))
         };
         match &*self.found {
@@ -323,7 +368,7 @@ impl Inspector {
             several => {
                 let names: Vec<_> = several.iter().map(|(name, _)| *name).collect();
                 Some(Refused(format!(
-                    "Multiple formats detected: {}",
+                    "Multiple formats detected: {} ({MATCH_SETTING})",
                     names.join(",")
                 )))
             }

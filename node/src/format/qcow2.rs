@@ -1,23 +1,48 @@
 //! QEMU's qcow2 (<https://www.qemu.org/docs/master/interop/qcow2.html>): a big-endian header.
 //!
 //! Refused: a backing file or an external data file, which name files of the host, versions but
-//! 2 and 3, and every incompatible feature that is not known here to be harmless.
+//! 2 and 3, and every incompatible feature that is not known here to be harmless. A valid header of version 1 is
+//! reported as the separate format `qcow`.
 
 use super::{Format, Found, Violation, capture::bytes, header::Header};
 
 const MAGIC: &[u8] = b"QFI\xfb";
 const BACKING_FILE_OFFSET: usize = 8;
 const SIZE: usize = 24;
+const V1_CLUSTER_BITS: usize = 32;
 const INCOMPATIBLE_FEATURES: usize = 72;
-/// Dirty, corrupt, compression type.
-const HARMLESS_FEATURES: u64 = 0b1011;
+/// Dirty, corrupt, compression type, extended L2 entries.
+const HARMLESS_FEATURES: u64 = 0b1_1011;
 const DATA_FILE_FEATURE: u64 = 0b0100;
 
 pub(super) fn format() -> Box<dyn Format> {
     Header::boxed("qcow2", 0, 512, MAGIC, parse)
 }
 
+pub(super) fn version_1_format() -> Box<dyn Format> {
+    Header::boxed("qcow", 0, 512, b"", parse_version_1)
+}
+
+/// Version 1 has its backing file and its size where version 2 has them, and no other way to name a file.
+fn parse_version_1(header: &[u8]) -> Option<Found> {
+    let [cluster_bits, l2_bits] = bytes(header, V1_CLUSTER_BITS)?;
+    let is_valid = header.starts_with(b"QFI\xfb\0\0\0\x01")
+        && (9..=16).contains(&cluster_bits)
+        && (6..=13).contains(&l2_bits);
+    if !is_valid {
+        return None;
+    }
+    let check = match u64::from_be_bytes(bytes(header, BACKING_FILE_OFFSET)?) {
+        0 => Ok(()),
+        _ => Err(Violation::new("backing_file", "it has a backing file")),
+    };
+    Some(Found::of_size(u64::from_be_bytes(bytes(header, SIZE)?)).checked(check))
+}
+
 fn parse(header: &[u8]) -> Option<Found> {
+    if parse_version_1(header).is_some() {
+        return None;
+    }
     let size = u64::from_be_bytes(bytes(header, SIZE)?);
     Some(Found::of_size(size).checked(check(header)?))
 }

@@ -1,5 +1,5 @@
 //! Microsoft's VHD (QEMU's vpc), dynamic form: a copy of the big-endian footer comes first. The
-//! fixed form has its footer only at the end and is raw to a reader of streams.
+//! fixed form is a raw disk followed by the footer. It is recognised only in data that is declared `vhd`.
 //!
 //! Refused: every type but fixed and dynamic, such as a differencing disk, which names a parent file
 //! of the host. Some readers believe the copy at the start, others the footer at the end, so both
@@ -23,6 +23,58 @@ const DIFFERENCING: u32 = 4;
 struct Vhd {
     copy: Region,
     footer: Tail,
+}
+
+/// Name of the fixed form among the formats that were found.
+pub(super) const FIXED_NAME: &str = "fixed vhd";
+
+/// The last sector of data that does not begin with a copy of the footer.
+struct FixedVhd {
+    start: Region,
+    footer: Tail,
+    length: u64,
+}
+
+pub(super) fn fixed_format() -> Box<dyn Format> {
+    Box::new(FixedVhd {
+        start: Region::new(0, MAGIC.len()),
+        footer: Tail::new(FOOTER),
+        length: 0,
+    })
+}
+
+impl Format for FixedVhd {
+    fn name(&self) -> &'static str {
+        FIXED_NAME
+    }
+
+    fn update(&mut self, at: u64, piece: &[u8]) -> Step {
+        self.start.take(at, piece);
+        if self.start.data() == MAGIC {
+            return Step::NotThis;
+        }
+        self.footer.take(piece);
+        self.length = at.saturating_add(piece.len() as u64);
+        Step::More
+    }
+
+    fn finish(&mut self) -> Option<Found> {
+        let footer = self.footer.data().filter(|data| data.starts_with(MAGIC))?;
+        let size = u64::from_be_bytes(bytes(footer, CURRENT_SIZE)?);
+        let is_fixed = bytes(footer, DISK_TYPE) == Some(FIXED.to_be_bytes());
+        Some(match check(footer) {
+            Ok(()) if !is_fixed => found(footer).checked(Err(Violation::new(
+                "disk_type",
+                "it is dynamic but does not begin with a copy of its footer",
+            ))),
+            Ok(()) if size > self.length.saturating_sub(FOOTER as u64) => Found::cut_short(),
+            checked => found(footer).checked(checked),
+        })
+    }
+
+    fn held(&self) -> usize {
+        self.start.data().len() + self.footer.held()
+    }
 }
 
 pub(super) fn format() -> Box<dyn Format> {

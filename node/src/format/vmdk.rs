@@ -278,16 +278,31 @@ fn is_key(text: &str) -> bool {
         .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-'))
 }
 
+/// Returns the text in lower case. Bytes beyond ASCII are allowed only between quotes, where the file's own name and
+/// comments of its maker stand. They mean nothing to QEMU there, and become `?`.
+fn ascii_lowercase(text: &[u8]) -> Option<String> {
+    let mut is_quoted = false;
+    let mut lower = String::with_capacity(text.len());
+    for &byte in text {
+        is_quoted = byte != b'\n' && is_quoted != (byte == b'"');
+        if byte.is_ascii() {
+            lower.push(char::from(byte.to_ascii_lowercase()));
+        } else if is_quoted {
+            lower.push('?');
+        } else {
+            return None;
+        }
+    }
+    Some(lower)
+}
+
 /// Every line must be known to be harmless.
 fn check_descriptor(data: &[u8], types: &[String]) -> Result<(), Violation> {
     let text = before_nul(data);
     if text.len() == data.len() && data.len() < QEMU_DESCRIPTOR {
         return Err(descriptor("it does not end with a NUL"));
     }
-    let text = match std::str::from_utf8(text) {
-        Ok(text) if text.is_ascii() => text.to_ascii_lowercase(),
-        Ok(_) | Err(_) => return Err(descriptor("it is not ASCII")),
-    };
+    let text = ascii_lowercase(text).ok_or_else(|| descriptor("it is not ASCII"))?;
     let mut kinds = text.split("createtype").skip(1);
     let kind = match (kinds.next(), kinds.next()) {
         (Some(rest), None) => rest
@@ -302,9 +317,13 @@ fn check_descriptor(data: &[u8], types: &[String]) -> Result<(), Violation> {
     if !VMDK_TYPES
         .iter()
         .any(|safe| safe.eq_ignore_ascii_case(kind))
-        || !types.iter().any(|allowed| allowed == kind)
     {
         return Err(descriptor("its createType is not allowed"));
+    }
+    if !types.iter().any(|allowed| allowed == kind) {
+        return Err(descriptor(
+            "its createType is not allowed by image_format.vmdk_allowed_types",
+        ));
     }
     if text.contains("parentfilenamehint") {
         return Err(descriptor("it names a parent"));

@@ -15,6 +15,7 @@ async fn data_of_the_declared_format_passes_with_its_virtual_size() {
     let client = node.client();
     for (format, data, virtual_size) in [
         ("qcow2", samples::qcow2(10 << 40), Some(10_u64 << 40)),
+        ("qcow2", samples::qcow2_with_feature(4), Some(1 << 20)),
         ("vmdk", samples::good_vmdk(), Some(1 << 20)),
         ("vhd", samples::vhd(), Some(1 << 20)),
         ("vdi", samples::vdi(), Some(1 << 20)),
@@ -33,6 +34,21 @@ async fn data_of_the_declared_format_passes_with_its_virtual_size() {
         assert!(
             client.download(&id).await.expect(200).body == data,
             "{format}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn an_empty_upload_activates_an_image_of_any_format() {
+    let node = Node::start().await;
+    let client = node.client();
+    for format in ["qcow2", "vhd", "iso", "raw"] {
+        let (id, status) = upload_as(&client, format, Vec::new()).await;
+        assert_eq!(status, 204, "{format}");
+        let image = client.show(&id).await.expect(200).json();
+        assert_eq!(
+            (&image["status"], &image["size"]),
+            (&json!("active"), &json!(0))
         );
     }
 }
@@ -175,7 +191,11 @@ async fn unsafe_images_are_refused_as_themselves_and_as_raw() {
             samples::qcow2_with_data_file(false),
         ),
         ("qcow2", "unknown feature", samples::qcow2_with_feature(17)),
-        ("qcow2", "extended L2", samples::qcow2_with_feature(4)),
+        (
+            "qcow2",
+            "first unknown feature",
+            samples::qcow2_with_feature(5),
+        ),
         ("qcow2", "version 4", samples::qcow2_of_version(4)),
         ("qcow2", "version 1", samples::qcow2_of_version(1)),
         ("vmdk", "flat extent", samples::vmdk(&flat)),

@@ -19,7 +19,10 @@ fn what_is_declared_must_be_what_is_found() {
                 Some((found, Some(data.len() as u64)))
             } else if declared == found {
                 Some((found, size))
-            } else if not_inspectable && found == "raw" || boot_file && found == "gpt" {
+            } else if data.is_empty()
+                || not_inspectable && found == "raw"
+                || boot_file && found == "gpt"
+            {
                 Some((found, None))
             } else {
                 None

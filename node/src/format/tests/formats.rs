@@ -31,7 +31,7 @@ fn qcow2_with_unknown_features_is_refused() {
         let verdict = inspect(rules("qcow2"), &data);
         assert_eq!(
             verdict.is_ok(),
-            [0, 1, 3].contains(&bit),
+            [0, 1, 3, 4].contains(&bit),
             "bit {bit}: {verdict:?}"
         );
         // In version 2 there is no such field.
@@ -125,7 +125,7 @@ fn a_fat_file_system_is_no_partition_table() {
 
 #[test]
 fn iso_and_udf_are_told_by_their_first_descriptor() {
-    for signature in [b"CD001", b"NSR02", b"NSR03"] {
+    for signature in [b"CD001", b"BEA01", b"NSR02", b"NSR03"] {
         let mut data = iso();
         put(&mut data, 32769, signature);
         assert_eq!(accepted("iso", &data), ("iso", Some(40960)));
@@ -264,5 +264,96 @@ fn files_that_end_within_their_header_are_refused() {
     // These name no files; short, they are nothing.
     for data in [vdi(), mbr()] {
         assert_eq!(accepted("raw", &data[..511]), ("raw", Some(511)));
+    }
+}
+
+#[test]
+fn qcow_of_version_1_passes_without_a_backing_file() {
+    let mut data = qcow2(1);
+    put(&mut data, 32, &[12, 9]);
+    assert_eq!(accepted("qcow", &data), ("qcow", Some(10 << 30)));
+    assert!(inspect(rules("qcow2"), &data).is_err());
+    data[15] = 48;
+    assert!(unsafe_because("qcow", &data).contains("backing file"));
+}
+
+#[test]
+fn a_fixed_vhd_is_told_by_its_footer() {
+    let fixed = |disk: &[u8], kind: u32| {
+        let mut footer = vhd()[..512].to_vec();
+        put(&mut footer, 48, &(disk.len() as u64).to_be_bytes());
+        put(&mut footer, 60, &kind.to_be_bytes());
+        [disk, footer.as_slice()].concat()
+    };
+    for disk in [vec![0; 4096], mbr(), gpt(), hybrid(&mbr())] {
+        let size = Some(disk.len() as u64);
+        assert_eq!(accepted("vhd", &fixed(&disk, 2)), ("vhd", size));
+        for (data, reason) in [
+            (fixed(&disk, 4), "parent"),
+            (fixed(&disk, 3), "dynamic"),
+            (fixed(&disk, 2)[512..].to_vec(), "cut short"),
+        ] {
+            let refused = inspect(rules("vhd"), &data).unwrap_err();
+            assert!(refused.0.contains(reason), "{refused}");
+        }
+    }
+    // A reader that probes would take this for a qcow2.
+    assert!(inspect(rules("vhd"), &fixed(&qcow2(3), 2)).is_err());
+}
+
+#[test]
+fn kernels_and_file_systems_need_no_partition_table() {
+    for (offset, magic) in [
+        (514, "HdrS"),
+        (3, "NTFS    "),
+        (3, "EXFAT   "),
+        (54, "FAT12"),
+        (82, "FAT32"),
+    ] {
+        let mut data = vec![0xff; 4096];
+        put(&mut data, 510, &[0x55, 0xaa]);
+        assert!(inspect(rules("raw"), &data).is_err());
+        put(&mut data, offset, magic.as_bytes());
+        assert_eq!(accepted("raw", &data), ("raw", Some(4096)), "{magic}");
+    }
+}
+
+#[test]
+fn a_vmdk_may_have_a_name_that_is_not_ascii() {
+    let named = |name: &str| vmdk(DESCRIPTOR.replace("disk.vmdk", name).as_bytes());
+    assert_eq!(
+        accepted("vmdk", &named("café.vmdk")),
+        ("vmdk", Some(1 << 20))
+    );
+    assert!(unsafe_because("vmdk", &named("/café.vmdk")).contains("path"));
+}
+
+#[test]
+fn a_refusal_names_the_setting_that_lifts_it() {
+    let mut no_partition = mbr();
+    no_partition[450] = 0;
+    let no_types = Rules {
+        vmdk_allowed_types: Vec::new(),
+        ..rules("vmdk")
+    };
+    for (rules, data, setting) in [
+        (
+            rules("raw"),
+            no_partition,
+            "image_format.gpt_safety_checks_nonfatal",
+        ),
+        (
+            rules("qcow2"),
+            vdi(),
+            "image_format.require_image_format_match",
+        ),
+        (
+            no_types,
+            stream_optimized(),
+            "image_format.vmdk_allowed_types",
+        ),
+    ] {
+        let refused = inspect(rules, &data).unwrap_err();
+        assert!(refused.0.contains(setting), "{refused}");
     }
 }

@@ -48,6 +48,8 @@ fn images_of_qemu_are_told_with_their_size_and_unsafe_ones_refused() {
                 "compression_type=zstd,lazy_refcounts=on",
             ],
         ),
+        ("qcow2", &["-f", "qcow2", "-o", "extended_l2=on"]),
+        ("qcow", &["-f", "qcow"]),
         ("vmdk", &["-f", "vmdk"]),
         ("vmdk", &["-f", "vmdk", "-o", "subformat=streamOptimized"]),
         ("vdi", &["-f", "vdi"]),
@@ -68,6 +70,13 @@ fn images_of_qemu_are_told_with_their_size_and_unsafe_ones_refused() {
             "{arguments:?}"
         );
     }
+    let fixed = ["-f", "vpc", "-o", "subformat=fixed,force_size=on"];
+    assert_eq!(
+        accepted("vhd", &create(dir.path(), "fixed", &fixed)),
+        ("vhd", Some(SIZE))
+    );
+    let named = create(dir.path(), "café.vmdk", &["-f", "vmdk"]);
+    assert_eq!(accepted("vmdk", &named), ("vmdk", Some(SIZE)));
     create(dir.path(), "base.qcow2", &["-f", "qcow2"]);
     create(dir.path(), "base.vmdk", &["-f", "vmdk"]);
     let secret = ["--object", "secret,id=s,data=secret"];
@@ -97,9 +106,9 @@ fn images_of_qemu_are_told_with_their_size_and_unsafe_ones_refused() {
             "external data file",
         ),
         (
-            "qcow2",
-            &["-f", "qcow2", "-o", "extended_l2=on"],
-            "unknown incompatible",
+            "qcow",
+            &["-f", "qcow", "-F", "qcow2", "-b", "base.qcow2"],
+            "backing file",
         ),
         ("qed", &["-f", "qed"], "not allowed"),
         (
