@@ -56,6 +56,9 @@ pub struct ImportConfig {
     /// How long the record of a task stays after its end.
     #[serde(with = "values::duration")]
     pub task_time_to_live: Duration,
+    /// The longest `Retry-After` that an import waits for in full. A longer one is cut to `outbound.max_retry_after`.
+    #[serde(with = "values::duration")]
+    pub max_retry_after: Duration,
     /// `[import.inject]`
     pub inject: InjectConfig,
     /// `[import.decompression]`
@@ -178,6 +181,7 @@ impl Default for ImportConfig {
             progress_interval: Duration::from_secs(15),
             lock_timeout: Duration::from_secs(3600),
             task_time_to_live: Duration::from_secs(48 * 3600),
+            max_retry_after: Duration::from_secs(300),
             inject: InjectConfig::default(),
             decompression: DecompressionConfig::default(),
             conversion: ConversionConfig::default(),

@@ -1,15 +1,19 @@
 //! Data from outside comes into staging; or, where nothing is to be done to it first and only one store is to
 //! have it, straight into that.
 
-use bytes::Bytes;
-use futures_util::{Stream, stream};
+use std::sync::atomic::Ordering;
+
+use futures_util::{StreamExt, stream};
 use glimpse_registry::{
+    command::UploadedData,
     outcome::{CountedThing, Rejection},
     task::{ImageChange, Staged, Step, Task},
 };
 
 use super::{
     Failure, Job,
+    decompress::{self, Body, Codec, Content},
+    plugins::{is_disk, refuse_archive},
     put::{Incoming, not_fetched, not_staged},
     work::{signature, staged_key},
 };
@@ -20,7 +24,7 @@ use crate::{
         upload,
     },
     format::Inspector,
-    outbound::{Fetch, FetchError, Follow},
+    outbound::{Fetch, FetchError},
     quotas::Allowed,
 };
 
@@ -117,25 +121,15 @@ impl Job {
         task: &Task,
         uri: &str,
     ) -> Result<Task, Failure> {
-        let config = &self.app.config;
-        let to = self.store(store)?;
-        let signature = signature(task)?;
         let allowed = self.allowed(task).await?;
-        let fetch = self.open(uri).await?;
-        let incoming = Incoming {
-            to,
-            key: &self.image.to_string(),
-            size: fetch.head().size,
-            cap: config.limits.image_size_cap,
-            // The fetch has bounds of its own.
-            idle: config.outbound.timeout,
-            inspector: Inspector::new(upload::rules(&*self.image()?, config)),
-            algorithm: Some(config.api.hashing_algorithm),
-            signature: signature.as_ref(),
-        };
         let room = Fits::new(self, task, allowed);
-        let put = self.put(incoming, self.pieces(fetch), &room, |_| Ok(()));
-        let data = Box::new(put.await.map_err(not_fetched)?);
+        let mut fetch = self.open(uri).await?;
+        let data = loop {
+            match self.put_in_store(store, task, &mut fetch, &room).await {
+                Ok(data) => break Box::new(data),
+                Err(failure) => self.restart(&mut fetch, failure).await?,
+            }
+        };
         let sized = Step::Sized {
             size: data.size,
             quota: allowed.bytes,
@@ -144,10 +138,56 @@ impl Job {
         self.step(Step::Stored { data }).await
     }
 
+    async fn put_in_store(
+        &self,
+        store: &str,
+        task: &Task,
+        fetch: &mut Fetch,
+        room: &Fits<'_>,
+    ) -> Result<UploadedData, Failure> {
+        let config = &self.app.config;
+        let to = self.store(store)?;
+        let signature = signature(task)?;
+        let image = self.image()?;
+        let (mut body, size) = self.body(fetch)?;
+        if is_disk(&image) {
+            let classified = self
+                .lost
+                .run_until_cancelled(Content::from_body(body))
+                .await;
+            let (content, whole) = classified
+                .ok_or(Failure::BrokenOff)?
+                .map_err(Failure::Failed)?;
+            refuse_archive(content)?;
+            body = whole;
+        }
+        let incoming = Incoming {
+            to,
+            key: &self.image.to_string(),
+            size,
+            cap: config.limits.image_size_cap,
+            // The fetch has bounds of its own.
+            idle: config.outbound.timeout,
+            inspector: Inspector::new(upload::rules(&image, config)),
+            algorithm: Some(config.api.hashing_algorithm),
+            signature: signature.as_ref(),
+        };
+        let put = self.put(incoming, body, room, |_| Ok(()));
+        put.await.map_err(not_fetched)
+    }
+
     async fn open(&self, uri: &str) -> Result<Fetch, Failure> {
         let cap = self.app.config.limits.image_size_cap;
-        self.answered(self.app.outbound.get(uri, None, Follow::All, cap))
-            .await
+        self.answered(self.app.outbound.download(uri, cap)).await
+    }
+
+    /// Starts the fetch over if it failed because it could not be resumed. Otherwise returns the failure.
+    async fn restart(&self, fetch: &mut Fetch, failure: Failure) -> Result<(), Failure> {
+        if !matches!(failure, Failure::Failed(_)) || !fetch.can_restart() {
+            return Err(failure);
+        }
+        self.moved.by_job.store(0, Ordering::Relaxed);
+        self.answered(fetch.restart()).await
     }
 
     /// What a source answers, which may take long. Tells the log why it failed.
@@ -170,33 +210,17 @@ impl Job {
     pub(super) async fn receive(
         &self,
         task: &Task,
-        fetch: Fetch,
+        mut fetch: Fetch,
         told: Told,
     ) -> Result<(Task, Staged), Failure> {
-        let config = &self.app.config;
         let allowed = self.allowed(task).await?;
         let room = Fits::new(self, task, allowed);
-        let Told { size, hash, change } = told;
-        let incoming = Incoming {
-            to: &self.app.staging.named,
-            key: &staged_key(self.image, 0),
-            size: size.or(fetch.head().size),
-            cap: config.limits.image_size_cap,
-            // The fetch has bounds of its own.
-            idle: config.outbound.timeout,
-            // What goes to stores is judged, and must fit the signature.
-            inspector: Inspector::idle(),
-            algorithm: hash.as_ref().map(|hash| hash.algorithm),
-            signature: None,
+        let data = loop {
+            match self.put_in_staging(&mut fetch, &told, &room).await {
+                Ok(data) => break data,
+                Err(failure) => self.restart(&mut fetch, failure).await?,
+            }
         };
-        let is_told = |received: &Received| match &hash {
-            Some(hash) if !hash.value.eq_ignore_ascii_case(&received.digests.hash) => Err(
-                Broken::Fault("the data is not what its hash says".to_owned()),
-            ),
-            Some(_) | None => Ok(()),
-        };
-        let put = self.put(incoming, self.pieces(fetch), &room, is_told);
-        let data = put.await.map_err(not_staged)?;
         let staged = Staged {
             node: self.app.registry.node(),
             location: data.location,
@@ -205,20 +229,66 @@ impl Job {
         let step = Step::Staged {
             staged: Some(staged.clone()),
             plugins: 0,
-            change,
+            change: told.change,
             quota: allowed.bytes,
         };
         Ok((self.step_within(allowed.bounds, step).await?, staged))
     }
 
-    /// What is fetched, counted as it passes.
-    fn pieces(&self, fetch: Fetch) -> impl Stream<Item = Result<Bytes, FetchError>> {
-        stream::try_unfold(fetch, |mut fetch| async {
-            let next = fetch.next().await.inspect_err(|error| self.tell(error))?;
-            Ok(next.map(|bytes| {
+    async fn put_in_staging(
+        &self,
+        fetch: &mut Fetch,
+        told: &Told,
+        room: &Fits<'_>,
+    ) -> Result<UploadedData, Failure> {
+        let config = &self.app.config;
+        let (body, size) = self.body(fetch)?;
+        let incoming = Incoming {
+            to: &self.app.staging.named,
+            key: &staged_key(self.image, 0),
+            size: told.size.or(size),
+            cap: config.limits.image_size_cap,
+            // The fetch has bounds of its own.
+            idle: config.outbound.timeout,
+            // What goes to stores is judged, and must fit the signature.
+            inspector: Inspector::idle(),
+            algorithm: told.hash.as_ref().map(|hash| hash.algorithm),
+            signature: None,
+        };
+        let is_told = |received: &Received| match &told.hash {
+            Some(hash) if !hash.value.eq_ignore_ascii_case(&received.digests.hash) => Err(
+                Broken::Fault("the data is not what its hash says".to_owned()),
+            ),
+            Some(_) | None => Ok(()),
+        };
+        let put = self.put(incoming, body, room, is_told);
+        put.await.map_err(not_staged)
+    }
+
+    /// Returns the fetched data without its content codings, and its size if that is known.
+    fn body<'a>(&'a self, fetch: &'a mut Fetch) -> Result<(Body<'a>, Option<u64>), Failure> {
+        // Servers label `.gz` files with a content coding, and such an image is meant to stay compressed.
+        let codecs = if self.image()?.attributes.container_format.as_deref() == Some("compressed") {
+            Vec::new()
+        } else {
+            Codec::from_content_encoding(fetch.content_encoding()).map_err(Failure::Failed)?
+        };
+        let size = fetch.head().size;
+        let pieces = stream::try_unfold(fetch, move |fetch| async move {
+            let next = Fetch::next(&mut *fetch)
+                .await
+                .inspect_err(|error| self.tell(error));
+            let next = next.map_err(|error| error.to_string())?;
+            Ok::<_, String>(next.map(|bytes| {
                 self.moved.add(bytes.len());
                 (bytes, fetch)
             }))
-        })
+        });
+        let mut body: Body<'a> = pieces.boxed();
+        let max_ratio = self.app.config.import.decompression.max_ratio;
+        for codec in &codecs {
+            body = decompress::decode(body, *codec, size, max_ratio);
+        }
+        Ok((body, size.filter(|_| codecs.is_empty())))
     }
 }

@@ -14,7 +14,7 @@ use glimpse_registry::{
 
 use super::{
     Failure, Job, convert,
-    decompress::{self, Pieces},
+    decompress::{self, Content, Pieces},
     fetch::Fits,
     put::{Incoming, not_staged},
     work::staged_key,
@@ -30,8 +30,22 @@ pub(super) struct Made {
     pub(super) change: ImageChange,
 }
 
+/// Returns false for images whose formats say that the data is not a disk, or is meant to stay in its archive.
+pub(super) fn is_disk(image: &Image) -> bool {
+    let container = image.attributes.container_format.as_deref();
+    !matches!(
+        container,
+        Some("compressed" | "ova" | "docker" | "aki" | "ari")
+    ) && !matches!(image.attributes.disk_format.as_deref(), Some("aki" | "ari"))
+}
+
+/// Fails if the content is compressed or an archive.
+pub(super) fn refuse_archive(content: Content) -> Result<(), Failure> {
+    content.refusal().map(Failure::Failed).map_or(Ok(()), Err)
+}
+
 impl Job {
-    /// Runs the plugins that are left.
+    /// Runs the plugins that are left. Fails if the data of a disk is still compressed after them.
     pub(super) async fn plugins(
         &self,
         mut task: Task,
@@ -72,7 +86,15 @@ impl Job {
                 }
             }
         }
+        if is_disk(&*self.image()?) {
+            refuse_archive(self.content(&staged).await?)?;
+        }
         Ok((task, staged))
+    }
+
+    async fn content(&self, staged: &Staged) -> Result<Content, Failure> {
+        let content = Content::from_file(self.path(staged)).await;
+        content.map_err(Failure::Failed)
     }
 
     /// The configured properties.
@@ -91,18 +113,22 @@ impl Job {
         number: usize,
         room: &Fits<'_>,
     ) -> Result<Made, Failure> {
-        if image.attributes.container_format.as_deref() == Some("compressed") {
+        if !is_disk(image) {
             return Ok(Made::default());
         }
+        match self.content(staged).await? {
+            Content::Compressed(_) | Content::Zip | Content::Tar => {}
+            Content::Plain | Content::BootFile | Content::Unsupported(_) => {
+                return Ok(Made::default());
+            }
+        }
         let config = &self.app.config.import.decompression;
-        let file = self.path(staged);
-        let Some(pieces) = decompress::open(file, config.max_ratio).await? else {
-            return Ok(Made::default());
-        };
+        let pieces =
+            decompress::expand(self.path(staged), staged.manifest.length, config.max_ratio);
         let received = self.stage(number, None, pieces, Inspector::idle(), room);
         let Ok(data) = tokio::time::timeout(config.timeout, received).await else {
             return Err(Failure::Failed(
-                "The decompression took too long.".to_owned(),
+                "The decompression took too long (import.decompression.timeout).".to_owned(),
             ));
         };
         Ok(Made {
@@ -155,7 +181,7 @@ impl Job {
             .container_format
             .clone_from(&change.container_format);
         let inspector = Inspector::new(crate::data::upload::rules(&changed, &self.app.config));
-        let pieces = decompress::plain(converted.file.clone());
+        let pieces = decompress::read(converted.file.clone());
         let data = self
             .stage(number, Some(converted.size), pieces, inspector, room)
             .await;
@@ -166,29 +192,36 @@ impl Job {
         })
     }
 
-    /// What staged data is, if it can be converted: what was declared, which it must be. `None`: an ISO,
-    /// which stays.
+    /// Returns the format to convert from, which must be the declared one, or `None` for data that is not converted: an
+    /// ISO, a kernel, a ramdisk, a container, a bare file system (`ami`), or no data at all.
     async fn source_format(
         &self,
         image: &Image,
         staged: &Staged,
     ) -> Result<Option<String>, Failure> {
         let declared = image.attributes.disk_format.clone().unwrap_or_default();
-        if declared == "iso" {
+        if !is_disk(image)
+            || matches!(declared.as_str(), "iso" | "ami")
+            || staged.manifest.length == 0
+        {
             return Ok(None);
         }
+        let content = self.content(staged).await?;
+        refuse_archive(content)?;
         let mut rules = crate::data::upload::rules(image, &self.app.config);
         "bare".clone_into(&mut rules.container_format);
         rules.require_match = true;
         let mut inspector = Inspector::new(rules);
         let refused = |error: crate::format::Refused| Failure::Failed(error.to_string());
-        let mut pieces = decompress::plain(self.path(staged));
+        let mut pieces = decompress::read(self.path(staged));
         while let Some(piece) = pieces.recv().await {
             let piece = piece.map_err(Failure::Failed)?;
             inspector.update(&piece).map_err(refused)?;
         }
         let found = inspector.finish().map_err(refused)?.format;
         match (declared.as_str(), found) {
+            ("raw", "iso") => Ok(None),
+            ("raw", "raw" | "gpt") if content == Content::BootFile => Ok(None),
             ("raw", "raw" | "gpt") => Ok(Some("raw".to_owned())),
             (declared, found) if declared == found => Ok(Some(declared.to_owned())),
             (declared, found) => Err(Failure::Failed(format!(

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::{
     dns::{Dns, Filtered, SystemDns},
     error::{FetchError, chain},
-    fetch::Fetch,
+    fetch::{Fetch, Source},
     filter::{Filter, Refused},
     pauses::Pauses,
 };
@@ -54,6 +54,8 @@ pub struct Outbound {
     /// For `http` and for `https`.
     clients: [OnceLock<Result<Client, String>>; 2],
     pauses: Pauses,
+    /// `import.max_retry_after`
+    max_import_wait: Duration,
 }
 
 /// What a source said of its data.
@@ -88,6 +90,7 @@ impl Outbound {
             tls,
             clients: Default::default(),
             pauses: Pauses::default(),
+            max_import_wait: config.import.max_retry_after,
         }
     }
 
@@ -144,7 +147,26 @@ impl Outbound {
         follow: Follow,
         cap: u64,
     ) -> Result<Fetch, FetchError> {
-        Fetch::open(Arc::clone(self), url, HeaderMap::new(), range, follow, cap).await
+        let source = Source {
+            is_import: false,
+            ..self.import_source(url, HeaderMap::new(), follow)
+        };
+        Fetch::open(source, range, cap).await
+    }
+
+    /// Opens the source of an import. No client waits for an import, so the fetch tries harder than that of
+    /// [`Self::get`]: it waits for `Retry-After`, resumes for as long as it makes progress, and can start over.
+    pub(crate) async fn download(
+        self: &Arc<Self>,
+        url: &str,
+        cap: u64,
+    ) -> Result<Fetch, FetchError> {
+        Fetch::open(
+            self.import_source(url, HeaderMap::new(), Follow::All),
+            None,
+            cap,
+        )
+        .await
     }
 
     /// Opens a source that wants a token. A redirect would take that elsewhere, and is not followed.
@@ -157,7 +179,21 @@ impl Outbound {
         let mut token = token.clone();
         token.set_sensitive(true);
         let headers = HeaderMap::from_iter([(HeaderName::from_static("x-auth-token"), token)]);
-        Fetch::open(Arc::clone(self), url, headers, None, Follow::Never, cap).await
+        Fetch::open(self.import_source(url, headers, Follow::Never), None, cap).await
+    }
+
+    fn import_source(self: &Arc<Self>, url: &str, headers: HeaderMap, follow: Follow) -> Source {
+        Source {
+            outbound: Arc::clone(self),
+            url: url.to_owned(),
+            headers,
+            follow,
+            is_import: true,
+        }
+    }
+
+    pub(super) fn max_import_wait(&self) -> Duration {
+        self.max_import_wait
     }
 
     pub(super) fn bounds(&self) -> &OutboundConfig {
@@ -195,7 +231,9 @@ impl Outbound {
             {
                 return Ok(response);
             }
-            url = self.next_hop(&url, &response, follow)?;
+            let mut next = self.next_hop(&url, &response, follow)?;
+            carry_credentials(&url, &mut next);
+            url = next;
         }
         Err(FetchError::Redirects)
     }
@@ -305,6 +343,15 @@ impl Outbound {
             builder = builder.tls_certs_only(trusted);
         }
         Ok(builder)
+    }
+}
+
+/// Copies user and password to the target of a redirect, if it has the same scheme, host and port and none of its own.
+fn carry_credentials(from: &Url, to: &mut Url) {
+    if from.origin() == to.origin() && to.username().is_empty() && to.password().is_none() {
+        // These fail only for a URL without a host.
+        to.set_username(from.username()).ok();
+        to.set_password(from.password()).ok();
     }
 }
 

@@ -5,24 +5,67 @@ use std::{ops::Range, sync::Arc, time::Duration};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use reqwest::Response;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::{
     client::{Follow, Head, Outbound, length, succeeded, validator},
     error::{FetchError, chain},
+    pauses::retry_after,
 };
 use crate::pace::Pace;
 
 /// Before the first resumption; doubled for each further one.
 const RESUME_PAUSE: Duration = Duration::from_millis(200);
 
+/// Where a fetch gets its data, and how it asks.
+pub(super) struct Source {
+    pub(super) outbound: Arc<Outbound>,
+    pub(super) url: String,
+    /// Sent with each request.
+    pub(super) headers: HeaderMap,
+    pub(super) follow: Follow,
+    /// True for the behaviour that `Outbound::download` describes.
+    pub(super) is_import: bool,
+}
+
+impl Source {
+    async fn send(&self, headers: HeaderMap, deadline: Instant) -> Result<Response, FetchError> {
+        self.outbound
+            .open(Method::GET, &self.url, headers, self.follow, deadline)
+            .await
+    }
+
+    /// Sends the first request of a fetch. An import repeats it while the server answers with `Retry-After`.
+    async fn begin(&self, headers: HeaderMap, deadline: Instant) -> Result<Response, FetchError> {
+        let mut retries = 0;
+        loop {
+            let response = self.send(headers.clone(), deadline).await?;
+            let may_retry = retries < self.outbound.bounds().resumes;
+            let Some(wait) = self.requested_wait(&response).filter(|_| may_retry) else {
+                return Ok(response);
+            };
+            drop(response);
+            pause(wait.max(backoff(retries)), deadline).await;
+            retries += 1;
+        }
+    }
+
+    /// Returns how long an import waits because of `Retry-After`.
+    fn requested_wait(&self, response: &Response) -> Option<Duration> {
+        let asked = retry_after(response).filter(|_| self.is_import)?;
+        Some(if asked <= self.outbound.max_import_wait() {
+            asked
+        } else {
+            asked.min(self.outbound.bounds().max_retry_after)
+        })
+    }
+}
+
 /// Data on its way in. It ends well only after the last byte that was promised.
 pub struct Fetch {
-    outbound: Arc<Outbound>,
-    url: String,
-    /// Of each request.
-    headers: HeaderMap,
-    follow: Follow,
+    source: Source,
+    /// `Content-Encoding` of the first response, in lower case.
+    content_encoding: String,
     head: Head,
     response: Response,
     /// Where the next byte is.
@@ -35,39 +78,36 @@ pub struct Fetch {
     past: Bytes,
     cap: u64,
     resumes: u32,
+    /// New bytes and time spent waiting since `resumes` was last reset.
+    progress: Pace,
+    restarts: u32,
+    /// True if the fetch was cut and the source cannot continue the same data.
+    needs_restart: bool,
     pace: Pace,
     deadline: Instant,
 }
 
 impl Fetch {
     pub(super) async fn open(
-        outbound: Arc<Outbound>,
-        url: &str,
-        headers: HeaderMap,
+        source: Source,
         range: Option<Range<u64>>,
-        follow: Follow,
         cap: u64,
     ) -> Result<Self, FetchError> {
-        let deadline = Instant::now() + outbound.bounds().timeout;
-        let mut first = headers.clone();
+        let deadline = Instant::now() + source.outbound.bounds().timeout;
+        let mut first = source.headers.clone();
         if let Some(range) = &range {
             first.insert(header::RANGE, range_header(range.start, Some(range.end)));
         }
-        let response = outbound
-            .open(Method::GET, url, first, follow, deadline)
-            .await?;
+        let response = source.begin(first, deadline).await?;
         let at = range.as_ref().map_or(0, |range| range.start);
         let (head, skip) = understand(&response, at, range.as_ref())?;
         let end = range.map(|range| range.end).or(head.size);
         if end.is_some_and(|end| end > cap) {
             return Err(FetchError::TooLarge(cap));
         }
-        let url = url.to_owned();
         Ok(Self {
-            outbound,
-            url,
-            headers,
-            follow,
+            source,
+            content_encoding: content_encoding(&response),
             head,
             response,
             at,
@@ -76,6 +116,9 @@ impl Fetch {
             past: Bytes::new(),
             cap,
             resumes: 0,
+            progress: Pace::default(),
+            restarts: 0,
+            needs_restart: false,
             pace: Pace::default(),
             deadline,
         })
@@ -84,6 +127,37 @@ impl Fetch {
     /// What the source said.
     pub fn head(&self) -> &Head {
         &self.head
+    }
+
+    /// Returns `Content-Encoding` in lower case. [`Self::next`] does not decode.
+    pub(crate) fn content_encoding(&self) -> &str {
+        &self.content_encoding
+    }
+
+    /// Returns true if [`Self::next`] failed for a reason that [`Self::restart`] may mend, as when a resume reached
+    /// another mirror, and restarts are left.
+    pub(crate) fn can_restart(&self) -> bool {
+        self.needs_restart && self.restarts < self.source.outbound.bounds().resumes
+    }
+
+    /// Starts over at the first byte, within the same deadline. The caller must discard all that it has received.
+    pub(crate) async fn restart(&mut self) -> Result<(), FetchError> {
+        pause(backoff(self.restarts), self.deadline).await;
+        self.restarts += 1;
+        self.needs_restart = false;
+        let response = self
+            .source
+            .begin(self.source.headers.clone(), self.deadline)
+            .await?;
+        let (head, _) = understand(&response, 0, None)?;
+        if head.size.is_some_and(|size| size > self.cap) {
+            return Err(FetchError::TooLarge(self.cap));
+        }
+        (self.at, self.end, self.skip, self.past) = (0, head.size, 0, Bytes::new());
+        (self.resumes, self.progress, self.pace) = (0, Pace::default(), Pace::default());
+        self.content_encoding = content_encoding(&response);
+        (self.head, self.response) = (head, response);
+        Ok(())
     }
 
     /// Goes on with `range`, if this answer will still come to it: that of a source which sends all of its
@@ -95,7 +169,7 @@ impl Fetch {
         self.skip = range.start - self.at;
         (self.at, self.end) = (range.start, Some(range.end));
         self.resumes = 0;
-        self.deadline = Instant::now() + self.outbound.bounds().timeout;
+        self.deadline = Instant::now() + self.source.outbound.bounds().timeout;
         true
     }
 
@@ -118,20 +192,20 @@ impl Fetch {
                     None => continue,
                 }
             }
-            let (asked, bounds) = (Instant::now(), self.outbound.bounds());
+            let (asked, bounds) = (Instant::now(), self.source.outbound.bounds());
             let (idle, least) = (bounds.idle_timeout, bounds.min_rate);
             let until = self.deadline.min(asked + idle);
-            let cut = match timeout_at(until, self.response.chunk()).await {
-                Ok(Ok(Some(bytes))) => {
-                    let waited = asked.elapsed();
-                    match self.pace.add(waited, bytes.len(), idle, least) {
-                        Err(_) => "it came too slowly".to_owned(),
-                        Ok(()) => match self.taken(bytes)? {
-                            Some(bytes) => return Ok(Some(bytes)),
-                            None => continue,
-                        },
-                    }
-                }
+            let chunk = timeout_at(until, self.response.chunk()).await;
+            let waited = asked.elapsed();
+            self.progress.time = self.progress.time.saturating_add(waited);
+            let cut = match chunk {
+                Ok(Ok(Some(bytes))) => match self.pace.add(waited, bytes.len(), idle, least) {
+                    Err(_) => "it came too slowly".to_owned(),
+                    Ok(()) => match self.taken(bytes)? {
+                        Some(bytes) => return Ok(Some(bytes)),
+                        None => continue,
+                    },
+                },
                 // Its framing says that this was all.
                 Ok(Ok(None)) if self.end.is_none() => return Ok(None),
                 Ok(Ok(None)) => "it ended too early".to_owned(),
@@ -161,6 +235,7 @@ impl Fetch {
             self.past = bytes.split_off(within(end.saturating_sub(self.at), bytes.len()));
         }
         self.at += bytes.len() as u64;
+        self.progress.bytes += bytes.len() as u64;
         if self.at > self.cap {
             return Err(FetchError::TooLarge(self.cap));
         }
@@ -170,21 +245,31 @@ impl Fetch {
     /// Goes on where it was cut, if it is the same data still.
     async fn resume(&mut self, mut cut: String) -> Result<(), FetchError> {
         let Some(validator) = self.head.validator.clone() else {
+            self.needs_restart = true;
             return Err(FetchError::Cut(cut));
         };
-        while self.resumes < self.outbound.bounds().resumes {
-            tokio::time::sleep(RESUME_PAUSE * 2u32.saturating_pow(self.resumes.min(8))).await;
+        let bounds = self.source.outbound.bounds();
+        let max_resumes = bounds.resumes;
+        // Bytes that came more slowly than `min_rate` do not count, or a source could hold a job by sending a few.
+        let least = bounds.min_rate.saturating_mul(self.progress.time.as_secs());
+        if self.source.is_import && self.progress.bytes >= least.max(1) {
+            (self.resumes, self.progress) = (0, Pace::default());
+        }
+        let mut wait = Duration::ZERO;
+        while self.resumes < max_resumes {
+            pause(
+                std::mem::take(&mut wait).max(backoff(self.resumes)),
+                self.deadline,
+            )
+            .await;
             self.resumes += 1;
-            let mut headers = self.headers.clone();
+            let mut headers = self.source.headers.clone();
             headers.insert(header::RANGE, range_header(self.at, self.end));
             headers.insert(header::IF_RANGE, validator.clone());
-            let opened = self
-                .outbound
-                .open(Method::GET, &self.url, headers, self.follow, self.deadline)
-                .await;
-            let response = match opened {
-                Ok(response) if response.status().is_server_error() => {
+            let response = match self.source.send(headers, self.deadline).await {
+                Ok(response) if matches!(response.status().as_u16(), 429 | 500..=599) => {
                     cut = format!("status {}", response.status());
+                    wait = self.source.requested_wait(&response).unwrap_or_default();
                     continue;
                 }
                 Ok(response) => response,
@@ -195,12 +280,21 @@ impl Fetch {
                 Err(other) => return Err(other),
             };
             let range = self.at..self.end.unwrap_or(u64::MAX);
-            let (head, skip) = understand(&response, self.at, Some(&range))?;
+            let understood = understand(&response, self.at, Some(&range));
+            // Another mirror may have a shorter file.
+            self.needs_restart = matches!(
+                understood,
+                Err(FetchError::Status(416) | FetchError::BadAnswer(_))
+            );
+            let (head, skip) = understood?;
             let before = self.head.size;
             let same_size = before.is_none() || head.size.is_none() || head.size == before;
             // Not every server heeds `If-Range`.
             let same = head.validator.map_or(skip == 0, |now| now == validator);
-            if !(same_size && same) {
+            let same_coding =
+                !self.source.is_import || content_encoding(&response) == self.content_encoding;
+            if !(same_size && same && same_coding) {
+                self.needs_restart = true;
                 return Err(FetchError::Cut("its data changed meanwhile".to_owned()));
             }
             (self.response, self.skip) = (response, skip);
@@ -208,6 +302,23 @@ impl Fetch {
         }
         Err(FetchError::Cut(cut))
     }
+}
+
+fn backoff(attempts: u32) -> Duration {
+    RESUME_PAUSE * 2u32.saturating_pow(attempts.min(8))
+}
+
+/// Waits for `time`, but not beyond the deadline.
+async fn pause(time: Duration, deadline: Instant) {
+    let end = Instant::now().checked_add(time);
+    sleep_until(end.map_or(deadline, |end| end.min(deadline))).await;
+}
+
+/// Joins all `Content-Encoding` lines, in lower case.
+fn content_encoding(response: &Response) -> String {
+    let lines = response.headers().get_all(header::CONTENT_ENCODING).iter();
+    let lines: Vec<&str> = lines.filter_map(|line| line.to_str().ok()).collect();
+    lines.join(",").to_ascii_lowercase()
 }
 
 fn within(bytes: u64, len: usize) -> usize {

@@ -1,6 +1,9 @@
-//! Sources that have asked to be left alone for a while (`Retry-After` in seconds, RFC 9110 10.2.3).
+//! Sources that have asked to be left alone for a while (`Retry-After`, RFC 9110 10.2.3).
 
-use std::{collections::VecDeque, time::Duration};
+use std::{
+    collections::VecDeque,
+    time::{Duration, SystemTime},
+};
 
 use http::header;
 use parking_lot::Mutex;
@@ -19,8 +22,7 @@ pub(super) struct Pauses(Mutex<VecDeque<(Url, Instant)>>);
 impl Pauses {
     /// Takes note of what an answer asks for, up to `longest`.
     pub(super) fn heed(&self, url: &Url, answer: &Response, longest: Duration) {
-        let seconds = fields::integer(answer.headers(), &header::RETRY_AFTER);
-        let (429 | 503, Some(seconds)) = (answer.status().as_u16(), seconds) else {
+        let Some(asked) = retry_after(answer) else {
             return;
         };
         let (now, mut pauses) = (Instant::now(), self.0.lock());
@@ -28,8 +30,7 @@ impl Pauses {
         if pauses.len() == MOST {
             pauses.pop_front();
         }
-        let pause = Duration::from_secs(seconds).min(longest);
-        pauses.push_back((url.clone(), now + pause));
+        pauses.push_back((url.clone(), now + asked.min(longest)));
     }
 
     /// When it may be asked again; `None`: now.
@@ -38,6 +39,27 @@ impl Pauses {
         let (_, end) = pauses.iter().find(|(of, _)| of == url)?;
         (*end > Instant::now()).then_some(*end)
     }
+}
+
+/// Returns the wait that a 429 or 503 asks for, in seconds or by a date.
+pub(super) fn retry_after(response: &Response) -> Option<Duration> {
+    if !matches!(response.status().as_u16(), 429 | 503) {
+        return None;
+    }
+    let headers = response.headers();
+    if let Some(seconds) = fields::integer(headers, &header::RETRY_AFTER) {
+        return Some(Duration::from_secs(seconds));
+    }
+    let date = |name: header::HeaderName| {
+        httpdate::parse_http_date(headers.get(name)?.to_str().ok()?).ok()
+    };
+    // The server's own clock is used where it is known.
+    let now = date(header::DATE).unwrap_or_else(SystemTime::now);
+    Some(
+        date(header::RETRY_AFTER)?
+            .duration_since(now)
+            .unwrap_or_default(),
+    )
 }
 
 #[cfg(test)]
@@ -50,6 +72,7 @@ mod tests {
         for (status, asked, seconds) in [
             (503, "2", Some(2)),
             (429, "999999999999", Some(5)),
+            (503, "Fri, 31 Dec 2999 23:59:59 GMT", Some(5)),
             (503, "soon", None),
             (200, "2", None),
         ] {

@@ -92,3 +92,67 @@ async fn what_expands_too_far_fails_within_its_bounds() {
             .expect(204);
     }
 }
+
+#[tokio::test]
+async fn without_the_plugin_a_compressed_disk_fails_to_import_but_can_be_uploaded() {
+    let packed = gzip(b"a disk");
+    for plugins in [
+        ["no_op", "no_op"],
+        ["image_conversion", "image_decompression"],
+    ] {
+        // The data is refused before the program would run.
+        let node = with(&plugins)
+            .set("import.conversion.program", "/bin/true")
+            .start()
+            .await;
+        let client = node.client_of(&Persona::member("alpha"));
+        for format in ["raw", "qcow2"] {
+            let (task, image) =
+                imported(&client, json!({"disk_format": format}), packed.clone()).await;
+            assert_eq!(image["status"], "queued", "{task}");
+            let message = task["message"].as_str().unwrap();
+            assert!(
+                message.contains("gzip") && message.contains("import.plugins"),
+                "{message}"
+            );
+        }
+        nothing_staged(&node).await;
+        let id = client.created(json!({})).await;
+        client.upload(&id, packed.clone()).await.expect(204);
+    }
+}
+
+#[tokio::test]
+async fn plugins_leave_alone_what_is_not_a_disk() {
+    let setup = with(&["image_decompression", "image_conversion"])
+        .set("import.conversion.output_format", "qcow2");
+    let node = setup
+        .set("import.conversion.program", "/bin/true")
+        .start()
+        .await;
+    let client = node.client_of(&Persona::member("alpha"));
+    let kernel = [
+        vec![0xff; 510],
+        b"\x55\xaa\xeb\x6aHdrS".to_vec(),
+        vec![1; 5000],
+    ]
+    .concat();
+    for (format, container, data) in [
+        ("ari", "ari", gzip(b"a ramdisk")),
+        ("aki", "bare", gzip(b"a kernel")),
+        ("raw", "docker", gzip(b"layers")),
+        ("vmdk", "ova", gzip(b"an appliance")),
+        ("qcow2", "compressed", gzip(b"a disk")),
+        ("raw", "bare", gzip(b"070701 begins a cpio archive")),
+        ("raw", "bare", kernel),
+        ("qcow2", "bare", Vec::new()),
+    ] {
+        let attributes = json!({"disk_format": format, "container_format": container});
+        let (task, image) = imported(&client, attributes, data.clone()).await;
+        assert_eq!(task["status"], "success", "{format} {container}: {task}");
+        assert_eq!(
+            (&image["disk_format"], &image["size"]),
+            (&json!(format), &json!(data.len()))
+        );
+    }
+}

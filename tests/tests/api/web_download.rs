@@ -1,5 +1,7 @@
 //! `web-download` (image-api 3.1, 3.6): what is fetched, resumed, bounded and refused.
 
+mod servers;
+
 use glimpse_tests::{Node, Origin, Page, Persona, Setup, Web, eventually, random_bytes, samples};
 use serde_json::{Value, json};
 

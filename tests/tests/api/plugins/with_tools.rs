@@ -184,3 +184,39 @@ async fn hostile_images_are_not_converted() {
         nothing_staged(&node).await;
     }
 }
+
+#[tokio::test]
+#[ignore = "needs xz, zstd, bzip2 and tar: cargo xtask test --stage tools"]
+async fn disks_are_expanded_as_distributions_publish_them() {
+    let node = with(&["image_decompression"]).start().await;
+    let client = node.client_of(&Persona::member("alpha"));
+    let data = [random_bytes(MIB, 1), Bytes::from(vec![0; 2 * MIB])].concat();
+    let folder = node.folder().join("published");
+    std::fs::create_dir_all(folder.join("dist")).unwrap();
+    std::fs::write(folder.join("dist/README"), "text").unwrap();
+    let mut sparse = std::fs::File::create(folder.join("dist/disk.raw")).unwrap();
+    sparse.write_all(&data[..MIB]).unwrap();
+    sparse.set_len(data.len() as u64).unwrap();
+    for script in [
+        "xz -c dist/disk.raw",
+        "xz -c -T2 --block-size=500000 --check=sha256 dist/disk.raw",
+        "head -c 5000 dist/disk.raw | xz; head -c 8 /dev/zero; tail -c +5001 dist/disk.raw | xz",
+        "zstd -c --long dist/disk.raw",
+        "pzstd -c dist/disk.raw",
+        "bzip2 -c dist/disk.raw",
+        "gzip -c dist/disk.raw; echo signature",
+        "tar -cSz dist",
+        "tar -cSJ --format=posix dist",
+        "zip -qr - dist",
+    ] {
+        let mut shell = Command::new("sh");
+        let made = shell
+            .args(["-ec", script])
+            .current_dir(&folder)
+            .output()
+            .unwrap();
+        assert!(made.status.success(), "{script}");
+        let (task, image) = imported(&client, json!({}), made.stdout).await;
+        assert_eq!(image["checksum"], json!(md5_hex(&data)), "{script}: {task}");
+    }
+}

@@ -1,0 +1,196 @@
+//! Sources as they behave on the web: content codings, frequent cuts, mirrors, rate limits and redirects.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use glimpse_tests::{Client, Persona, random_bytes};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpListener,
+};
+
+use super::{download, nothing, open};
+use crate::plugins::gzip;
+
+/// A server that sends the next of some responses on each connection, and records the requests.
+struct Server {
+    port: u16,
+    requests: Arc<Mutex<Vec<String>>>,
+}
+
+impl Server {
+    /// `{port}` in the head of a response stands for the server's own port.
+    async fn start(responses: Vec<(String, Vec<u8>)>) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let recorded = Arc::clone(&requests);
+        tokio::spawn(async move {
+            for (head, body) in responses {
+                let (mut socket, _) = listener.accept().await.unwrap();
+                let mut request = Vec::new();
+                while !request.ends_with(b"\r\n\r\n") {
+                    request.push(socket.read_u8().await.unwrap());
+                }
+                recorded.lock().push(String::from_utf8(request).unwrap());
+                let head = head.replace("{port}", &port.to_string());
+                // The node may close the connection as soon as it has read the head.
+                socket
+                    .write_all(&[head.into_bytes(), body].concat())
+                    .await
+                    .ok();
+            }
+        });
+        Self { port, requests }
+    }
+
+    fn url(&self) -> String {
+        format!("http://127.0.0.1:{}/image", self.port)
+    }
+}
+
+/// A response that announces all of `data` and sends its first `sent` bytes. Each header ends with CRLF.
+fn response(status: u16, headers: &str, data: &[u8], sent: usize) -> (String, Vec<u8>) {
+    let length = data.len();
+    let head = format!(
+        "HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n"
+    );
+    (head, data[..sent.min(length)].to_vec())
+}
+
+fn whole(headers: &str, data: &[u8]) -> (String, Vec<u8>) {
+    response(200, headers, data, usize::MAX)
+}
+
+/// Returns the ended task and the data of the image.
+async fn fetched(client: &Client, attributes: Value, url: &str) -> (Value, Vec<u8>) {
+    let id = client.created(attributes).await;
+    client.import(&id, download(url)).await.expect(202);
+    let task = client.task_ends(&id).await;
+    (task, client.download(&id).await.body.to_vec())
+}
+
+#[tokio::test]
+async fn a_content_coding_is_removed_unless_the_image_is_declared_compressed() {
+    let node = open().start().await;
+    let client = node.client_of(&Persona::member("alpha"));
+    let disk = random_bytes(3 << 20, 1).to_vec();
+    let packed = gzip(&disk);
+    for (container, expected) in [("bare", &disk), ("compressed", &packed)] {
+        let server = Server::start(vec![whole("Content-Encoding: GZIP\r\n", &packed)]).await;
+        let attributes = json!({"container_format": container});
+        let (task, data) = fetched(&client, attributes, &server.url()).await;
+        assert!(data == *expected, "{container}: {task}");
+    }
+}
+
+#[tokio::test]
+async fn data_that_stays_compressed_fails_with_its_reason() {
+    let node = open().start().await;
+    let client = node.client_of(&Persona::member("alpha"));
+    let packed = gzip(&random_bytes(100_000, 1));
+    for (answer, reason) in [
+        (whole("", &packed), "import.plugins"),
+        (
+            whole("Content-Encoding: br\r\n", b"data"),
+            "br is not supported",
+        ),
+        (
+            whole("Content-Encoding: gzip\r\n", &packed[..50_000]),
+            "damaged",
+        ),
+    ] {
+        let server = Server::start(vec![answer]).await;
+        let (task, _) = fetched(&client, json!({}), &server.url()).await;
+        assert_eq!(task["status"], "failure", "{reason}");
+        assert!(task["message"].as_str().unwrap().contains(reason), "{task}");
+        nothing(&node).await;
+    }
+}
+
+#[tokio::test]
+async fn a_fetch_resumes_for_as_long_as_it_makes_progress() {
+    let node = open().set("outbound.resumes", 1).start().await;
+    let client = node.client_of(&Persona::member("alpha"));
+    let disk = random_bytes(500_000, 1).to_vec();
+    let mut responses = vec![response(200, "ETag: \"a\"\r\n", &disk, 100_000)];
+    for at in [100_000, 200_000, 300_000, 400_000] {
+        let headers = format!("ETag: \"a\"\r\nContent-Range: bytes {at}-499999/500000\r\n");
+        responses.push(response(206, &headers, &disk[at..], 100_000));
+    }
+    let server = Server::start(responses).await;
+    let (task, data) = fetched(&client, json!({}), &server.url()).await;
+    assert!(data == disk, "{task}");
+}
+
+#[tokio::test]
+async fn a_fetch_that_cannot_resume_starts_over() {
+    let (old, new) = (random_bytes(300_000, 1), random_bytes(200_000, 2));
+    let mirror = whole("ETag: \"b\"\r\n", &new);
+    // With a plugin, the data goes to staging first.
+    for plugin in ["no_op", "image_decompression"] {
+        let node = open()
+            .set("import.plugins", vec![plugin.to_owned()])
+            .start()
+            .await;
+        let client = node.client_of(&Persona::member("alpha"));
+        let cut = |headers: &str| response(200, headers, &old, 100_000);
+        for responses in [
+            vec![cut("ETag: \"a\"\r\n"), mirror.clone(), mirror.clone()],
+            vec![cut(""), mirror.clone()],
+        ] {
+            let server = Server::start(responses).await;
+            let (task, data) = fetched(&client, json!({}), &server.url()).await;
+            assert!(data == new.to_vec(), "{plugin}: {task}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn retry_after_is_waited_for_in_seconds_and_by_date() {
+    let node = open()
+        .set("outbound.max_retry_after", "100ms")
+        .start()
+        .await;
+    let client = node.client_of(&Persona::member("alpha"));
+    let by_date =
+        "Date: Sun, 06 Nov 1994 08:49:37 GMT\r\nRetry-After: Sun, 06 Nov 1994 08:49:38 GMT\r\n";
+    let responses = vec![
+        response(429, "Retry-After: 1\r\n", b"", 0),
+        response(503, by_date, b"", 0),
+        whole("", b"disk"),
+    ];
+    let (server, began) = (Server::start(responses).await, Instant::now());
+    let (task, data) = fetched(&client, json!({}), &server.url()).await;
+    assert_eq!(data, b"disk", "{task}");
+    assert!(began.elapsed() >= Duration::from_secs(2));
+}
+
+#[tokio::test]
+async fn credentials_follow_a_redirect_to_the_same_origin_only() {
+    let node = open().start().await;
+    let client = node.client_of(&Persona::member("alpha"));
+    let other = Server::start(vec![whole("", b"disk")]).await;
+    let redirect = |to: &str| response(302, &format!("Location: {to}\r\n"), b"", 0);
+    let responses = vec![
+        redirect("/relative"),
+        redirect("http://127.0.0.1:{port}/absolute"),
+        redirect(&other.url()),
+    ];
+    let first = Server::start(responses).await;
+    let url = first.url().replace("//", "//user:secret@");
+    let (task, data) = fetched(&client, json!({}), &url).await;
+    assert_eq!(data, b"disk", "{task}");
+    let authorized = |server: &Server| {
+        let requests = server.requests.lock();
+        requests
+            .iter()
+            .filter(|request| request.contains("Basic dXNlcjpzZWNyZXQ="))
+            .count()
+    };
+    assert_eq!((authorized(&first), authorized(&other)), (3, 0));
+}
