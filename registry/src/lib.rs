@@ -17,6 +17,7 @@ mod base;
 mod changes;
 mod checkpoint;
 pub mod cluster;
+pub mod collation;
 pub mod command;
 pub mod copies;
 mod encoding;

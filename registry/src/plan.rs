@@ -5,7 +5,7 @@ use std::{cmp::Ordering, sync::Arc};
 use roaring::RoaringBitmap;
 
 use crate::{
-    Result,
+    Result, collation,
     encoding::fault,
     expr::Expr,
     image::{Image, ImageId, MemberStatus, Visibility},
@@ -121,6 +121,15 @@ fn filtered(view: &View, filter: &Filter) -> Result<Expr> {
         Filter::Tag(tag) => Expr::Posting(Posting::tag(tag)),
         Filter::Property(name, value) => Expr::Posting(Posting::property(name, value)),
         Filter::Nothing => Expr::Nothing,
+        Filter::CollatedName(names) => {
+            let mut postings = Vec::new();
+            for name in names {
+                postings.extend(collation::postings(view, name)?);
+            }
+            postings.sort_unstable();
+            postings.dedup();
+            any(postings.into_iter())
+        }
     })
 }
 

@@ -156,6 +156,17 @@ impl Posting {
             .map(|(posting, _)| Self(Key::from_slice(posting)))
     }
 
+    /// The text in a whole key of a text column: the inverse of [`Posting::text`].
+    pub(crate) fn text_in(key: &[u8]) -> Option<String> {
+        let (posting, _chunk) = key.split_last_chunk::<2>()?;
+        let [_kind, 1, escaped @ .., 0, 0] = posting else {
+            return None;
+        };
+        // 0xff is not UTF-8, so it only occurs as the escape of a zero.
+        let bytes = escaped.iter().copied().filter(|byte| *byte != 0xff);
+        String::from_utf8(bytes.collect()).ok()
+    }
+
     /// The key of one chunk.
     pub(crate) fn chunk(&self, chunk: u16) -> Key {
         let mut key = self.0.clone();

@@ -121,6 +121,8 @@ pub enum Filter {
     Property(String, String),
     /// Matches nothing (an id that is no UUID, say).
     Nothing,
+    /// The name equals one of these under MySQL's default collation ([`crate::collation`]).
+    CollatedName(Vec<String>),
 }
 
 /// `sort_key=`.

@@ -172,6 +172,7 @@ pub(super) async fn list(
     )?;
     check_project(&app.policy, "get_images", &context)?;
     protection::blind(&app.policy, &context, &mut listing.query.filters);
+    list_query::apply_name_match(&mut listing.query, app.config.api.name_match);
     if listing.is_cheap() {
         let (view, age) = staleness::read(app, headers).await?;
         return Ok(age.told(page(app, &context, &view, &listing)?));

@@ -11,7 +11,10 @@ use glimpse_registry::{
 };
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, utf8_percent_encode};
 
-use crate::{api::timestamp, config::Limits};
+use crate::{
+    api::timestamp,
+    config::{Limits, NameMatch},
+};
 
 /// Why a query string is refused: 400.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -155,6 +158,17 @@ pub(crate) fn of_set(set: &str, limits: &Limits) -> Result<ListQuery, BadQuery> 
     Ok(query)
 }
 
+/// Makes the name filter of a query compare as `api.name_match` says.
+pub(crate) fn apply_name_match(query: &mut ListQuery, name_match: NameMatch) {
+    for filter in &mut query.filters {
+        if name_match == NameMatch::Mysql
+            && let Filter::Text(TextColumn::Name, names) = filter
+        {
+            *filter = Filter::CollatedName(std::mem::take(names));
+        }
+    }
+}
+
 /// Images on a page that is put together at once, and values that are looked up for it.
 const SHORT: usize = 100;
 
@@ -165,10 +179,12 @@ impl Listing {
         let query = &self.query;
         query.limit <= SHORT
             && matches!(query.sort.first(), Some((SortKey::CreatedAt, _)))
-            && !query
-                .filters
-                .iter()
-                .any(|filter| matches!(filter, Filter::Number(..) | Filter::Time(..)))
+            && !query.filters.iter().any(|filter| {
+                matches!(
+                    filter,
+                    Filter::Number(..) | Filter::Time(..) | Filter::CollatedName(_)
+                )
+            })
             && query.filters.iter().map(values).sum::<usize>() <= SHORT
     }
 
@@ -204,7 +220,7 @@ impl Listing {
 /// Values that a filter looks up.
 fn values(filter: &Filter) -> usize {
     match filter {
-        Filter::Text(_, values) => values.len(),
+        Filter::Text(_, values) | Filter::CollatedName(values) => values.len(),
         Filter::Id(ids) => ids.len(),
         Filter::Status(statuses) => statuses.len(),
         Filter::Tag(_)
@@ -515,7 +531,7 @@ fn in_or_eq(value: &str, make: impl FnOnce(Vec<String>) -> Filter) -> Result<Fil
         (other, _) => return Err(BadQuery::Operator(other.to_owned())),
     };
     let empty = match &filter {
-        Filter::Text(_, values) => values.is_empty(),
+        Filter::Text(_, values) | Filter::CollatedName(values) => values.is_empty(),
         Filter::Id(values) => values.is_empty(),
         Filter::Status(values) => values.is_empty(),
         Filter::Number(..)

@@ -52,7 +52,7 @@ pub use sections::{
 };
 pub use sections::{BootSetsConfig, EdgeConfig, EdgeSiteConfig, LinkConfig, Unverified};
 pub use sections::{EventsConfig, PurgerConfig, RegistryAuditorConfig, UpdaterConfig};
-pub use sections::{NbdConfig, NbdLimits};
+pub use sections::{NameMatch, NbdConfig, NbdLimits};
 pub use unbuilt::UriFilter;
 
 /// The whole configuration.

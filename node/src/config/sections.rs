@@ -18,7 +18,7 @@ mod store;
 mod upkeep;
 mod workers;
 
-pub use api::{ApiConfig, EventsConfig};
+pub use api::{ApiConfig, EventsConfig, NameMatch};
 pub use auth::{AuthConfig, AuthMode};
 pub use cache::CacheConfig;
 pub use cluster::{ClusterConfig, ClusterTls};

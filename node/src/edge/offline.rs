@@ -6,12 +6,15 @@ use std::{sync::Arc, time::Duration};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use glimpse_cache::ChunkRef;
-use glimpse_registry::image::ImageId;
+use glimpse_registry::{collation::names_equal, image::ImageId};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header, request::Parts};
 use serde_json::{Value, json};
 
 use super::{Edge, Failure, caller::Caller, data::Image, proxy::links::Links, rights::Right};
-use crate::api::{error::ApiError, list_query};
+use crate::{
+    api::{error::ApiError, list_query},
+    config::NameMatch,
+};
 
 /// Says that an answer is not the upstream's of now: for how many seconds it has been away.
 pub(super) const OFFLINE: &str = "glimpse-offline";
@@ -56,8 +59,8 @@ pub(super) async fn answer(
             let mut images = Vec::new();
             for (right, record) in records(edge, caller).await? {
                 let record = serde_json::from_slice(&record).ok();
-                if let Some(Value::Object(mut record)) =
-                    record.filter(|one| is_listed(one, head.uri.query()))
+                if let Some(Value::Object(mut record)) = record
+                    .filter(|one| is_listed(one, head.uri.query(), edge.config.api.name_match))
                     && let Some(held) = how_much(edge, right.image).await
                 {
                     record.insert(HELD.to_owned(), held.into());
@@ -134,7 +137,7 @@ async fn records(edge: &Edge, caller: &Caller) -> Result<Vec<(Right, Bytes)>, Fa
 }
 
 /// Whether a record has what the filters of a query name. All is on one page, in no order.
-fn is_listed(record: &Value, query: Option<&str>) -> bool {
+fn is_listed(record: &Value, query: Option<&str>, name_match: NameMatch) -> bool {
     let pairs = query
         .unwrap_or_default()
         .split('&')
@@ -161,10 +164,17 @@ fn is_listed(record: &Value, query: Option<&str>) -> bool {
             ("tag", _) => record["tags"]
                 .as_array()
                 .is_some_and(|tags| tags.contains(&value.into())),
-            (_, Value::String(has)) => match value.strip_prefix("in:") {
-                Some(list) => list_query::split(list).is_ok_and(|list| list.contains(has)),
-                None => has == value.strip_prefix("eq:").unwrap_or(&value),
-            },
+            (_, Value::String(has)) => {
+                let is_collated = key == "name" && name_match == NameMatch::Mysql;
+                let fits =
+                    |wanted: &str| has == wanted || (is_collated && names_equal(has, wanted));
+                match value.strip_prefix("in:") {
+                    Some(list) => {
+                        list_query::split(list).is_ok_and(|list| list.iter().any(|one| fits(one)))
+                    }
+                    None => fits(value.strip_prefix("eq:").unwrap_or(&value)),
+                }
+            }
             (_, other) => !other.is_null() && other.to_string().eq_ignore_ascii_case(&value),
         })
 }

@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 
 use crate::{
+    collation::names_equal,
     image::{Image, ImageId, Member, Visibility},
     query::{
         Comparison, Direction, Filter, ListQuery, MemberFilter, NumberColumn, Scope, SortKey,
@@ -137,6 +138,10 @@ fn passes(image: &Image, filter: &Filter) -> bool {
             a.properties.get(name).and_then(Option::as_ref) == Some(value)
         }
         Filter::Nothing => false,
+        Filter::CollatedName(names) => {
+            let name = a.name.as_deref();
+            name.is_some_and(|name| names.iter().any(|wanted| names_equal(name, wanted)))
+        }
     }
 }
 

@@ -6,12 +6,13 @@ use glimpse_replication::StateMachine as _;
 use rand::RngExt as _;
 
 use super::fixture::{
-    Node, SECOND, begin, entry, finish, image_id, newest_first, query, random_attributes,
-    random_query, seeded,
+    Node, SECOND, attributes, begin, entry, finish, image_id, newest_first, pick, query,
+    random_attributes, random_query, seeded,
 };
 use crate::{
+    collation::names_equal,
     command::Command,
-    image::{Image, ImageId, Member, MemberStatus, Timestamp},
+    image::{Attributes, Image, ImageId, Member, MemberStatus, Timestamp},
     query::{Direction, Filter, ListQuery, Scope, SortKey, VisibilityFilter},
     testing::oracle::World,
 };
@@ -162,4 +163,64 @@ fn pages_from_marker_to_marker_give_every_image_once_in_every_order() {
             assert_eq!(distinct.len(), all.len());
         }
     }
+}
+
+#[test]
+fn the_collation_ignores_case_accents_and_trailing_spaces() {
+    for (a, b) in [
+        ("Ubuntu", "uBUNTU  "),
+        ("Café", "CAFE"),
+        ("ß", "s"),
+        ("Ёж", "еЖ"),
+        ("", " "),
+    ] {
+        assert!(names_equal(a, b), "{a} {b}");
+    }
+    for (a, b) in [
+        ("a", " a"),
+        ("a", "a\t"),
+        ("ß", "ss"),
+        ("ø", "o"),
+        ("й", "и"),
+        ("a", "ab"),
+    ] {
+        assert!(!names_equal(a, b), "{a} {b}");
+    }
+}
+
+#[test]
+fn the_skip_scan_finds_every_name_that_is_equal_under_the_collation() {
+    const CHARACTERS: [char; 10] = ['a', 'A', 'ä', 's', 'ß', ' ', '\0', '-', 'Ω', '語'];
+    let mut rng = seeded();
+    let mut random_name = || -> String {
+        let length = rng.random_range(0..5);
+        (0..length).map(|_| *pick(&mut rng, &CHARACTERS)).collect()
+    };
+    let mut node = Node::new();
+    let mut images = Vec::new();
+    for number in 1..=600_u128 {
+        let name = (!number.is_multiple_of(50)).then(&mut random_name);
+        images.push(node.create(
+            number,
+            Attributes {
+                name,
+                ..attributes()
+            },
+        ));
+    }
+    let world = World {
+        images: images.iter().collect(),
+        member: &|_, _| None,
+    };
+    let mut found = 0;
+    for _ in 0..300 {
+        let mut query = query(Scope::Admin { project: None });
+        query.limit = images.len();
+        query.filters = vec![Filter::CollatedName(vec![random_name(), random_name()])];
+        let page = node.view().list(&query).unwrap();
+        found += page.len();
+        let ids: Vec<_> = page.iter().map(|image| image.id).collect();
+        assert_eq!(Some(ids), world.list(&query), "{query:?}");
+    }
+    assert!(found > 300, "only {found} images matched");
 }

@@ -400,6 +400,37 @@ async fn enumerated_values_and_hashes_match_in_any_letter_case() {
 }
 
 #[tokio::test]
+async fn name_match_mysql_ignores_case_accents_and_trailing_spaces() {
+    let mut node = Setup::new().set("api.name_match", "mysql").start().await;
+    for name in [
+        "CAFE",
+        "Café",
+        "cafe ",
+        "cafes",
+        " cafe",
+        "caf",
+        "Base:24.04",
+    ] {
+        node.client().created(json!({"name": name})).await;
+    }
+    // The index is in memory at first, and on disk after the restart.
+    for _ in 0..2 {
+        let client = node.client();
+        for (query, expected) in [
+            ("name=cafe", vec!["cafe ", "Café", "CAFE"]),
+            ("name=eq:CAF%C3%89++&limit=2", vec!["cafe ", "Café"]),
+            ("name=in:CAF,Cafes,caf", vec!["caf", "cafes"]),
+            ("name=base:24.04", vec!["Base:24.04"]),
+            ("name=ca", vec![]),
+        ] {
+            assert_eq!(names(&client, query).await, expected, "{query}");
+        }
+        node.stop().await;
+        node.restart().await;
+    }
+}
+
+#[tokio::test]
 async fn times_compare() {
     let node = Node::start().await;
     let client = node.client();

@@ -38,12 +38,24 @@ pub struct ApiConfig {
     pub show_multiple_locations: bool,
     /// Compress JSON answers for clients that accept gzip.
     pub gzip: bool,
+    /// How the filter `name=` compares names.
+    pub name_match: NameMatch,
     /// The hash beside MD5 of every upload.
     pub hashing_algorithm: Algorithm,
     /// Offer what is below `glimpse/v1/` to edges and other sites.
     pub chunks: bool,
     /// `[api.events]`
     pub events: EventsConfig,
+}
+
+/// `api.name_match`
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum NameMatch {
+    /// Character for character.
+    Exact,
+    /// As MySQL's default collation does: letter case, most accents and trailing spaces are ignored.
+    Mysql,
 }
 
 /// `[api.events]`: the streams by which edges hear of changes.
@@ -85,6 +97,7 @@ impl Default for ApiConfig {
             show_image_direct_url: false,
             show_multiple_locations: false,
             gzip: false,
+            name_match: NameMatch::Exact,
             hashing_algorithm: Algorithm::Sha512,
             chunks: true,
             events: EventsConfig::default(),

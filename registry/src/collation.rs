@@ -1,0 +1,87 @@
+//! Finds names that are equal under `utf8mb3_general_ci`, MySQL's default collation for Glance's
+//! tables. It compares character by character, and ignores letter case, most accents and trailing
+//! spaces.
+//!
+//! The index of names is in byte order, so equal names are scattered over it. A skip scan finds
+//! them: it seeks to the lowest spelling that could match, reads the name that is there, and
+//! computes the next spelling to seek to. Each seek skips all names in between.
+
+use std::{collections::HashMap, ops::Bound, sync::LazyLock};
+
+use crate::{
+    Result,
+    encoding::fault,
+    postings::{Kind, Posting},
+    query::{Direction, TextColumn},
+    view::View,
+};
+
+/// For each character that equals others, all of them in ascending order.
+///
+/// Each word of `collation.txt` is a group of characters for which MariaDB's `WEIGHT_STRING()` returns
+/// the same weight. Unicode normalization of that file would change its meaning.
+static GROUPS: LazyLock<HashMap<char, &'static str>> = LazyLock::new(|| {
+    let groups = include_str!("collation.txt").split_ascii_whitespace();
+    groups
+        .flat_map(|group| group.chars().map(move |character| (character, group)))
+        .collect()
+});
+
+/// The characters that equal `character`, including itself, in ascending order.
+fn equivalents(character: char) -> impl Iterator<Item = char> {
+    let group = GROUPS.get(&character).copied();
+    let alone = group.is_none().then_some(character);
+    group.unwrap_or_default().chars().chain(alone)
+}
+
+/// Whether two names are equal under the collation.
+pub fn names_equal(a: &str, b: &str) -> bool {
+    let weight = |character: char| equivalents(character).next();
+    let a = a.trim_end_matches(' ').chars().map(weight);
+    a.eq(b.trim_end_matches(' ').chars().map(weight))
+}
+
+/// The postings of all names in the index that equal `wanted`.
+pub(crate) fn postings(view: &View, wanted: &str) -> Result<Vec<Posting>> {
+    let end = [Kind::Name as u8 + 1];
+    let mut found = Vec::new();
+    let mut next = Some(String::new());
+    while let Some(from) = next {
+        let start = Posting::text(TextColumn::Name, &from).chunk(0);
+        let span = (Bound::Included(&start[..]), Bound::Excluded(&end[..]));
+        let mut sets = view.state().sets(span, Direction::Ascending)?;
+        let Some((key, _)) = sets.next().transpose()? else {
+            break;
+        };
+        // A damaged key that sorts before `from` would make the scan go on for ever.
+        let name = Posting::text_in(&key).filter(|name| *name >= from);
+        let name = name.ok_or_else(|| fault("reading a key of an index")("it holds no name"))?;
+        if names_equal(&name, wanted) {
+            found.push(Posting::text(TextColumn::Name, &name));
+        }
+        next = next_prefix(&name, wanted);
+    }
+    Ok(found)
+}
+
+/// The lowest text above `name` that a spelling of `wanted` can start with.
+fn next_prefix(name: &str, wanted: &str) -> Option<String> {
+    let padded = wanted.chars().chain(std::iter::repeat(' '));
+    // `None` is the end of the name, which sorts before every character.
+    let characters = name
+        .char_indices()
+        .map(|(at, character)| (at, Some(character)));
+    let characters = characters.chain([(name.len(), None)]);
+    // The last position, up to the first mismatch, at which a higher character would match.
+    let mut last = None;
+    for ((at, character), expected) in characters.zip(padded) {
+        if let Some(higher) = equivalents(expected).find(|other| Some(*other) > character) {
+            last = Some((at, higher));
+        }
+        if !equivalents(expected).any(|other| Some(other) == character) {
+            break;
+        }
+    }
+    let (at, higher) = last?;
+    Some(format!("{}{higher}", name.get(..at)?))
+}
