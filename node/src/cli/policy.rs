@@ -64,6 +64,9 @@ pub(super) struct Asked {
     /// The token is scoped to the system or a domain
     #[arg(long)]
     system: bool,
+    /// Keystone has an admin project, and the token is scoped to another project
+    #[arg(long)]
+    outside_admin_project: bool,
     /// Owner of the image [default: the caller's project]
     #[arg(long, value_name = "PROJECT")]
     image_owner: Option<String>,
@@ -199,6 +202,7 @@ fn explain(rules: &Rules, name: &str, asked: &Asked, output: Output) -> ExitCode
         roles: lower(&asked.roles),
         service_roles: lower(&asked.service_roles),
         foreign_scope: asked.system,
+        outside_admin_project: asked.outside_admin_project,
         ..Context::default()
     };
     let own = Target {

@@ -50,14 +50,16 @@ pub(super) enum Caller {
     Roles,
     ServiceRoles,
     IsAdmin,
-    /// What oslo.policy knows and nobody here has: of tokens that are scoped to no project, which are refused
-    /// before, and of who sent a service token.
-    Nobodys(&'static str),
+    IsAdminProject,
+    /// The system or domain of a token that is not scoped to a project. Such tokens are refused before a rule is evaluated.
+    Scope(&'static str),
+    /// The user or project of a service token, which rules cannot see.
+    Service(&'static str),
 }
 
 impl Caller {
     /// The names that rules may use.
-    pub(super) const NAMES: [&'static str; 9] = [
+    pub(super) const NAMES: [&'static str; 10] = [
         "user_id",
         "user",
         "user_domain_id",
@@ -67,11 +69,12 @@ impl Caller {
         "roles",
         "service_roles",
         "is_admin",
+        "is_admin_project",
     ];
 
-    const NOBODYS: [&'static str; 6] = [
-        "system_scope",
-        "domain_id",
+    const SCOPES: [&'static str; 2] = ["system_scope", "domain_id"];
+
+    const SERVICE_IDS: [&'static str; 4] = [
         "service_user_id",
         "service_user_domain_id",
         "service_project_id",
@@ -79,8 +82,11 @@ impl Caller {
     ];
 
     pub(super) fn parse(name: &str) -> Option<Self> {
-        if let Some(name) = Self::NOBODYS.into_iter().find(|known| *known == name) {
-            return Some(Self::Nobodys(name));
+        if let Some(name) = Self::SCOPES.into_iter().find(|known| *known == name) {
+            return Some(Self::Scope(name));
+        }
+        if let Some(name) = Self::SERVICE_IDS.into_iter().find(|known| *known == name) {
+            return Some(Self::Service(name));
         }
         match name {
             "user_id" | "user" => Some(Self::UserId),
@@ -90,6 +96,7 @@ impl Caller {
             "roles" => Some(Self::Roles),
             "service_roles" => Some(Self::ServiceRoles),
             "is_admin" => Some(Self::IsAdmin),
+            "is_admin_project" => Some(Self::IsAdminProject),
             _ => None,
         }
     }
@@ -99,11 +106,12 @@ impl Caller {
             Self::UserId => "user_id",
             Self::UserDomainId => "user_domain_id",
             Self::ProjectDomainId => "project_domain_id",
-            Self::Nobodys(name) => name,
+            Self::Scope(name) | Self::Service(name) => name,
             Self::ProjectId => "project_id",
             Self::Roles => "roles",
             Self::ServiceRoles => "service_roles",
             Self::IsAdmin => "is_admin",
+            Self::IsAdminProject => "is_admin_project",
         }
     }
 }
@@ -167,6 +175,19 @@ impl Attribute {
             Self::Image(name) => of_image(target.image?, name),
         }
     }
+
+    /// Returns true if the target is an image that has this attribute with the value null.
+    fn is_null(&self, target: &Target<'_>) -> bool {
+        let exists = target.image.is_some_and(|image| match self {
+            Self::Image(name) => {
+                Self::OF_IMAGES.contains(&&**name)
+                    || image.attributes.properties.contains_key(&**name)
+            }
+            Self::Owner => true,
+            Self::Visibility | Self::MemberId | Self::Id => false,
+        });
+        exists && self.of(target).is_none()
+    }
 }
 
 /// One of [`Attribute::OF_IMAGES`] or a custom property, as Python writes it.
@@ -211,6 +232,16 @@ pub(super) enum Part {
 }
 
 impl Template {
+    /// Returns true for the literal `None`, which matches a null attribute of the caller.
+    fn is_none_literal(&self) -> bool {
+        matches!(&*self.0, [Part::Literal(text)] if &**text == "None")
+    }
+
+    /// Returns true if the template is one attribute, and that attribute is null.
+    fn is_null(&self, target: &Target<'_>) -> bool {
+        matches!(&*self.0, [Part::Attribute(attribute)] if attribute.is_null(target))
+    }
+
     /// Filled in as a URL, whose parts values cannot leave; `None` where the target lacks one.
     fn url(&self, target: &Target<'_>) -> Option<String> {
         let mut url = String::new();
@@ -266,7 +297,7 @@ fn exactly(a: &str, b: &str) -> bool {
 }
 
 fn any_case(a: &str, b: &str) -> bool {
-    a.eq_ignore_ascii_case(b)
+    a.eq_ignore_ascii_case(b) || (!a.is_ascii() && a.to_lowercase() == b.to_lowercase())
 }
 
 /// What is asked of a check.
@@ -303,7 +334,9 @@ impl Check {
             Self::Rule(index) => return rules.rule(*index)?.check.holds(question),
             Self::Role(name) => any_role(&context.roles, name, target),
             Self::Remote(url) => return question.remote?.ask(&url.url(target)?, question),
-            Self::Equal(Subject::Literal(text), matched) => matched.is(text, target, exactly),
+            Self::Equal(Subject::Literal(text), matched) => {
+                matched.is(text, target, exactly) || (&**text == "None" && matched.is_null(target))
+            }
             Self::Equal(Subject::Caller(attribute), matched) => match attribute {
                 Caller::UserId => matches_one(context.user_id.as_deref(), matched, target),
                 Caller::UserDomainId => {
@@ -313,7 +346,11 @@ impl Check {
                 Caller::ProjectDomainId => {
                     matches_one(context.project_domain_id.as_deref(), matched, target)
                 }
-                Caller::Nobodys(_) => false,
+                Caller::Scope(_) => !context.foreign_scope && matched.is_none_literal(),
+                Caller::Service(_) => context.service_roles.is_empty() && matched.is_none_literal(),
+                Caller::IsAdminProject => {
+                    matched.is(python(!context.outside_admin_project), target, exactly)
+                }
                 Caller::Roles => any_role(&context.roles, matched, target),
                 Caller::ServiceRoles => any_role(&context.service_roles, matched, target),
                 Caller::IsAdmin => matched.is(python(context.is_admin), target, exactly),
@@ -385,8 +422,12 @@ impl std::fmt::Display for Template {
     }
 }
 
+/// Unlike in oslo.policy, two nulls do not match: a caller without a project does not own the images without an owner.
 fn matches_one(value: Option<&str>, matched: &Template, target: &Target<'_>) -> bool {
-    value.is_some_and(|value| matched.is(value, target, exactly))
+    match value {
+        Some(value) => matched.is(value, target, exactly),
+        None => matched.is_none_literal(),
+    }
 }
 
 fn any_role(roles: &[String], name: &Template, target: &Target<'_>) -> bool {

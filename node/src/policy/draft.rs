@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use super::{
     PolicyError, Rule, Rules,
-    check::{Attribute, Check},
+    check::{Attribute, Caller, Check, Subject},
     defaults, language,
     language::SyntaxError,
 };
@@ -13,6 +13,9 @@ use crate::config::nearest;
 
 /// Rules that refer to each other, one below the other, at most. Evaluation recurses.
 pub(super) const MAX_CHAIN: usize = 32;
+
+/// Limit on the checks that one decision may evaluate. Rules that each refer twice to the next one double that number.
+pub(super) const MAX_CHECKS: usize = 100_000;
 
 /// The rules so far.
 #[derive(Default)]
@@ -125,6 +128,15 @@ impl Draft {
         for index in 0..self.rules.len() {
             self.height(index, &mut Vec::new(), &mut heights)?;
         }
+        let mut counts = vec![None; self.rules.len()];
+        for (index, rule) in self.rules.iter().enumerate() {
+            if self.count_checks(&Check::Rule(index), &mut counts) > MAX_CHECKS {
+                return Err(PolicyError::TooManyChecks {
+                    place: rule.place(),
+                    rule: rule.name.to_string(),
+                });
+            }
+        }
         let warnings = self.rules.iter().flat_map(DraftRule::slips).collect();
         let rules = self.rules.into_iter().filter_map(|rule| {
             let Defined { place, text, check } = rule.defined?;
@@ -145,6 +157,26 @@ impl Draft {
             digest: std::sync::OnceLock::new(),
             warnings,
         })
+    }
+
+    /// Counts the checks in `check` with all references expanded. `counts` caches the result for each rule.
+    fn count_checks(&self, check: &Check, counts: &mut [Option<usize>]) -> usize {
+        let &Check::Rule(index) = check else {
+            let below = check
+                .children()
+                .iter()
+                .map(|child| self.count_checks(child, counts));
+            return below.fold(1, usize::saturating_add);
+        };
+        if let Some(count) = counts.get(index).copied().flatten() {
+            return count;
+        }
+        let defined = self.rules.get(index).and_then(|rule| rule.defined.as_ref());
+        let count = defined.map_or(0, |defined| self.count_checks(&defined.check, counts));
+        if let Some(slot) = counts.get_mut(index) {
+            *slot = Some(count);
+        }
+        count
     }
 
     /// How many rules lie below each other from this one on. `path` is the chain above it.
@@ -219,7 +251,22 @@ impl DraftRule {
                 self.name
             )
         });
-        self.unused().into_iter().chain(property).collect()
+        let service = self
+            .defined
+            .as_ref()
+            .and_then(|defined| find_service_id(&defined.check));
+        let service = service.map(|name| {
+            format!(
+                "{}: rule `{}`: `{name}` is not supported and matches no id; use `service_roles`",
+                self.place(),
+                self.name
+            )
+        });
+        self.unused()
+            .into_iter()
+            .chain(property)
+            .chain(service)
+            .collect()
     }
 
     /// That nothing asks for it, in words.
@@ -247,6 +294,14 @@ fn references(check: &Check, found: &mut Vec<usize>) {
     for child in check.children() {
         references(child, found);
     }
+}
+
+/// Returns the first id of a service token that the check compares.
+fn find_service_id(check: &Check) -> Option<&'static str> {
+    if let Check::Equal(Subject::Caller(Caller::Service(name)), _) = check {
+        return Some(*name);
+    }
+    check.children().iter().find_map(find_service_id)
 }
 
 /// Names in `%(name)s` that are custom properties'.

@@ -88,6 +88,14 @@ pub enum PolicyError {
         /// Its name.
         rule: String,
     },
+    /// A rule that would take too long to evaluate.
+    #[error("{place}: rule `{rule}` expands to more than {max} checks", max = draft::MAX_CHECKS)]
+    TooManyChecks {
+        /// File and line, or the defaults.
+        place: String,
+        /// Its name.
+        rule: String,
+    },
 }
 
 impl PolicyError {
@@ -102,6 +110,7 @@ impl PolicyError {
             | Self::Syntax { .. }
             | Self::UnknownReference { .. }
             | Self::Circle { .. }
+            | Self::TooManyChecks { .. }
             | Self::TooDeep { .. } => "auth.policy_file",
         }
     }

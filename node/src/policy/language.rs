@@ -5,7 +5,7 @@
 //! (always), `!` (never), `rule:<name>`, `role:<name>`, or `<kind>:<match>`, where kind is an
 //! attribute of the caller or a quoted literal, or the URL of a server (`remote`), and match is text with `%(name)s` for attributes
 //! of the target: `project_id` (or `owner`), `visibility`, `member_id`, `id`, and of an image its
-//! other attributes and custom properties. What a target lacks matches nothing.
+//! other attributes and custom properties. What a target lacks matches nothing. A null attribute matches the literal `None`.
 //!
 //! The reference logs a rule that it cannot read and refuses by it for ever; here such a rule is
 //! an error at load.
@@ -135,6 +135,10 @@ fn tokens(text: &str) -> Result<Vec<Token<'_>>, SyntaxError> {
     for word in text.split_whitespace() {
         let rest = word.trim_start_matches('(');
         tokens.extend(std::iter::repeat_n(Token::Open, word.len() - rest.len()));
+        // oslo.policy takes a word between quotes for a string, such as `'a':'b'`, and then rejects the whole rule.
+        if unquote(rest).is_some() {
+            return Err(SyntaxError::NotACheck(rest.into()));
+        }
         let check = rest.trim_end_matches(')');
         match check {
             "" => {}
@@ -250,18 +254,24 @@ fn remote(text: &str) -> Result<Check, SyntaxError> {
 /// The left side of `kind:match`: a quoted literal, one of the bare literals, or the caller's
 /// attribute.
 fn subject(kind: &str) -> Result<Subject, SyntaxError> {
-    let quoted = ['\'', '"']
-        .into_iter()
-        .find_map(|quote| kind.strip_prefix(quote)?.strip_suffix(quote));
-    if let Some(text) = quoted {
+    if let Some(text) = unquote(kind) {
         return Ok(Subject::Literal(text.into()));
     }
-    if matches!(kind, "True" | "False" | "None") || kind.parse::<i64>().is_ok() {
+    if matches!(kind, "True" | "False" | "None") {
         return Ok(Subject::Literal(kind.into()));
+    }
+    if let Ok(number) = kind.parse::<i64>() {
+        return Ok(Subject::Literal(number.to_string().into()));
     }
     Caller::parse(kind)
         .map(Subject::Caller)
         .ok_or_else(|| SyntaxError::UnknownCaller(kind.into()))
+}
+
+/// Returns the text between a pair of single or double quotes.
+fn unquote(text: &str) -> Option<&str> {
+    let mut quotes = ['\'', '"'].into_iter();
+    quotes.find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote))
 }
 
 /// The right side: literal text with `%(name)s` in it; `%%` is one `%`.

@@ -124,7 +124,7 @@ impl Policy {
     #[cfg(test)]
     pub(crate) fn parse(text: &str, path: &std::path::Path) -> Result<Self, PolicyError> {
         let sources = Sources::none();
-        let rules = Rules::merged(&sources::parse(text, path)?, &sources)?;
+        let rules = Rules::merged(&sources::parse(text, path, &mut Vec::new())?, &sources)?;
         Ok(Self::of(rules, sources, Vec::new()))
     }
 

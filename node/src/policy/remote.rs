@@ -160,7 +160,10 @@ fn credentials(question: &Question<'_>) -> Value {
     let context = question.context;
     json!({
         "user_id": context.user_id,
+        "user_domain_id": context.user_domain_id,
         "project_id": context.project_id,
+        "project_domain_id": context.project_domain_id,
+        "is_admin_project": !context.outside_admin_project,
         "roles": context.roles,
         "service_roles": context.service_roles,
         "is_admin": context.is_admin,
@@ -195,7 +198,9 @@ fn client(config: &RemoteConfig) -> Result<Client, String> {
     let said = |key: &str, cause: &dyn std::fmt::Display| format!("auth.remote.{key}: {cause}");
     let read = |key: &str, path: &Path| -> Result<Vec<u8>, String> {
         let failed = |cause: io::Error| said(key, &format!("{}: {cause}", path.display()));
-        std::fs::read(path).map_err(failed)
+        glimpse_text::read(path)
+            .map(String::into_bytes)
+            .map_err(failed)
     };
     if let Some(path) = &config.ssl_ca_crt_file {
         let key = "ssl_ca_crt_file";
@@ -206,6 +211,7 @@ fn client(config: &RemoteConfig) -> Result<Client, String> {
         (&config.ssl_client_crt_file, &config.ssl_client_key_file)
     {
         let mut both = read("ssl_client_key_file", key)?;
+        both.push(b'\n');
         both.extend(read("ssl_client_crt_file", certificate)?);
         let identity = Identity::from_pem(&both);
         builder = builder.identity(identity.map_err(|cause| said("ssl_client_crt_file", &cause))?);

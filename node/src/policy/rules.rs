@@ -46,7 +46,10 @@ impl Rules {
     /// # Errors
     /// See [`PolicyError`].
     pub fn load(sources: &Sources) -> Result<Self, PolicyError> {
-        Self::merged(&sources.entries()?, sources)
+        let mut warnings = Vec::new();
+        let mut rules = Self::merged(&sources.entries(&mut warnings)?, sources)?;
+        rules.warnings.append(&mut warnings);
+        Ok(rules)
     }
 
     pub(super) fn merged(entries: &[Entry], sources: &Sources) -> Result<Self, PolicyError> {

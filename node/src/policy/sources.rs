@@ -2,7 +2,8 @@
 //! over those before it.
 
 use std::{
-    io::Read as _,
+    collections::HashMap,
+    io::ErrorKind,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
@@ -67,11 +68,18 @@ impl Sources {
         Ok(files)
     }
 
-    /// The rules of all files, of those of one name the last.
-    pub(super) fn entries(&self) -> Result<Vec<Entry>, PolicyError> {
+    /// Returns the rules of all files; a later file overrides an earlier one. Adds likely mistakes to `warnings`.
+    pub(super) fn entries(&self, warnings: &mut Vec<String>) -> Result<Vec<Entry>, PolicyError> {
         let mut all: Vec<Entry> = Vec::new();
         for path in self.files()? {
-            let found = parse(&read(&path)?, &path)?;
+            if self.file.as_ref() != Some(&path) && path.to_string_lossy().ends_with('~') {
+                let path = path.display();
+                warnings.push(format!(
+                    "{path}: this backup file is not read, although Glance would read it"
+                ));
+                continue;
+            }
+            let found = parse(&read(&path)?, &path, warnings)?;
             all.retain(|old| !found.iter().any(|new| new.name == old.name));
             all.extend(found);
         }
@@ -99,7 +107,7 @@ fn stamp(path: PathBuf) -> Stamp {
     (path, stamp)
 }
 
-/// The files of a directory by name, but for hidden ones and what an editor leaves.
+/// Returns the files of a directory that are not hidden, sorted by name.
 fn files_of(dir: &Path) -> Result<Vec<PathBuf>, PolicyError> {
     let unreadable = |source| PolicyError::Unreadable {
         file: dir.to_owned(),
@@ -107,14 +115,14 @@ fn files_of(dir: &Path) -> Result<Vec<PathBuf>, PolicyError> {
     };
     let entries = match dir.read_dir() {
         Ok(entries) => entries,
-        Err(cause) if cause.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(cause) if cause.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         Err(cause) => return Err(unreadable(cause)),
     };
     let mut files = Vec::new();
     for entry in entries {
         let path = entry.map_err(unreadable)?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        if name.starts_with('.') || name.ends_with('~') || !path.is_file() {
+        if name.starts_with('.') || !path.is_file() {
             continue;
         }
         files.push(path);
@@ -129,35 +137,41 @@ fn files_of(dir: &Path) -> Result<Vec<PathBuf>, PolicyError> {
     Ok(files)
 }
 
-/// The text of a file of bounded length.
+/// Reads a file of at most [`file::MAX_BYTES`].
 pub(super) fn read(path: &Path) -> Result<String, PolicyError> {
-    let mut text = String::new();
-    std::fs::File::open(path)
-        .and_then(|file| file.take(file::MAX_BYTES + 1).read_to_string(&mut text))
-        .map_err(|source| PolicyError::Unreadable {
-            file: path.to_owned(),
-            source,
-        })?;
-    if text.len() as u64 > file::MAX_BYTES {
-        return Err(PolicyError::TooLarge {
-            file: path.to_owned(),
-            max: file::MAX_BYTES,
-        });
-    }
-    Ok(text)
+    let max = file::MAX_BYTES;
+    glimpse_text::read_at_most(path, max).map_err(|source| {
+        let file = path.to_owned();
+        match source.kind() == ErrorKind::FileTooLarge {
+            true => PolicyError::TooLarge { file, max },
+            false => PolicyError::Unreadable { file, source },
+        }
+    })
 }
 
-/// The rules in the text of a file; `path` is for errors and places.
-pub(super) fn parse(text: &str, path: &Path) -> Result<Vec<Entry>, PolicyError> {
-    let entries = file::read(text).map_err(|wrong| PolicyError::Malformed {
+/// Returns the rules in the text of the file `path`. The last rule of a name counts, and `warnings` gets the others.
+pub(super) fn parse(
+    text: &str,
+    path: &Path,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<Entry>, PolicyError> {
+    let found = file::read(text).map_err(|wrong| PolicyError::Malformed {
         file: path.to_owned(),
         line: wrong.line,
         message: wrong.message,
     })?;
-    let entries = entries.into_iter().map(|entry| Entry {
-        place: format!("{}:{}", path.display(), entry.line),
-        name: entry.name,
-        rule: entry.rule,
-    });
-    Ok(entries.collect())
+    let (mut entries, mut lines) = (Vec::new(), HashMap::new());
+    for file::Entry { line, name, rule } in found.into_iter().rev() {
+        let place = format!("{}:{line}", path.display());
+        if let Some(last) = lines.get(&name) {
+            warnings.push(format!(
+                "{place}: rule `{name}` has no effect: line {last} defines it again"
+            ));
+            continue;
+        }
+        lines.insert(name.clone(), line);
+        entries.push(Entry { name, rule, place });
+    }
+    entries.reverse();
+    Ok(entries)
 }

@@ -98,10 +98,6 @@ fn errors_name_the_file_the_line_and_the_rule() {
             "policy.yaml:4: rule `b` refers to `rule:nowhere`",
         ),
         (
-            "a: '@'\na: '!'\n",
-            "policy.yaml:2: rule `a` is given twice, first in line 1",
-        ),
-        (
             "a: '@'\nb: http:x/\n",
             "policy.yaml:2: rule `b`: `http:x/` is no URL",
         ),
@@ -113,7 +109,8 @@ fn errors_name_the_file_the_line_and_the_rule() {
             "policy.yaml:1: rule `a` must be text or a list",
         ),
         ("a: [[{b: c}]]\n", "policy.yaml:1: a check must be text"),
-        ("a: &x '@'\nb: *x\n", "policy.yaml:2: rule `b` is an alias"),
+        ("a: &x {}\nb: *x\n", "policy.yaml:1: rule `a` must be text"),
+        ("a: '@'\nb: *x\n", "policy.yaml:2:"),
         ("- a\n- b\n", "policy.yaml:1: expected a mapping"),
         ("just text\n", "policy.yaml:1: expected a mapping"),
         ("a: '@'\n---\nb: '@'\n", "a second document"),
@@ -304,4 +301,44 @@ fn an_explanation_shows_every_check_with_its_outcome() {
          yes       project_id:%(project_id)s\n"
     );
     assert_eq!(explain("nothing", &[]), None);
+}
+
+#[test]
+fn anchors_aliases_and_merge_keys_are_followed() {
+    let text = "a: &x role:x\nb: *x\nc: [[*x, role:y], '']\n<<: {d: *x, a: '@'}\n";
+    let policy = policy(text).unwrap();
+    for rule in ["a", "b", "c", "d"] {
+        assert!(allows(&policy, rule, &["x", "y"]), "{rule}");
+        assert!(!allows(&policy, rule, &["y"]), "{rule}");
+    }
+}
+
+#[test]
+fn the_last_rule_of_a_name_counts_and_what_is_not_used_is_named() {
+    let dir = tempfile::tempdir().unwrap();
+    let text =
+        "\u{feff}add_image: role:x\r\nadd_image: role:y\r\nget_image: service_user_id:nova\r\n";
+    std::fs::write(dir.path().join("10.yaml"), text).unwrap();
+    std::fs::write(dir.path().join("10.yaml~"), "add_image: '@'").unwrap();
+    let sources = Sources {
+        dirs: vec![dir.path().to_owned()],
+        ..Sources::none()
+    };
+    let policy = Policy::load(sources).unwrap();
+    assert!(allows(&policy, "add_image", &["y"]) && !allows(&policy, "add_image", &["x"]));
+    let warnings = policy.rules().warnings().join("\n");
+    for expected in [
+        "10.yaml:1: rule `add_image` has no effect: line 2 defines it again",
+        "10.yaml~: this backup file is not read",
+        "`service_user_id` is not supported",
+    ] {
+        assert!(warnings.contains(expected), "{warnings}");
+    }
+}
+
+#[test]
+fn references_that_multiply_are_bounded() {
+    let rules = (0..30).map(|n| format!("r{n}: rule:r{0} and rule:r{0}\n", n + 1));
+    let text = rules.collect::<String>() + "r30: '@'\n";
+    assert!(error(&text).contains("rule `r0` expands to more than 100000 checks"));
 }

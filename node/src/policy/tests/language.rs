@@ -78,6 +78,7 @@ fn a_rule_that_cannot_be_read_is_an_error() {
         ("(role:a role:b)", "before `role:b`"),
         ("admin", "`admin` is not a check"),
         ("'admin'", "not a check"),
+        ("role:a or 'public':'%(visibility)s'", "not a check"),
         // Parentheses part words at their ends only.
         ("not(role:a)", "no attribute `not(role`"),
         (":x", "not a check"),
@@ -134,6 +135,14 @@ fn checks_compare_the_caller_with_the_target() {
         ("role:service", false),
         ("is_admin:False", true),
         ("is_admin:True", false),
+        ("is_admin_project:True", true),
+        ("is_admin_project:False", false),
+        ("system_scope:None", true),
+        ("system_scope:all", false),
+        ("domain_id:None", true),
+        ("user_domain_id:None", true),
+        ("project_id:None", false),
+        ("+1:1", true),
         ("True:True", true),
         ("1:1", true),
         ("'71c675ab-d94f-49cd-a114-e12490b328d9':%(id)s", true),
@@ -172,9 +181,11 @@ fn checks_look_at_all_attributes_of_an_image_and_at_its_properties() {
         ("project_id:%(os_distro)s", true),
         ("role:%(os_distro)s_admin", true),
         ("'7-jammy':%(size)s-%(name)s", true),
-        // What is null or not there matches nothing, `None` included.
-        ("None:%(disk_format)s", false),
-        ("None:%(kernel_id)s", false),
+        // Null matches `None`; a missing property matches nothing.
+        ("None:%(virtual_size)s", true),
+        ("None:%(disk_format)s", true),
+        ("None:%(kernel_id)s", true),
+        ("None:%(name)s", false),
         ("None:%(colour)s", false),
         ("not 'red':%(colour)s", true),
     ] {
@@ -227,6 +238,12 @@ fn a_caller_without_a_project_matches_no_ownerless_image() {
     assert!(!policy.allows("rule", &Context::default(), &Target::default()));
     let named_none = caller("None", &[]);
     assert!(!policy.allows("rule", &named_none, &Target::default()));
+}
+
+#[test]
+fn role_names_match_in_any_case_beyond_ascii() {
+    let policy = policy("rule: role:ÄRZTE").unwrap();
+    assert!(policy.allows("rule", &caller("p", &["ärzte"]), &Target::default()));
 }
 
 #[test]
