@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::{
     ConfigFile, OutputFormat, USAGE,
-    output::{Output, fail, print, print_json},
+    output::{Output, fail, plain, print, print_json},
     status,
 };
 use crate::{
@@ -158,13 +158,13 @@ pub(super) async fn restore(
             print(said.as_bytes(), 0);
         }
         for row in left_out {
-            let said = format!("left out: {}: {}\n", row.subject, row.wrong);
+            let said = format!("left out: {}: {}\n", plain(&row.subject), plain(&row.wrong));
             print(said.as_bytes(), 0);
         }
         for pending in spared {
             let said = format!(
                 "was to be deleted, and is left alone: {}\n",
-                shown(&pending.location.url)
+                plain(&shown(&pending.location.url))
             );
             print(said.as_bytes(), 0);
         }

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{
     client::{Client, Server},
     image::{find, id},
-    output::{Failure, Output, columns, each, print, print_json, say},
+    output::{Failure, Output, columns, each, plain, print, print_json, say},
     progress,
 };
 
@@ -174,7 +174,7 @@ impl Caches<'_> {
         }
         let mut text = String::new();
         for one in rows(&told, "explained") {
-            let of = |key: &str| one[key].as_str().unwrap_or_default().to_owned();
+            let of = |key: &str| plain(one[key].as_str().unwrap_or_default());
             text += &format!("{}: image {}", of("node"), id_of(one));
             if let Some(held) = one["held"].as_u64() {
                 text += &format!(", {}", at_hand(held, one["missed"].as_u64()));

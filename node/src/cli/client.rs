@@ -7,7 +7,7 @@ use clap::Args;
 
 use super::{
     ConfigFile, OutputFormat, USAGE,
-    output::{Failure, fail},
+    output::{Failure, fail, warn_of_cloud},
 };
 pub(super) use crate::client::{Client, escape};
 use crate::client::{
@@ -78,9 +78,7 @@ impl Server {
             endpoint.is_some() || is_local,
             &cloud::environment(),
         )?;
-        if let Some(region) = &self.os_region_name {
-            cloud.set("region_name", region);
-        }
+        warn_of_cloud(&cloud);
         if let Some(interface) = &self.os_interface {
             cloud.set("interface", interface);
         }

@@ -76,7 +76,7 @@ const CLOUD: Section = (
         ),
         (
             "OS_AUTH_URL, OS_USERNAME, OS_PASSWORD, OS_PROJECT_NAME, ...",
-            "A cloud of its own, as for the openstack client. OS_AUTH_TYPE is password, \
+            "A cloud of its own, or the settings that a named cloud leaves out. OS_AUTH_TYPE is password, \
              v3applicationcredential, token or none (with OS_ENDPOINT).",
         ),
     ],

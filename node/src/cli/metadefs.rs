@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::{
     client::{Server, escape},
-    output::{Output, print, print_json},
+    output::{Output, plain, print, print_json},
 };
 
 #[derive(Debug, Subcommand)]
@@ -106,7 +106,12 @@ fn report(lines: &[Line], output: Output) -> ExitCode {
                     "" => String::new(),
                     cause => format!(": {cause}"),
                 };
-                text.push_str(&format!("{:8}  {what}{end}\n", line.result));
+                text.push_str(&format!(
+                    "{:8}  {}{}\n",
+                    line.result,
+                    plain(what),
+                    plain(&end)
+                ));
             }
             print(text.as_bytes(), code)
         }

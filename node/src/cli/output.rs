@@ -11,8 +11,11 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::status;
-use crate::client::NoClient;
-pub(super) use crate::client::plain;
+pub(super) use crate::terminal::plain;
+use crate::{
+    client::{NoClient, cloud::Cloud},
+    terminal::escape_output,
+};
 
 /// How an answer is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -111,7 +114,8 @@ pub(super) fn columns(rows: &[Vec<String>]) -> String {
     let mut widths = vec![0; rows.first().map_or(0, Vec::len)];
     for row in &rows {
         for (width, cell) in widths.iter_mut().zip(row) {
-            *width = wide(cell).max(*width);
+            // `format!` panics at a width above `u16::MAX`.
+            *width = wide(cell).min(u16::MAX.into()).max(*width);
         }
     }
     let mut text = String::new();
@@ -139,8 +143,9 @@ pub(super) fn print_json(value: &impl Serialize, code: u8) -> ExitCode {
     }
 }
 
+/// All text that a command prints passes here, so no command can forget to escape it.
 fn write(out: &mut impl Write, text: &[u8]) -> io::Result<()> {
-    out.write_all(text)?;
+    out.write_all(escape_output(&String::from_utf8_lossy(text)).as_bytes())?;
     out.flush()
 }
 
@@ -167,4 +172,11 @@ pub(super) fn say(lines: &str) {
     }
     // Without a standard error there is nobody to tell.
     let _ = write(&mut io::stderr().lock(), text.as_bytes());
+}
+
+/// Names the settings of a cloud that have no effect, on standard error.
+pub(super) fn warn_of_cloud(cloud: &Cloud) {
+    for warning in &cloud.warnings {
+        say(&format!("warning: {}", plain(warning)));
+    }
 }

@@ -123,7 +123,10 @@ pub(crate) fn exchange(
 pub(super) fn table(status: &Value) -> String {
     let mut rows = Vec::new();
     flatten("", status, &mut rows);
-    let width = rows.iter().map(|(key, _)| key.len()).max().unwrap_or(0);
+    let rows = Vec::from_iter(rows.iter().map(|(key, value)| (plain(key), plain(value))));
+    let widths = rows.iter().map(|(key, _)| key.chars().count());
+    // `format!` panics at a width above `u16::MAX`.
+    let width = widths.max().unwrap_or(0).min(u16::MAX.into());
     rows.iter()
         .map(|(key, value)| format!("{key:width$}  {value}\n"))
         .collect()
@@ -155,7 +158,7 @@ fn flatten(prefix: &str, value: &Value, rows: &mut Vec<(String, String)>) {
                 }
             }
         }
-        Value::String(text) => rows.push((prefix.to_owned(), plain(text))),
+        Value::String(text) => rows.push((prefix.to_owned(), text.clone())),
         Value::Null | Value::Bool(_) | Value::Number(_) => {
             rows.push((prefix.to_owned(), value.to_string()));
         }

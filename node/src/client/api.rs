@@ -14,6 +14,7 @@ use super::{
     transfer::Broken,
     wire::{Answer, Stalls, Wire, failed, read_answer},
 };
+use crate::terminal::plain;
 
 pub(crate) const NO_IMAGE_API: &str = "it does not answer as an Image API does";
 
@@ -226,15 +227,6 @@ pub(crate) fn refusal(status: StatusCode, body: &[u8]) -> String {
         false => format!("{status}: {}", plain(&words.join(" "))),
         true => status.to_string(),
     }
-}
-
-/// With control characters escaped.
-pub(crate) fn plain(text: &str) -> String {
-    let escaped = |c: char| match c.is_control() {
-        true => c.escape_default().to_string(),
-        false => c.to_string(),
-    };
-    text.chars().map(escaped).collect()
 }
 
 /// A text within a path or a query.

@@ -1,260 +1,251 @@
-//! Which cloud is meant, and what it is reached with: the variables `OS_*`, and `clouds.yaml` with
-//! `secure.yaml` beside it, found where openstacksdk finds them and read as it reads them.
+//! Selects a cloud and its settings from `clouds.yaml`, `secure.yaml`, profiles and the `OS_*` variables, as openstacksdk
+//! does. As with the `openstack` client, the variables also supply what a named cloud leaves out.
 
-use std::{
-    collections::BTreeMap,
-    io::ErrorKind,
-    path::{Path, PathBuf},
-};
+mod files;
+mod settings;
 
-use serde_json::Value;
+use std::{collections::BTreeMap, path::Path};
 
-use super::yaml;
+use serde_json::{Map, Value};
 
-/// Bytes of a file at most.
-const FILE_BYTES: u64 = 1 << 20;
+use self::settings::Region;
 
-/// Where a file cannot be read for one of these, the next place is looked at.
-const PASSED_OVER: [ErrorKind; 3] = [
-    ErrorKind::NotFound,
-    ErrorKind::NotADirectory,
-    ErrorKind::PermissionDenied,
+/// Settings that say where an API is.
+const ADDRESSES: [&str; 5] = [
+    "auth_url",
+    "endpoint",
+    "url",
+    "image_endpoint_override",
+    "image_endpoint",
+];
+
+const SECRETS: &[&str] = &["password", "token", "application_credential_secret"];
+
+/// Groups of settings that variables may supply, each with further settings that rule it out. A cloud that has any
+/// setting of a group takes none of that group from the variables, so `OS_PROJECT_ID` cannot displace its `project_name`.
+const VARIABLE_GROUPS: [(&[&str], &[&str]); 12] = [
+    (&["auth_type"], SECRETS),
+    (SECRETS, &[]),
+    (&["auth_url"], &["endpoint", "url"]),
+    (&["user_id", "username"], &["user_name"]),
+    (
+        &["application_credential_id", "application_credential_name"],
+        &[],
+    ),
+    (&["user_domain_id", "user_domain_name"], SHARED_DOMAINS),
+    (
+        &["project_domain_id", "project_domain_name"],
+        SHARED_DOMAINS,
+    ),
+    (
+        SHARED_DOMAINS,
+        &[
+            "user_domain_id",
+            "user_domain_name",
+            "project_domain_id",
+            "project_domain_name",
+            "trust_id",
+            "system_scope",
+        ],
+    ),
+    (
+        &["project_id", "project_name", "trust_id", "system_scope"],
+        &["domain_id", "domain_name"],
+    ),
+    (&["interface"], &[]),
+    (&["cacert"], &[]),
+    (&["cert", "key"], &[]),
+];
+
+/// Domains that apply to both the user and the project.
+const SHARED_DOMAINS: &[&str] = &[
+    "domain_id",
+    "domain_name",
+    "default_domain_id",
+    "default_domain_name",
+    "default_domain",
 ];
 
 /// Variables by name.
 pub(crate) type Environment = BTreeMap<String, String>;
 
-/// What a cloud is reached with, by the names of openstacksdk; those of `auth` stand among the
-/// others. Holds secrets, so that it cannot be shown.
+/// The settings of a cloud under openstacksdk's names, those of `auth` included. It holds secrets, so it has no `Debug`.
 #[derive(Default)]
-pub(crate) struct Cloud(BTreeMap<String, String>);
+pub(crate) struct Cloud {
+    settings: BTreeMap<String, String>,
+    /// Settings that were not used, for the user to see.
+    pub(crate) warnings: Vec<String>,
+}
 
 impl Cloud {
-    /// The value of the first of these names that has one.
+    /// Returns the value of the first of these settings that is not empty.
     pub(crate) fn text(&self, names: &[&str]) -> Option<&str> {
-        let mut values = names.iter().filter_map(|name| self.0.get(*name));
+        let mut values = names.iter().filter_map(|name| self.settings.get(*name));
         values.find(|value| !value.is_empty()).map(String::as_str)
     }
 
-    /// Whether a switch is set to this.
+    /// Returns true if the switch `name` is set to `value`.
     pub(crate) fn says(&self, name: &str, value: bool) -> bool {
-        let text = self.text(&[name]).unwrap_or_default().to_ascii_lowercase();
-        match value {
-            true => matches!(text.as_str(), "true" | "yes" | "on" | "1"),
-            false => matches!(text.as_str(), "false" | "no" | "off" | "0"),
-        }
+        self.text(&[name])
+            .is_some_and(|text| text.eq_ignore_ascii_case(&value.to_string()))
     }
 
-    /// Puts this in place of what was set.
+    /// Overrides a setting.
     pub(crate) fn set(&mut self, name: &str, value: &str) {
-        self.0.insert(name.to_owned(), value.to_owned());
+        self.settings.insert(name.to_owned(), value.to_owned());
     }
 
-    /// Puts what stands there in place of what is here; `auth` gives way to the rest.
-    fn overlay(&mut self, of: &Value) {
-        let Some(members) = of.as_object() else {
-            return;
-        };
-        if let Some(auth) = members.get("auth") {
-            self.overlay(auth);
-        }
-        for (name, value) in members {
-            let text = match value {
-                Value::String(text) => text.clone(),
-                // Interfaces, in order.
-                Value::Array(items) => {
-                    let items: Vec<&str> = items.iter().filter_map(Value::as_str).collect();
-                    items.join(",")
-                }
-                Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => continue,
-            };
-            self.0.insert(name.replace('-', "_"), text);
+    /// Takes from `variables` each group of settings that the cloud leaves out.
+    fn fill_from(&mut self, variables: &Self) {
+        let is_missing =
+            |(group, others): &(&[&str], &[&str])| self.text(group).or(self.text(others)).is_none();
+        let missing = Vec::from_iter(VARIABLE_GROUPS.into_iter().filter(is_missing));
+        for &name in missing.into_iter().flat_map(|(group, _)| group) {
+            if let Some(value) = variables.text(&[name]) {
+                self.set(name, value);
+            }
         }
     }
 }
 
-/// The variables of this process.
+/// Returns the variables of this process.
 pub(crate) fn environment() -> Environment {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect()
 }
 
-/// The cloud of this name in this file, whatever other files and the environment say.
-pub(crate) fn in_file(path: &Path, name: &str) -> Result<Cloud, String> {
-    let file = read(path).map_err(|cause| cause.to_string());
-    let file = file.and_then(|text| yaml::read(&text));
-    let file = file.map_err(|cause| format!("{}: {cause}", path.display()))?;
-    let none = || format!("{} has no cloud {name}", path.display());
-    let cloud = file["clouds"].get(name).ok_or_else(none)?;
-    let mut found = Cloud::default();
-    found.overlay(cloud);
-    choose_region(&mut found, &cloud["regions"], None)?;
-    Ok(found)
+fn variable<'e>(environment: &'e Environment, name: &str) -> Option<&'e str> {
+    let value = environment.get(name).map(String::as_str);
+    value.filter(|value| !value.is_empty())
 }
 
-/// Finds the cloud of this name, or that which the environment means: the named one, else that of the
-/// variables, else the only one in the files unless `is_elsewhere` (who says where the API is, has no
-/// need of a cloud). Where there is none, what the variables say besides.
+/// Returns the cloud `name` of one file, without regard to other files or variables.
+pub(crate) fn in_file(path: &Path, name: &str) -> Result<Cloud, String> {
+    let file = files::read(path).map_err(|cause| format!("{}: {cause}", path.display()))?;
+    let none = || format!("{} has no cloud {name}", path.display());
+    let entry = file["clouds"].get(name).ok_or_else(none)?;
+    resolve(entry, None, Region::First)
+        .map_err(|cause| format!("{}: cloud {name}: {cause}", path.display()))
+}
+
+/// Returns the cloud `name` or `OS_CLOUD`; else the cloud that the variables describe; else the only cloud of the files,
+/// unless the caller `has_endpoint` and so needs none. Without any cloud, it returns what the variables set.
 pub(crate) fn find(
     name: Option<&str>,
     region: Option<&str>,
-    is_elsewhere: bool,
+    has_endpoint: bool,
     environment: &Environment,
 ) -> Result<Cloud, String> {
-    let variable = |name: &str| {
-        let value = environment.get(name).map(String::as_str);
-        value.filter(|value| !value.is_empty())
-    };
-    let own = variables(environment);
-    let own_name = variable("OS_CLOUD_NAME").unwrap_or("envvars");
-    let name = name.or_else(|| variable("OS_CLOUD"));
+    let flag = region.filter(|name| !name.is_empty()).map(Region::Flag);
+    let own_entry = entry_of_variables(environment);
+    let own = settings::resolve(&own_entry, &Value::Null, flag.unwrap_or(Region::First));
+    let own = own.map_err(|cause| format!("the variables OS_*: {cause}"))?;
+    let own_name = variable(environment, "OS_CLOUD_NAME").unwrap_or("envvars");
+    let name = name.or(variable(environment, "OS_CLOUD"));
     let is_own = own
-        .text(&[
-            "auth_url",
-            "auth_type",
-            "auth_plugin",
-            "token",
-            "auth_token",
-            "endpoint",
-        ])
-        .or_else(|| own.text(&["image_endpoint_override"]))
+        .text(&ADDRESSES)
+        .or(own.text(&["auth_type", "token"]))
         .is_some();
-    if name.map_or(is_own || is_elsewhere, |name| name == own_name) {
+    if name.map_or(is_own || has_endpoint, |name| name == own_name) {
         return Ok(own);
     }
-    let Some((file, clouds)) = load("clouds", variable("OS_CLIENT_CONFIG_FILE"), environment)?
-    else {
-        return match name {
-            None => Ok(own),
-            Some(name) => Err(format!("cloud {name}: there is no clouds.yaml")),
-        };
-    };
-    let clouds = clouds.get("clouds").and_then(Value::as_object);
-    let names = || {
-        let names = clouds.into_iter().flatten().map(|(name, _)| name.as_str());
-        names.collect::<Vec<_>>().join(", ")
-    };
-    let (name, cloud) = match (name, clouds) {
-        (Some(name), clouds) => {
-            let cloud = clouds.and_then(|clouds| clouds.get(name));
-            let none = || format!("{} has no cloud {name}, but: {}", file.display(), names());
-            (name, cloud.ok_or_else(none)?)
+    let (sources, clouds) = read_clouds(environment)?;
+    let names = Vec::from_iter(clouds.keys().map(String::as_str)).join(", ");
+    let (name, entry) = match name {
+        Some(name) if sources.is_empty() => {
+            return Err(format!("cloud {name}: there is no clouds.yaml"));
         }
-        (None, Some(clouds)) if clouds.len() > 1 => {
-            let file = file.display();
+        Some(name) => {
+            let none = || format!("{sources} has no cloud {name}, but: {names}");
+            clouds.get_key_value(name).ok_or_else(none)?
+        }
+        None if clouds.len() > 1 => {
             return Err(format!(
-                "{file} has several clouds: name one with --os-cloud, of {}",
-                names()
+                "{sources} has several clouds: name one with --os-cloud, of {names}"
             ));
         }
-        (None, clouds) => match clouds.and_then(|clouds| clouds.iter().next()) {
-            Some((name, cloud)) => (name.as_str(), cloud),
+        None => match clouds.iter().next() {
+            Some(only) => only,
             None => return Ok(own),
         },
     };
-    let region = region.or_else(|| variable("OS_REGION_NAME"));
-    let mut found = Cloud::default();
-    if let Some(profile) = cloud.get("profile").or_else(|| cloud.get("cloud")) {
-        found.overlay(&public(profile.as_str().unwrap_or_default(), environment)?);
-    }
-    found.overlay(cloud);
-    if let Some((_, secure)) = load("secure", variable("OS_CLIENT_SECURE_FILE"), environment)? {
-        found.overlay(&secure["clouds"][name]);
-    }
-    choose_region(&mut found, &cloud["regions"], region)
-        .map_err(|cause| format!("cloud {name}: {cause}"))?;
-    Ok(found)
-}
-
-fn variables(environment: &Environment) -> Cloud {
-    let named = environment.iter().filter_map(|(name, value)| {
-        let name = name.strip_prefix("OS_")?;
-        Some((name.to_ascii_lowercase(), value.clone()))
-    });
-    Cloud(named.collect())
-}
-
-/// A region is a name, or a name with settings of its own.
-fn choose_region(cloud: &mut Cloud, regions: &Value, wanted: Option<&str>) -> Result<(), String> {
-    let name = |region: &Value| {
-        let name = region.as_str().or_else(|| region["name"].as_str());
-        name.unwrap_or_default().to_owned()
+    let public = match settings::profile_name(entry) {
+        Some(_) => files::search("clouds-public", None, environment)?.map(|(_, file)| file),
+        None => None,
     };
-    let regions = regions.as_array().map(Vec::as_slice).unwrap_or_default();
-    let region = match wanted {
-        None => regions.first(),
-        Some(wanted) => {
-            let region = regions.iter().find(|region| name(region) == wanted);
-            if region.is_none() && !regions.is_empty() {
-                let names: Vec<String> = regions.iter().map(name).collect();
-                return Err(format!("no region {wanted}, but: {}", names.join(", ")));
-            }
-            region
-        }
-    };
-    if let Some(region) = region {
-        cloud.overlay(&region["values"]);
-    }
-    if let Some(name) = wanted.map(str::to_owned).or_else(|| region.map(name)) {
-        cloud.set("region_name", &name);
-    }
-    Ok(())
+    let region = flag.or(variable(environment, "OS_REGION_NAME").map(Region::Variable));
+    let cloud = resolve(entry, public.as_ref(), region.unwrap_or(Region::First));
+    let mut cloud = cloud.map_err(|cause| format!("cloud {name}: {cause}"))?;
+    cloud.fill_from(&own);
+    Ok(cloud)
 }
 
-/// What clouds of a provider have in common.
-fn public(profile: &str, environment: &Environment) -> Result<Value, String> {
-    let found = load("clouds-public", None, environment)?;
-    let found = found.and_then(|(_, file)| file["public-clouds"].get(profile).cloned());
-    found.ok_or_else(|| format!("no clouds-public.yaml has the profile {profile}"))
-}
-
-/// The first such file that there is and may be read.
-fn load(
-    stem: &str,
-    first: Option<&str>,
+/// Returns the cloud `name` of the files alone, for a command that works with two clouds and must not send the
+/// credentials in the variables to both.
+pub(crate) fn find_without_variables(
+    name: &str,
     environment: &Environment,
-) -> Result<Option<(PathBuf, Value)>, String> {
-    let folders = folders(environment);
-    let named = folders.iter().flat_map(|folder| {
-        ["yaml", "yml", "json"].map(|extension| folder.join(format!("{stem}.{extension}")))
+) -> Result<Cloud, String> {
+    let mut environment = environment.clone();
+    if name != variable(&environment, "OS_CLOUD_NAME").unwrap_or("envvars") {
+        environment.retain(|key, _| {
+            !key.starts_with("OS_")
+                || key.starts_with("OS_CLIENT_")
+                || key == "OS_CLOUD_NAME"
+                || key == "OS_REGION_NAME"
+        });
+    }
+    find(Some(name), None, false, &environment)
+}
+
+/// Returns the `OS_*` variables in the form of an entry of `clouds.yaml`.
+fn entry_of_variables(environment: &Environment) -> Value {
+    let settings = environment.iter().filter_map(|(name, value)| {
+        let name = name.strip_prefix("OS_")?.to_ascii_lowercase();
+        Some((name, Value::from(value.as_str())))
     });
-    for path in first.map(PathBuf::from).into_iter().chain(named) {
-        let failed = |cause: &dyn std::fmt::Display| Err(format!("{}: {cause}", path.display()));
-        let text = match read(&path) {
-            Ok(text) => text,
-            Err(cause) if PASSED_OVER.contains(&cause.kind()) => continue,
-            Err(cause) => return failed(&cause),
-        };
-        return match yaml::read(&text) {
-            Ok(value) => Ok(Some((path, value))),
-            Err(cause) => failed(&cause),
-        };
-    }
-    Ok(None)
+    Value::Object(settings.collect())
 }
 
-fn read(path: &Path) -> std::io::Result<String> {
-    let size = std::fs::metadata(path)?.len();
-    if size > FILE_BYTES {
-        let text = format!("larger than {FILE_BYTES} bytes");
-        return Err(std::io::Error::other(text));
+/// Returns the paths of `clouds.yaml` and `secure.yaml`, for messages, and the clouds of both merged.
+fn read_clouds(environment: &Environment) -> Result<(String, Map<String, Value>), String> {
+    let mut paths: Vec<String> = Vec::new();
+    let mut clouds = Value::Null;
+    for (stem, first) in [
+        ("clouds", "OS_CLIENT_CONFIG_FILE"),
+        ("secure", "OS_CLIENT_SECURE_FILE"),
+    ] {
+        if let Some((path, file)) = files::search(stem, variable(environment, first), environment)?
+        {
+            paths.push(path.display().to_string());
+            if file["clouds"].is_object() {
+                settings::merge(&mut clouds, file["clouds"].clone());
+            }
+        }
     }
-    std::fs::read_to_string(path)
+    Ok((
+        paths.join(" with "),
+        clouds.as_object().cloned().unwrap_or_default(),
+    ))
 }
 
-/// Where openstacksdk looks, in its order.
-fn folders(environment: &Environment) -> Vec<PathBuf> {
-    let set = |name: &str| environment.get(name).filter(|value| !value.is_empty());
-    let home = set("HOME").map(|home| Path::new(home).join(".config"));
-    let own = set("XDG_CONFIG_HOME").map(PathBuf::from);
-    let site = set("XDG_CONFIG_DIRS").map_or("/etc/xdg", String::as_str);
-    let mut folders = vec![PathBuf::new()];
-    let bases = own.into_iter().chain(home);
-    let bases = bases.chain(site.split(':').map(PathBuf::from));
-    folders.extend(bases.map(|base| base.join("openstack")));
-    folders.push(PathBuf::from("/etc/openstack"));
-    folders
+/// Resolves an entry with its profile from `public`, the content of `clouds-public.yaml`. A missing profile is an error
+/// only if the entry has no address of its own.
+fn resolve(entry: &Value, public: Option<&Value>, region: Region<'_>) -> Result<Cloud, String> {
+    let name = settings::profile_name(entry);
+    let profile = name.and_then(|name| public?["public-clouds"].get(name));
+    let mut cloud = settings::resolve(entry, profile.unwrap_or(&Value::Null), region)?;
+    if let (Some(name), None) = (name, profile) {
+        let message = format!(
+            "no clouds-public.yaml has the profile {name}; openstacksdk's built-in and remote profiles are not supported"
+        );
+        if cloud.text(&ADDRESSES).is_none() {
+            return Err(format!("{message}: set auth_url"));
+        }
+        cloud.warnings.push(message);
+    }
+    Ok(cloud)
 }
 
 #[cfg(test)]
@@ -356,5 +347,109 @@ clouds:
         assert_eq!(found.text(&["auth_url"]), None);
         let broken = folder(&[("clouds.yaml", "clouds: [")]);
         assert!(find(None, None, false, &environment(broken.path(), &[])).is_err());
+    }
+
+    /// Finds the cloud `c` whose entry is `entry`.
+    fn find_entry(entry: &str, variables: &[(&str, &str)]) -> Result<Cloud, String> {
+        let text = format!("\u{feff}clouds:\r\n  c: {entry}\r\n");
+        let folder = folder(&[("clouds.yaml", text.as_str())]);
+        find(
+            Some("c"),
+            None,
+            false,
+            &environment(folder.path(), variables),
+        )
+    }
+
+    #[test]
+    fn variables_supply_only_what_a_named_cloud_leaves_out() {
+        let variables = [
+            ("OS_PASSWORD", "words"),
+            ("OS_INTERFACE", "internal"),
+            ("OS_PROJECT_ID", "other"),
+            ("OS_REGION_NAME", "Other"),
+        ];
+        let cloud = find_entry("{auth: {project_name: p}, region_name: A}", &variables).unwrap();
+        assert_eq!(cloud.text(&["password"]), Some("words"));
+        assert_eq!(cloud.text(&["interface"]), Some("internal"));
+        assert_eq!(cloud.text(&["project_id"]), None);
+        assert_eq!(cloud.text(&["region_name"]), Some("A"));
+        let cloud = find_entry("{auth: {password: own}}", &[("OS_TOKEN", "t")]).unwrap();
+        assert_eq!(cloud.text(&["token"]), None);
+        let folder = folder(&[("secure.yaml", "clouds: {c: {auth: {username: u}}}")]);
+        let cloud = find_without_variables("c", &environment(folder.path(), &variables)).unwrap();
+        assert_eq!(cloud.text(&["password", "username"]), Some("u"));
+    }
+
+    #[test]
+    fn settings_have_the_precedence_and_the_forms_of_openstacksdk() {
+        for (entry, name, expected) in [
+            ("{username: top, auth: {username: in}}", "username", "in"),
+            (
+                "{project_name: top, auth: {project_name: in}}",
+                "project_name",
+                "top",
+            ),
+            ("{auth: {tenant_name: t}}", "project_name", "t"),
+            (
+                "{interface: admin, endpoint_type: internal}",
+                "interface",
+                "internal",
+            ),
+            ("{region_name: 'A,B'}", "region_name", "A"),
+            (
+                "{regions: [A], auth: {auth_url: 'http://{region_name}/{{}}'}}",
+                "auth_url",
+                "http://A/{}",
+            ),
+            ("{auth: {password: '{x}'}}", "password", "{x}"),
+            ("{verify: ca.pem}", "cacert", "ca.pem"),
+            ("{insecure: yes}", "insecure", "true"),
+        ] {
+            assert_eq!(
+                find_entry(entry, &[]).unwrap().text(&[name]),
+                Some(expected),
+                "{entry}"
+            );
+        }
+        assert!(
+            !find_entry("{insecure: 'yes'}", &[])
+                .unwrap()
+                .says("insecure", true)
+        );
+    }
+
+    #[test]
+    fn what_cannot_be_used_is_named() {
+        let long = format!(
+            "{{a: {}, cacert: '{}'}}",
+            "x".repeat(1000),
+            "{a}".repeat(1000)
+        );
+        for (entry, expected) in [
+            ("{profile: ovh}", "profile ovh"),
+            (
+                "{auth: {auth_url: 'http://{nothing}'}}",
+                "auth_url: {nothing} is not",
+            ),
+            (
+                "{regions: [{name: A, interface: admin}]}",
+                "a region must be",
+            ),
+            ("text", "not a mapping"),
+            (long.as_str(), "expands to more than"),
+        ] {
+            let error = find_entry(entry, &[]).err().unwrap();
+            assert!(error.contains(expected), "{error}");
+        }
+        let cloud = find_entry(
+            "{profile: ours, api_timeout: 5, auth: {auth_url: 'http://a'}}",
+            &[],
+        );
+        let warnings = cloud.unwrap().warnings.join("\n");
+        assert!(
+            warnings.contains("profile ours") && warnings.contains("api_timeout"),
+            "{warnings}"
+        );
     }
 }

@@ -27,6 +27,7 @@ pub(crate) struct Keystone {
     /// That one.
     pub(super) given: Option<HeaderValue>,
     service: String,
+    service_name: Option<String>,
     /// In order of preference.
     interfaces: Vec<String>,
     region: Option<String>,
@@ -53,8 +54,8 @@ impl Login {
 
     /// What a cloud's settings come to.
     pub(crate) fn of(cloud: &Cloud) -> Result<Self, String> {
-        let token = cloud.text(&["token", "auth_token"]);
-        let kind = match cloud.text(&["auth_type", "auth_plugin"]) {
+        let token = cloud.text(&["token"]);
+        let kind = match cloud.text(&["auth_type"]) {
             Some(kind) => kind,
             None if token.is_some() => "token",
             None if cloud.text(&["application_credential_secret"]).is_some() => {
@@ -68,7 +69,6 @@ impl Login {
             let value = cloud.text(&[name]).map(str::to_owned);
             value.ok_or_else(|| format!("{name} is not set, which a login by {kind} needs"))
         };
-        let scope = project(cloud);
         let identity = match kind {
             "none" | "None" => return Ok(Self::Ready(None)),
             "admin_token" | "token_endpoint" => return Ok(Self::Ready(given)),
@@ -79,13 +79,11 @@ impl Login {
                 if cloud.text(&["auth_url"]).is_none() {
                     return Ok(Self::Ready(given));
                 }
-                // One that is not to be for a project is used as it is.
-                scope
-                    .as_ref()
-                    .map(|_| json!({"methods": ["token"], "token": {"id": token}}))
+                // Without a scope, the token is used as it is.
+                scope(cloud, kind)?.map(|_| json!({"methods": ["token"], "token": {"id": token}}))
             }
             "password" | "v3password" => {
-                let mut user = user(cloud).ok_or("username is not set, nor user_id")?;
+                let mut user = user(cloud, kind).ok_or("username is not set, nor user_id")?;
                 user.insert("password".to_owned(), need("password")?.into());
                 Some(json!({"methods": ["password"], "password": {"user": user}}))
             }
@@ -98,7 +96,7 @@ impl Login {
                 } else {
                     let name = need("application_credential_name")?;
                     credential.insert("name".to_owned(), name.into());
-                    let user = user(cloud).ok_or("user_id is not set, nor username")?;
+                    let user = user(cloud, kind).ok_or("user_id is not set, nor username")?;
                     credential.insert("user".to_owned(), user.into());
                 }
                 let methods = ["application_credential"];
@@ -106,20 +104,24 @@ impl Login {
             }
             other => {
                 return Err(format!(
-                    "auth_type {other} is not known here, but: password, v3applicationcredential, \
-                     token, none"
+                    "auth_type {other} is not supported; use password, v3applicationcredential, \
+                     token, admin_token or none"
                 ));
             }
         };
         let url = need("auth_url")?;
         let url = url.trim_end_matches('/');
         let url = url.strip_suffix("/v2.0").unwrap_or(url);
-        let bound = kind == "v3applicationcredential";
-        let request = identity.map(|identity| match scope.filter(|_| !bound) {
-            Some(project) => json!({"identity": identity, "scope": {"project": project}}),
+        // An application credential has its own scope, and Keystone refuses another.
+        let scope = match kind {
+            "v3applicationcredential" => None,
+            _ => scope(cloud, kind)?,
+        };
+        let request = identity.map(|identity| match scope {
+            Some(scope) => json!({"identity": identity, "scope": scope}),
             None => json!({"identity": identity}),
         });
-        let interfaces = cloud.text(&["image_interface", "interface", "endpoint_type"]);
+        let interfaces = cloud.text(&["image_interface", "interface"]);
         let interfaces = interfaces.unwrap_or("public").split(',');
         Ok(Self::Keystone(Box::new(Keystone {
             wire: Wire::new(cloud, url, Stalls::Cut)?,
@@ -133,6 +135,7 @@ impl Login {
                 .text(&["image_service_type"])
                 .unwrap_or("image")
                 .to_owned(),
+            service_name: cloud.text(&["image_service_name"]).map(str::to_owned),
             interfaces: interfaces
                 .map(|name| name.trim().trim_end_matches("URL").to_owned())
                 .collect(),
@@ -189,6 +192,12 @@ impl Keystone {
         let services = catalog.as_array().into_iter().flatten();
         let endpoints: Vec<Value> = services
             .filter(|service| service["type"] == self.service.as_str())
+            .filter(
+                |service| match (self.service_name.as_deref(), service["name"].as_str()) {
+                    (Some(wanted), Some(name)) => name.is_empty() || name == wanted,
+                    _ => true,
+                },
+            )
             .flat_map(|service| list(service, "endpoints"))
             .collect();
         let region = self.region.as_deref();
@@ -220,29 +229,113 @@ fn secret(token: &str) -> Result<HeaderValue, String> {
     Ok(token)
 }
 
-fn user(cloud: &Cloud) -> Option<Map<String, Value>> {
-    named(cloud, "user", &["user_id"], &["username", "user_name"])
-}
-
-fn project(cloud: &Cloud) -> Option<Map<String, Value>> {
-    let (ids, names) = (["project_id", "tenant_id"], ["project_name", "tenant_name"]);
-    named(cloud, "project", &ids, &names)
-}
-
-/// By id, or by name in a domain: its own, that of all, or else the default one.
-fn named(cloud: &Cloud, what: &str, ids: &[&str], names: &[&str]) -> Option<Map<String, Value>> {
-    let one = |key: &str, value: &str| Map::from_iter([(key.to_owned(), value.into())]);
-    if let Some(id) = cloud.text(ids) {
-        return Some(one("id", id));
+fn user(cloud: &Cloud, kind: &str) -> Option<Map<String, Value>> {
+    if let Some(id) = cloud.text(&["user_id"]) {
+        return Some(Map::from_iter([("id".to_owned(), Value::from(id))]));
     }
-    let mut named = one("name", cloud.text(names)?);
-    let domain = |key: &str| cloud.text(&[&format!("{what}_domain_{key}")]);
-    let of_all = |key: &str| cloud.text(&[&format!("domain_{key}")]);
-    let domain = match (domain("id"), domain("name"), of_all("id"), of_all("name")) {
-        (Some(id), ..) | (None, None, Some(id), _) => one("id", id),
-        (_, Some(name), ..) | (.., Some(name)) => one("name", name),
-        _ => one("id", cloud.text(&["default_domain"]).unwrap_or("default")),
+    let name = cloud.text(&["username", "user_name"])?;
+    Some(Map::from_iter([
+        ("name".to_owned(), Value::from(name)),
+        ("domain".to_owned(), domain_of("user", cloud, kind)),
+    ]))
+}
+
+/// Returns the scope of the token to ask for: a project, a domain, a trust or the system.
+fn scope(cloud: &Cloud, kind: &str) -> Result<Option<Value>, String> {
+    let get = |name: &str| cloud.text(&[name]);
+    let project_or_domain = if let Some(id) = get("project_id") {
+        Some(json!({"project": {"id": id}}))
+    } else if let Some(name) = get("project_name") {
+        Some(json!({"project": {"name": name, "domain": domain_of("project", cloud, kind)}}))
+    } else if let Some(id) = get("domain_id") {
+        Some(json!({"domain": {"id": id}}))
+    } else {
+        get("domain_name").map(|name| json!({"domain": {"name": name}}))
     };
-    named.insert("domain".to_owned(), domain.into());
-    Some(named)
+    let trust = get("trust_id").map(|id| json!({"OS-TRUST:trust": {"id": id}}));
+    let system = match get("system_scope") {
+        Some("all") => Some(json!({"system": {"all": true}})),
+        Some(_) => return Err("system_scope must be all".to_owned()),
+        None => None,
+    };
+    let mut scopes = [project_or_domain, trust, system].into_iter().flatten();
+    match (scopes.next(), scopes.next()) {
+        (only, None) => Ok(only),
+        (_, Some(_)) => {
+            Err("set only one of a project, a domain, trust_id and system_scope".to_owned())
+        }
+    }
+}
+
+/// Returns the domain of the `owner`, "user" or "project". As in keystoneauth, any id overrides any name. The settings
+/// from the second `domain_id` on apply only where keystoneauth would send no domain, which Keystone refuses.
+fn domain_of(owner: &str, cloud: &Cloud, kind: &str) -> Value {
+    let has_project = cloud.text(&["project_id", "project_name"]).is_some();
+    let has_default = matches!(kind, "password" | "token");
+    let (own_id, own_name) = (format!("{owner}_domain_id"), format!("{owner}_domain_name"));
+    let candidates = [
+        (own_id.as_str(), true),
+        ("domain_id", has_project),
+        ("default_domain_id", has_default),
+        (own_name.as_str(), true),
+        ("domain_name", has_project),
+        ("default_domain_name", has_default),
+        ("domain_id", true),
+        ("domain_name", true),
+        ("default_domain_id", true),
+        ("default_domain_name", true),
+        ("default_domain", true),
+    ];
+    for (setting, applies) in candidates {
+        if applies && let Some(value) = cloud.text(&[setting]) {
+            return match setting.ends_with("_name") {
+                true => json!({"name": value}),
+                false => json!({"id": value}),
+            };
+        }
+    }
+    json!({"id": "default"})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the `auth` member of the request for a token.
+    fn request(settings: &[(&str, &str)]) -> Result<Value, String> {
+        let mut cloud = Cloud::default();
+        let account = [
+            ("auth_url", "http://127.0.0.1:1"),
+            ("username", "u"),
+            ("password", "w"),
+        ];
+        for (name, value) in account.iter().chain(settings) {
+            cloud.set(name, value);
+        }
+        let Login::Keystone(keystone) = Login::of(&cloud)? else {
+            panic!("the cloud has no login");
+        };
+        Ok(keystone.request.unwrap()["auth"].clone())
+    }
+
+    #[test]
+    fn the_default_domain_applies_to_the_user_and_the_project() {
+        let auth = request(&[("project_name", "p"), ("default_domain_name", "Staff")]).unwrap();
+        let staff = json!({"name": "Staff"});
+        assert_eq!(auth["identity"]["password"]["user"]["domain"], staff);
+        assert_eq!(auth["scope"]["project"]["domain"], staff);
+    }
+
+    #[test]
+    fn a_token_has_one_scope_of_any_kind() {
+        for (setting, scope) in [
+            (("domain_id", "d"), json!({"domain": {"id": "d"}})),
+            (("trust_id", "t"), json!({"OS-TRUST:trust": {"id": "t"}})),
+            (("system_scope", "all"), json!({"system": {"all": true}})),
+        ] {
+            assert_eq!(request(&[setting]).unwrap()["scope"], scope);
+        }
+        let error = request(&[("project_id", "p"), ("trust_id", "t")]).unwrap_err();
+        assert!(error.contains("only one"), "{error}");
+    }
 }

@@ -6,8 +6,9 @@ pub(crate) mod cloud;
 mod login;
 pub(crate) mod transfer;
 mod wire;
-mod yaml;
 
-pub(crate) use api::{Client, NO_IMAGE_API, NoClient, escape, items_of, plain};
+pub(crate) use api::{Client, NO_IMAGE_API, NoClient, escape, items_of};
 pub(crate) use login::Login;
 pub(crate) use wire::{Answer, Stalls, failed, header_text, read_answer};
+
+pub(crate) use crate::terminal::plain;

@@ -66,6 +66,7 @@ impl Wire {
         if let Some(path) = cloud.text(&["cert"]) {
             let mut both = read(path)?;
             if let Some(key) = cloud.text(&["key"]) {
+                both.push(b'\n');
                 both.extend(read(key)?);
             }
             let identity = Identity::from_pem(&both);
@@ -123,5 +124,7 @@ fn read(path: &str) -> Result<Vec<u8>, String> {
         Some(rest) => std::env::home_dir().unwrap_or_default().join(rest),
         None => Path::new(path).to_owned(),
     };
-    std::fs::read(&path).map_err(|cause| format!("{}: {cause}", path.display()))
+    let text = glimpse_text::read(&path);
+    text.map(String::into_bytes)
+        .map_err(|cause| format!("{}: {cause}", path.display()))
 }

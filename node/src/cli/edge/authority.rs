@@ -2,7 +2,7 @@
 //! an edge may be cut off for long, and its clock be wrong.
 
 use std::{
-    fs::{self, DirBuilder, Permissions},
+    fs::{DirBuilder, Permissions},
     io::{self, Write as _},
     os::unix::fs::{DirBuilderExt as _, PermissionsExt as _},
     path::Path,
@@ -139,7 +139,7 @@ fn read_key(path: &Path) -> Result<KeyPair, String> {
 }
 
 fn read(path: &Path) -> Result<String, String> {
-    fs::read_to_string(path).map_err(|cause| of(path, cause))
+    glimpse_text::read(path).map_err(|cause| of(path, cause))
 }
 
 /// Unless it is there.

@@ -19,7 +19,7 @@ use crate::{
     cli::{
         USAGE,
         client::{Client, block_on},
-        output::{Failure, fail, say},
+        output::{Failure, fail, say, warn_of_cloud},
         serve, surroundings,
     },
     client::{
@@ -142,6 +142,7 @@ impl Up {
             }
             None => Cloud::default(),
         };
+        warn_of_cloud(&cloud);
         let cafile = self.cafile.as_ref().map(|path| path.to_string_lossy());
         for (key, value) in [
             ("region_name", region),
@@ -212,7 +213,7 @@ impl Up {
 
 /// Whether the file is there and says this; one that says something else is an error.
 fn is_written(file: &Path, settings: &toml::Table) -> Result<bool, Failure> {
-    match std::fs::read_to_string(file) {
+    match glimpse_text::read(file) {
         Err(cause) if cause.kind() == ErrorKind::NotFound => Ok(false),
         Err(cause) => Err(of(file, cause).into()),
         Ok(text) if text.parse().is_ok_and(|had: toml::Table| had == *settings) => Ok(true),

@@ -70,12 +70,8 @@ fn files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
 }
 
 fn read(file: &Path) -> Result<Map<String, Value>, String> {
-    let size = std::fs::metadata(file).map_err(|cause| cause.to_string())?;
-    if size.len() > FILE_BYTES {
-        return Err(format!("larger than {FILE_BYTES} bytes"));
-    }
-    let bytes = std::fs::read(file).map_err(|cause| cause.to_string())?;
-    let value: Value = serde_json::from_slice(&bytes).map_err(|cause| cause.to_string())?;
+    let json = glimpse_text::read_at_most(file, FILE_BYTES).map_err(|cause| cause.to_string())?;
+    let value: Value = serde_json::from_str(&json).map_err(|cause| cause.to_string())?;
     let Value::Object(mut members) = value else {
         return Err("not a JSON object".to_owned());
     };

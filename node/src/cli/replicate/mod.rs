@@ -17,7 +17,7 @@ use self::filter::Filter;
 use super::{
     OutputFormat,
     client::block_on,
-    output::{Failure, plain, say},
+    output::{Failure, plain, say, warn_of_cloud},
 };
 use crate::{
     client::{
@@ -184,11 +184,12 @@ impl Scope {
             // The variables `OS_*` are of one cloud, and a token of it is not for the other.
             Some(_) => Cloud::default(),
             None => {
-                cloud::find(Some(site), None, false, &cloud::environment()).map_err(|cause| {
+                cloud::find_without_variables(site, &cloud::environment()).map_err(|cause| {
                     Failure::Usage(format!("{cause} (a URL begins with http:// or https://)"))
                 })?
             }
         };
+        warn_of_cloud(&cloud);
         if let Some(path) = &self.cafile
             && cloud.text(&["cacert"]).is_none()
         {

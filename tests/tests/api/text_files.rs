@@ -1,0 +1,67 @@
+//! Files as editors save them are read, and users' text is escaped before it reaches a terminal.
+
+use std::fs;
+
+use glimpse_tests::{Node, Setup, glimpse};
+use serde_json::json;
+
+/// Returns the text with a byte-order mark and CRLF line ends.
+fn as_windows_saves_it(text: &str) -> String {
+    format!("\u{feff}{}", text.replace('\n', "\r\n"))
+}
+
+#[tokio::test]
+async fn json_and_yaml_files_may_have_a_byte_order_mark_and_crlf() {
+    let folder = tempfile::tempdir().unwrap();
+    let write = |name: &str, text: &str| {
+        let path = folder.path().join(name);
+        fs::write(&path, as_windows_saves_it(text)).unwrap();
+        path.to_str().unwrap().to_owned()
+    };
+    let schema = write("schema.json", "{\"colour\": {\"type\": \"string\"}}\n");
+    let node = Setup::new()
+        .set("image_format.schema_file", schema)
+        .start()
+        .await;
+    let client = node.client();
+    let schema = client.get("/v2/schemas/image").await.expect(200).json();
+    assert_eq!(schema["properties"]["colour"]["type"], "string");
+
+    let address = node.address();
+    write(
+        "clouds.yaml",
+        &format!("clouds:\n  c:\n    auth_type: none\n    endpoint: http://{address}\n"),
+    );
+    let namespace = write("ours.json", "{\"namespace\": \"Ours\"}\n");
+    let words = ["metadefs", "load", "--os-cloud", "c", namespace.as_str()];
+    let output = glimpse(folder.path(), &words, &[]).await;
+    assert_eq!(output.code, Some(0), "{}{}", output.stdout, output.stderr);
+    client.get("/v2/metadefs/namespaces/Ours").await.expect(200);
+}
+
+#[tokio::test]
+async fn names_keys_and_values_cannot_control_the_terminal() {
+    let node = Node::start().await;
+    let text = "x\u{1b}[31m\u{9b}\u{202e}\nstatus";
+    let mut image = json!({"name": text, "note": text});
+    image[text] = json!("active");
+    let id = node.client().created(image).await;
+    let endpoint = format!("http://{}", node.address());
+    for command in [
+        &["show", id.as_str()][..],
+        &["show", id.as_str(), "-o", "json"],
+        &["list"],
+    ] {
+        let words = [&["image", "--endpoint", endpoint.as_str()][..], command].concat();
+        let output = glimpse(node.folder(), &words, &[]).await;
+        assert_eq!(output.code, Some(0), "{}", output.stderr);
+        let shown = output.stdout;
+        assert!(shown.contains("[31m"), "{shown:?}");
+        assert!(
+            !shown.contains(['\u{1b}', '\u{9b}', '\u{202e}']),
+            "{shown:?}"
+        );
+        let statuses = shown.lines().filter(|line| line.starts_with("status"));
+        assert!(statuses.count() <= 1, "{shown:?}");
+    }
+}

@@ -1,0 +1,32 @@
+//! Compares how Glimpse reads operators' files with how the OpenStack libraries do. The scripts in `tests/libraries`
+//! generate the files from a seed and run with the Python of `GLIMPSE_REFERENCE`, an environment that has Glance.
+
+use std::{env, path::Path, process::Command};
+
+use glimpse_tests::command;
+
+fn compare(script: &str) {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("libraries");
+    let environment = env::var("GLIMPSE_REFERENCE").expect("GLIMPSE_REFERENCE is set");
+    let seed = env::var("GLIMPSE_LIBRARIES_SEED").unwrap_or_else(|_| "1".to_owned());
+    let glimpse = command(&folder, &[], &[]);
+    let status = Command::new(Path::new(&environment).join("bin/python"))
+        .arg(folder.join(script))
+        .arg("--node")
+        .arg(glimpse.as_std().get_program())
+        .args(["--seed", seed.as_str()])
+        .status();
+    assert!(status.unwrap().success(), "GLIMPSE_LIBRARIES_SEED={seed}");
+}
+
+#[test]
+#[ignore = "needs openstacksdk: cargo xtask test --stage differential"]
+fn clouds_mean_what_they_mean_to_openstacksdk() {
+    compare("compare_clouds.py");
+}
+
+#[test]
+#[ignore = "needs oslo.policy: cargo xtask test --stage differential"]
+fn policy_files_mean_what_they_mean_to_oslo_policy() {
+    compare("compare_policy.py");
+}
