@@ -1,6 +1,6 @@
 //! `glimpse config from-glance` (image-api 8): files as deployments have them, to a node that serves.
 
-use std::path::Path;
+use std::{os::unix::fs::PermissionsExt as _, path::Path};
 
 use glimpse_tests::{Output, Setup, glimpse};
 use serde_json::json;
@@ -195,4 +195,204 @@ async fn the_file_of_a_deployment_makes_a_node_that_starts() {
     let told = refused.header("www-authenticate").unwrap();
     assert_eq!(told, "Keystone uri=\"http://127.0.0.1:5000\"");
     node.client().get("/healthcheck").await.expect(200);
+}
+
+/// Writes the files, which may be in subdirectories, and runs the command with these arguments.
+async fn convert_with(
+    folder: &Path,
+    files: &[(&str, &str)],
+    arguments: &[&str],
+) -> (Table, Output) {
+    for (name, text) in files {
+        let path = folder.join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, text).unwrap();
+    }
+    let words = [&["config", "from-glance"][..], arguments].concat();
+    let output = glimpse(folder, &words, &[]).await;
+    (output.stdout.parse().unwrap(), output)
+}
+
+#[tokio::test]
+async fn drop_in_files_override_the_main_file_in_the_order_of_their_names() {
+    let folder = tempfile::tempdir().unwrap();
+    let files = [
+        ("glance-api.conf", SMALL),
+        (
+            "glance-image-import.conf",
+            "[DEFAULT]\nimage_tag_quota = 1\nimage_member_quota = 1",
+        ),
+        (
+            "glance-api.conf.d/10.conf",
+            "\u{feff}[DEFAULT]\r\nimage_tag_quota = 10\r\n",
+        ),
+        ("glance-api.conf.d/9.conf", "[DEFAULT]\nimage_tag_quota = 9"),
+        (
+            "glance-api.conf.d/99.conf.bak",
+            "[DEFAULT]\nimage_tag_quota = 99",
+        ),
+        ("site/site.conf", "[DEFAULT]\nimage_tag_quota = 5"),
+    ];
+    for (arguments, quota) in [
+        ("glance-api.conf", 9),
+        ("glance-api.conf.d/9.conf glance-api.conf", 9),
+        ("glance-api.conf glance-api.conf.d", 9),
+        ("glance-api.conf site/site.conf", 5),
+        ("glance-api.conf site", 5),
+    ] {
+        let words: Vec<&str> = arguments.split(' ').collect();
+        let (table, output) = convert_with(folder.path(), &files, &words).await;
+        assert_eq!(output.code, Some(0), "{}", output.stderr);
+        let limits = &table["limits"];
+        assert_eq!(
+            limits["image_tag_quota"].as_integer(),
+            Some(quota),
+            "{arguments}"
+        );
+        assert_eq!(limits["image_member_quota"].as_integer(), Some(1));
+        assert!(
+            output
+                .stderr
+                .contains("glance-image-import.conf: is read too")
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_policy_json_is_reported_until_an_option_names_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let files = [("glance-api.conf", SMALL), ("policy.json", "{}")];
+    let (table, output) = convert_with(folder.path(), &files, &["glance-api.conf"]).await;
+    assert!(
+        output.stderr.contains("lost     policy.json: "),
+        "{}",
+        output.stderr
+    );
+    assert!(table["auth"].get("policy_file").is_none());
+    let text = format!("{SMALL}[oslo_policy]\npolicy_file = policy.json\n");
+    let files = [("glance-api.conf", text.as_str())];
+    let (table, output) =
+        convert_with(folder.path(), &files, &["glance-api.conf", "policy.json"]).await;
+    assert_eq!((output.code, output.stderr.as_str()), (Some(0), ""));
+    assert!(
+        table["auth"]["policy_file"]
+            .as_str()
+            .unwrap()
+            .ends_with("/policy.json")
+    );
+}
+
+#[tokio::test]
+async fn the_database_and_its_key_are_carried_on_request() {
+    let folder = tempfile::tempdir().unwrap();
+    let url = "mysql+pymysql://glance:hunter2@127.0.0.1:1/glance?charset=utf8";
+    let text = format!(
+        "{SMALL}[DEFAULT]\nmetadata_encryption_key = hunter2hunter2xx\n[database]\nconnection = {url}\n"
+    );
+    let files = [("glance-api.conf", text.as_str())];
+    let (table, _) = convert_with(folder.path(), &files, &["glance-api.conf"]).await;
+    assert!(!table.contains_key("registry"));
+    assert_eq!(table["api"]["name_match"].as_str(), Some("mysql"));
+
+    let words = [
+        "glance-api.conf",
+        "--with-database",
+        "--encryption-key-file",
+        "key",
+    ];
+    let key = folder.path().join("key");
+    for _ in 0..2 {
+        let (table, output) = convert_with(folder.path(), &files, &words).await;
+        assert_eq!(output.code, Some(0), "{}", output.stderr);
+        assert!(!output.stderr.contains("hunter2"), "{}", output.stderr);
+        let registry = &table["registry"];
+        assert_eq!(registry["type"].as_str(), Some("mysql"));
+        assert_eq!(registry["url"].as_str(), Some(url));
+        let path = registry["encryption_key_file"].as_str().unwrap();
+        assert_eq!(std::fs::read_to_string(path).unwrap(), "hunter2hunter2xx\n");
+        assert_eq!(key.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    }
+
+    std::fs::write(&key, "another").unwrap();
+    let (_, output) = convert_with(folder.path(), &files, &words).await;
+    assert_eq!(output.code, Some(3), "{}", output.stderr);
+    assert_eq!(std::fs::read_to_string(&key).unwrap(), "another");
+}
+
+const PASTE: &str = "[composite:glance-api]\npaste.composite_factory = glance.api:root_app_factory\n\
+    /: api\n/healthcheck: health\n\
+    [composite:api]\npaste.composite_factory = glance.api:pipeline_factory\ndefault = FILTERS v2\n\
+    [app:v2]\npaste.app_factory = glance.api.v2.router:API.factory\n\
+    [app:health]\npaste.app_factory = oslo_middleware:Healthcheck.app_factory\n\
+    backends = disable_by_file\ndisable_by_file_path = /run/drain\n\
+    [filter:anyone]\npaste.filter_factory = glance.api.middleware.context:UnauthenticatedContextMiddleware.factory\n\
+    [filter:tokens]\npaste.filter_factory = keystonemiddleware.auth_token:filter_factory\n\
+    auth_url = http://127.0.0.1:1\npassword = a$b%%\n\
+    [filter:zip]\npaste.filter_factory = glance.api.middleware.gzip:GzipMiddleware.factory\n\
+    [filter:cors]\npaste.filter_factory = oslo_middleware.cors:filter_factory\n\
+    allowed_origin = https://a.example,\n  https://b.example\nmax_age = 60\n\
+    [filter:own]\npaste.filter_factory = site.cors:factory\n";
+
+async fn convert_pipeline(filters: &str) -> (Table, Output) {
+    let folder = tempfile::tempdir().unwrap();
+    let text = format!("{SMALL}[cors]\nallowed_origin = https://c.example\n");
+    let paste = PASTE.replace("FILTERS", filters);
+    let files = [
+        ("glance-api.conf", text.as_str()),
+        ("glance-api-paste.ini", paste.as_str()),
+    ];
+    convert_with(folder.path(), &files, &["glance-api.conf"]).await
+}
+
+#[tokio::test]
+async fn settings_in_the_paste_file_are_carried() {
+    let (table, output) = convert_pipeline("cors zip tokens").await;
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
+    let api = &table["api"];
+    assert_eq!(api["gzip"].as_bool(), Some(true));
+    assert_eq!(api["healthcheck_disable_file"].as_str(), Some("/run/drain"));
+    let origins = toml::Value::from(vec!["https://a.example", "https://b.example"]);
+    assert_eq!(api["cors"]["allowed_origin"], origins);
+    assert_eq!(api["cors"]["max_age"].as_str(), Some("60s"));
+    assert_eq!(table["auth"]["mode"].as_str(), Some("keystone"));
+    assert_eq!(table["auth"]["keystone"]["password"].as_str(), Some("a$b%"));
+}
+
+#[tokio::test]
+async fn filters_outside_the_pipeline_have_no_effect() {
+    let (table, output) = convert_pipeline("anyone").await;
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
+    assert!(table["api"].get("gzip").is_none() && table["api"].get("cors").is_none());
+    assert_eq!(table["auth"]["mode"].as_str(), Some("none"));
+    assert!(output.stderr.contains("dropped  [cors] allowed_origin"));
+}
+
+#[tokio::test]
+async fn a_pipeline_that_is_not_understood_is_named_and_requires_tokens() {
+    for (filters, named) in [
+        ("own anyone", "[filter:own]"),
+        ("absent anyone", "\"absent\""),
+        ("zip", "[paste_deploy] flavor"),
+    ] {
+        let (table, output) = convert_pipeline(filters).await;
+        assert_eq!(output.code, Some(3));
+        assert!(output.stderr.contains(named), "{}", output.stderr);
+        assert_eq!(table["auth"]["mode"].as_str(), Some("keystone"));
+    }
+}
+
+#[tokio::test]
+async fn a_password_survives_the_escaping_of_output() {
+    let folder = tempfile::tempdir().unwrap();
+    let password = "a\\\"\u{202e}b";
+    let text = format!(
+        "{SMALL}[paste_deploy]\nflavor = keystone\n[keystone_authtoken]\nauth_url = http://127.0.0.1:1\npassword = {password}\n"
+    );
+    let files = [("glance-api.conf", text.as_str())];
+    let (table, output) = convert_with(folder.path(), &files, &["glance-api.conf"]).await;
+    assert!(!output.stdout.contains('\u{202e}'));
+    assert_eq!(
+        table["auth"]["keystone"]["password"].as_str(),
+        Some(password)
+    );
 }

@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 
 use toml::{Table, Value};
 
-use crate::config::{Config, Problem};
+use crate::{
+    config::{Config, Problem},
+    terminal::{escape_output, plain},
+};
 
 /// What became of something that is not in the result as it was.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -177,7 +180,13 @@ impl Draft {
 
     /// The configuration, as a file.
     pub(super) fn text(&self) -> Result<String, toml::ser::Error> {
-        toml::to_string_pretty(&self.table())
+        let table = self.table();
+        let text = toml::to_string_pretty(&table)?;
+        // Printing escapes some characters, which would change a value in single quotes.
+        Ok(match escape_output(&text) == text {
+            true => text,
+            false => assignments(&table).join("\n") + "\n",
+        })
     }
 
     /// What is to be said, the worst first; each once.
@@ -186,7 +195,7 @@ impl Draft {
         said.sort();
         said.dedup();
         let line = |(what, option, why): &(Said, String, String)| {
-            format!("{:<8} {option}: {why}", what.word())
+            plain(&format!("{:<8} {option}: {why}", what.word()))
         };
         said.iter().map(line).collect()
     }
@@ -209,6 +218,29 @@ impl Store {
 fn store_key(key: &str) -> Option<(usize, &str)> {
     let (index, below) = key.strip_prefix("stores[")?.split_once(']')?;
     Some((index.parse().ok()?, below.strip_prefix('.').unwrap_or("")))
+}
+
+/// Writes each entry of a table as `key = value`.
+fn assignments(table: &Table) -> Vec<String> {
+    let entries = table.iter();
+    entries
+        .map(|(key, value)| format!("{key} = {}", inline(value)))
+        .collect()
+}
+
+/// Writes a value on one line, with every string in double quotes.
+fn inline(value: &Value) -> String {
+    match value {
+        Value::String(text) => serde_json::Value::from(text.as_str()).to_string(),
+        Value::Array(items) => {
+            let items: Vec<String> = items.iter().map(inline).collect();
+            format!("[{}]", items.join(", "))
+        }
+        Value::Table(table) => format!("{{ {} }}", assignments(table).join(", ")),
+        Value::Integer(_) | Value::Float(_) | Value::Boolean(_) | Value::Datetime(_) => {
+            value.to_string()
+        }
+    }
 }
 
 /// Dotted keys as tables within a table.

@@ -1,59 +1,25 @@
-//! What several options say together.
+//! Carries settings that depend on several options.
 
-use std::{
-    net::{IpAddr, SocketAddr},
-    path::{Path, PathBuf},
-};
+use std::net::{IpAddr, SocketAddr};
 
 use super::{
+    account,
     draft::{Draft, Said, option},
-    ini::{self, DEFAULT, Options},
+    files::Files,
+    ini::DEFAULT,
+    options::Options,
+    paste::Pipeline,
+    types,
 };
 
-const TOKENS: &str = "keystone_authtoken";
-
-/// The file that takes a node of the reference out of service, unless one is named.
+/// The health check's disable file in the paste file that Glance ships.
 const DISABLED: &str = "/etc/glance/healthcheck_disable";
 
-/// The files that were read, and where the main one lies.
-pub(super) struct Files<'a> {
-    /// Relative names in it are looked for here.
-    pub(super) folder: PathBuf,
-    /// All that were named.
-    pub(super) named: &'a [PathBuf],
-}
-
-impl Files<'_> {
-    /// A file that an option names: as it is, below the folder of the main file, or one of those that
-    /// were named, by its name.
-    pub(super) fn find(&self, name: &str) -> Option<PathBuf> {
-        let path = Path::new(name);
-        let named = self
-            .named
-            .iter()
-            .find(|one| one.file_name() == path.file_name());
-        let candidates = [Some(self.folder.join(path)), named.cloned()];
-        let found = candidates.into_iter().flatten().find(|path| path.exists());
-        found.map(|path| std::path::absolute(&path).unwrap_or(path))
-    }
-}
-
-/// The value of an option, unless it is empty.
-pub(super) fn set(options: &Options, group: &str, name: &str) -> Option<String> {
-    let value = options.get(group, name)?;
-    (!value.trim().is_empty()).then(|| value.trim().to_owned())
-}
-
-fn is_true(options: &Options, group: &str, name: &str) -> bool {
-    let value = options.get(group, name);
-    value.and_then(|value| ini::truth(&value)).unwrap_or(false)
-}
-
-/// Everything of this file.
-pub(super) fn add(options: &Options, files: &Files<'_>, draft: &mut Draft) {
+/// Adds every setting of this module.
+pub(super) fn add(options: &Options, files: &Files, pipeline: Pipeline, draft: &mut Draft) {
     let address = listen(options, draft);
-    auth(options, address, draft);
-    cache(options, draft);
+    auth(options, pipeline, address, draft);
+    cache(options, pipeline, draft);
     staging(options, draft);
     delayed_delete(options, draft);
     logs(options, draft);
@@ -62,51 +28,26 @@ pub(super) fn add(options: &Options, files: &Files<'_>, draft: &mut Draft) {
     pages(options, draft);
     schema(files, draft);
     notifications(options, draft);
-    healthcheck(options, address, draft);
+    healthcheck(options, pipeline, address, draft);
     key_manager(options, draft);
-}
-
-fn flavor(options: &Options) -> String {
-    set(options, "paste_deploy", "flavor").unwrap_or_default()
-}
-
-/// The pipelines of the reference (image-api 8.3).
-const FLAVORS: [&str; 6] = [
-    "",
-    "caching",
-    "cachemanagement",
-    "keystone",
-    "keystone+caching",
-    "keystone+cachemanagement",
-];
-
-/// Says so where requests go through a pipeline that only its file knows. What asks for tokens there cannot be
-/// told; here tokens are.
-fn has_own_pipeline(options: &Options, draft: &mut Draft) -> bool {
-    let group = "paste_deploy";
-    let own_flavor = !FLAVORS.contains(&flavor(options).as_str());
-    let file = set(options, group, "config_file");
-    let own_file = file.is_some_and(|file| !file.ends_with("glance-api-paste.ini"));
-    for (name, own) in [("flavor", own_flavor), ("config_file", own_file)] {
-        if own {
-            let why = "a pipeline of your own is not read: tokens are asked for, and nothing else of it is done";
-            draft.say(Said::Lost, option(group, name), why);
-        }
-    }
-    own_flavor || own_file
 }
 
 /// `bind_host` and `bind_port`; a file without them means 0.0.0.0:9292 (image-api 8.2).
 fn listen(options: &Options, draft: &mut Draft) -> Option<SocketAddr> {
     let source = option(DEFAULT, "bind_host");
-    let host = set(options, DEFAULT, "bind_host").unwrap_or_else(|| "0.0.0.0".to_owned());
-    let port = set(options, DEFAULT, "bind_port").unwrap_or_else(|| "9292".to_owned());
+    let host = options
+        .non_empty(DEFAULT, "bind_host")
+        .unwrap_or_else(|| "0.0.0.0".to_owned());
+    let port = options
+        .non_empty(DEFAULT, "bind_port")
+        .unwrap_or_else(|| "9292".to_owned());
     let host = match host.as_str() {
         "localhost" => "127.0.0.1",
         host => host.trim_start_matches('[').trim_end_matches(']'),
     };
-    match (host.parse::<IpAddr>(), port.parse::<u16>()) {
-        (Ok(host), Ok(port)) => {
+    let port = types::integer(&port).and_then(|port| u16::try_from(port).ok());
+    match (host.parse::<IpAddr>(), port) {
+        (Ok(host), Some(port)) => {
             let address = SocketAddr::new(host, port);
             draft.set("api.listen", address.to_string(), &source);
             Some(address)
@@ -115,18 +56,17 @@ fn listen(options: &Options, draft: &mut Draft) -> Option<SocketAddr> {
             draft.say(Said::Lost, source, "must be an IP address");
             None
         }
-        (_, Err(_)) => {
+        (_, None) => {
             draft.say(Said::Lost, option(DEFAULT, "bind_port"), "is no port");
             None
         }
     }
 }
 
-/// The flavor says whether tokens are asked for; `[keystone_authtoken]`, or the group that it names,
-/// who the node is to the identity service.
-fn auth(options: &Options, listen: Option<SocketAddr>, draft: &mut Draft) {
+/// The pipeline decides whether the node requires tokens.
+fn auth(options: &Options, pipeline: Pipeline, listen: Option<SocketAddr>, draft: &mut Draft) {
     let source = option("paste_deploy", "flavor");
-    if !has_own_pipeline(options, draft) && !flavor(options).contains("keystone") {
+    if !pipeline.needs_tokens {
         draft.set("auth.mode", "none", &source);
         if !listen.is_some_and(|address| address.ip().is_loopback()) {
             draft.set("auth.allow_insecure", true, &source);
@@ -136,72 +76,23 @@ fn auth(options: &Options, listen: Option<SocketAddr>, draft: &mut Draft) {
         return;
     }
     draft.set("auth.mode", "keystone", &source);
-    let group = set(options, TOKENS, "auth_section").unwrap_or_else(|| TOKENS.to_owned());
-    let get = |name: &str| set(options, &group, name);
-    let kind = get("auth_type").unwrap_or_else(|| "password".to_owned());
-    let names: &[&str] = match kind.as_str() {
-        "password" | "v3password" => &[
-            "username",
-            "user_id",
-            "password",
-            "project_name",
-            "project_id",
-        ],
-        "v3applicationcredential" => &[
-            "username",
-            "user_id",
-            "application_credential_id",
-            "application_credential_name",
-            "application_credential_secret",
-        ],
-        _ => {
-            let why = "only password and v3applicationcredential are known";
-            draft.say(Said::Lost, option(&group, "auth_type"), why);
-            &[]
-        }
-    };
-    for name in names.iter().chain(&["auth_url"]) {
-        if let Some(value) = get(name) {
-            draft.set(
-                &format!("auth.keystone.{name}"),
-                value,
-                &option(&group, name),
-            );
-        }
-    }
-    for of in ["user", "project"] {
-        for told_by in ["id", "name"] {
-            let names = [
-                format!("{of}_domain_{told_by}"),
-                format!("default_domain_{told_by}"),
-            ];
-            if let Some((name, value)) = names.iter().find_map(|name| Some((name, get(name)?))) {
-                let key = format!("auth.keystone.{of}_domain_{told_by}");
-                draft.set(&key, value, &option(&group, name));
-            }
-        }
-    }
+    account::add_tokens(options, draft);
 }
 
 /// The cache has an API where it has a directory, whatever the flavor (image-api 1.8). The node always has a
 /// cache: what is carried is that and its size.
-fn cache(options: &Options, draft: &mut Draft) {
+fn cache(options: &Options, pipeline: Pipeline, draft: &mut Draft) {
     let source = option(DEFAULT, "image_cache_dir");
-    let flavor = flavor(options);
-    let on = set(options, DEFAULT, "image_cache_dir").is_some();
+    let on = options.non_empty(DEFAULT, "image_cache_dir").is_some();
     draft.set("cache.api", on, &source);
-    draft.set(
-        "cache.legacy_api",
-        on && flavor.contains("cachemanagement"),
-        &source,
-    );
+    draft.set("cache.legacy_api", on && pipeline.manages_cache, &source);
     if !on {
         return;
     }
     let why = "the cache is `cache` in node.data_dir: a disk for it is mounted there";
     draft.say(Said::Dropped, source, why);
     let source = option(DEFAULT, "image_cache_max_size");
-    let size = set(options, DEFAULT, "image_cache_max_size");
+    let size = options.non_empty(DEFAULT, "image_cache_max_size");
     match super::write::bytes(size.as_deref().unwrap_or("10737418240")) {
         Ok(size) => draft.set("cache.size", size, &source),
         Err(why) => draft.say(Said::Lost, source, why),
@@ -212,9 +103,9 @@ fn cache(options: &Options, draft: &mut Draft) {
 fn staging(options: &Options, draft: &mut Draft) {
     let group = "os_glance_staging_store";
     let name = "filesystem_store_datadir";
-    if let Some(path) = set(options, group, name) {
+    if let Some(path) = options.non_empty(group, name) {
         draft.set("import.staging_dir", path, &option(group, name));
-    } else if let Some(uri) = set(options, DEFAULT, "node_staging_uri") {
+    } else if let Some(uri) = options.non_empty(DEFAULT, "node_staging_uri") {
         let source = option(DEFAULT, "node_staging_uri");
         match super::write::file_uri(&uri) {
             Ok(path) => draft.set("import.staging_dir", path, &source),
@@ -225,10 +116,10 @@ fn staging(options: &Options, draft: &mut Draft) {
 
 /// Data stays until the scrubber's first run after `scrub_time`.
 fn delayed_delete(options: &Options, draft: &mut Draft) {
-    if !is_true(options, DEFAULT, "delayed_delete") {
+    if !options.is_true(DEFAULT, "delayed_delete") {
         return;
     }
-    let set = ["scrub_time", "wakeup_time"].map(|name| set(options, DEFAULT, name));
+    let set = ["scrub_time", "wakeup_time"].map(|name| options.non_empty(DEFAULT, name));
     let seconds = set.into_iter().flatten().find(|seconds| seconds != "0");
     let source = option(DEFAULT, "scrub_time");
     match super::write::seconds(seconds.as_deref().unwrap_or("300")) {
@@ -238,19 +129,19 @@ fn delayed_delete(options: &Options, draft: &mut Draft) {
 }
 
 fn logs(options: &Options, draft: &mut Draft) {
-    if is_true(options, DEFAULT, "debug") {
+    if options.is_true(DEFAULT, "debug") {
         draft.set("log.level", "debug", &option(DEFAULT, "debug"));
     }
-    if is_true(options, DEFAULT, "use_json") {
+    if options.is_true(DEFAULT, "use_json") {
         draft.set("log.format", "json", &option(DEFAULT, "use_json"));
     }
 }
 
 /// Files of rules are looked for beside the main file; one that is not there has no rules, as in the
 /// reference.
-fn policy(options: &Options, files: &Files<'_>, draft: &mut Draft) {
+fn policy(options: &Options, files: &Files, draft: &mut Draft) {
     let group = "oslo_policy";
-    let file = set(options, group, "policy_file");
+    let file = options.non_empty(group, "policy_file");
     match files.find(file.as_deref().unwrap_or("policy.yaml")) {
         Some(path) => {
             let source = option(group, "policy_file");
@@ -264,7 +155,14 @@ fn policy(options: &Options, files: &Files<'_>, draft: &mut Draft) {
             let why = "there is no such file here: the default rules hold";
             draft.say(Said::Note, option(group, "policy_file"), why);
         }
-        None => {}
+        None => {
+            // Carrying a stale file could grant access: old files often have empty rules.
+            if files.find("policy.json").is_some() {
+                let why = "older releases of Glance read this file by default and Glance 33 does not; to keep its rules, \
+                           set [oslo_policy] policy_file = policy.json";
+                draft.say(Said::Lost, "policy.json", why);
+            }
+        }
     }
     let mut folders = options.values(group, "policy_dirs");
     if folders.iter().any(|folder| files.find(folder).is_none()) {
@@ -283,7 +181,7 @@ fn policy(options: &Options, files: &Files<'_>, draft: &mut Draft) {
         draft.set("auth.policy_dirs", folders, &option(group, "policy_dirs"));
     }
     let name = "property_protection_file";
-    if let Some(file) = set(options, DEFAULT, name) {
+    if let Some(file) = options.non_empty(DEFAULT, name) {
         let path = files.find(&file);
         let path = path.map_or(file, |path| path.to_string_lossy().into_owned());
         draft.set(
@@ -297,16 +195,16 @@ fn policy(options: &Options, files: &Files<'_>, draft: &mut Draft) {
 /// Whom answers are shown to may send credentials, unless a file says no.
 fn cors(options: &Options, draft: &mut Draft) {
     let (group, name) = ("cors", "allow_credentials");
-    if set(options, group, "allowed_origin").is_some() {
-        let allowed = set(options, group, name).is_none() || is_true(options, group, name);
+    if options.non_empty(group, "allowed_origin").is_some() {
+        let allowed = options.non_empty(group, name).is_none() || options.is_true(group, name);
         draft.set("api.cors.allow_credentials", allowed, &option(group, name));
     }
 }
 
 /// A page that nobody asked a length for is no longer than the longest.
 fn pages(options: &Options, draft: &mut Draft) {
-    let of = |name, default| match set(options, DEFAULT, name) {
-        Some(number) => number.parse::<i64>().unwrap_or(default),
+    let of = |name, default| match options.non_empty(DEFAULT, name) {
+        Some(number) => types::integer(&number).unwrap_or(default),
         None => default,
     };
     let longest = of("api_limit_max", 1000);
@@ -317,7 +215,7 @@ fn pages(options: &Options, draft: &mut Draft) {
 }
 
 /// The definitions of custom properties lie beside the main file, and no option names them.
-fn schema(files: &Files<'_>, draft: &mut Draft) {
+fn schema(files: &Files, draft: &mut Draft) {
     let name = "schema-image.json";
     if let Some(path) = files.find(name) {
         let path = path.to_string_lossy().into_owned();
@@ -339,7 +237,7 @@ fn notifications(options: &Options, draft: &mut Draft) {
 fn key_manager(options: &Options, draft: &mut Draft) {
     let group = "key_manager";
     for name in ["backend", "api_class"] {
-        let backend = set(options, group, name);
+        let backend = options.non_empty(group, name);
         if backend.is_some_and(|name| name != "barbican" && !name.ends_with("BarbicanKeyManager")) {
             let why = "Barbican is the only key manager that is asked";
             draft.say(Said::Lost, option(group, name), why);
@@ -347,32 +245,42 @@ fn key_manager(options: &Options, draft: &mut Draft) {
     }
 }
 
-/// The options of the backends that are named count; without a word the one of the shipped pipeline.
-fn healthcheck(options: &Options, listen: Option<SocketAddr>, draft: &mut Draft) {
+/// Carries the options of the health check's backends. Without a paste file, the defaults are those of the file that Glance ships.
+fn healthcheck(
+    options: &Options,
+    pipeline: Pipeline,
+    listen: Option<SocketAddr>,
+    draft: &mut Draft,
+) {
     let group = "healthcheck";
     let source = |name: &str| option(group, name);
-    let backends = options.get(group, "backends");
-    for backend in ini::list(backends.as_deref().unwrap_or("disable_by_file")) {
+    let shipped = |value: &str| (!pipeline.is_from_file).then(|| value.to_owned());
+    let list = |name: &str| types::list(&options.get(group, name).unwrap_or_default());
+    let backends = options
+        .get(group, "backends")
+        .or_else(|| shipped("disable_by_file"));
+    for backend in types::list(&backends.unwrap_or_default()) {
         match backend.as_str() {
             "disable_by_file" => {
                 let name = "disable_by_file_path";
-                // The shipped pipeline names one.
-                let path = set(options, group, name).unwrap_or_else(|| DISABLED.to_owned());
-                draft.set("api.healthcheck_disable_file", path, &source(name));
+                if let Some(path) = options.non_empty(group, name).or_else(|| shipped(DISABLED)) {
+                    draft.set("api.healthcheck_disable_file", path, &source(name));
+                }
             }
             "disable_by_files_ports" => {
                 let name = "disable_by_file_paths";
-                let port = listen.map(|address| address.port().to_string());
-                let paths = options.get(group, name).unwrap_or_default();
-                let mut paths = ini::pairs(&paths).into_iter();
-                if let Some((_, path)) = paths.find(|(of, _)| Some(of) == port.as_ref()) {
-                    draft.set("api.healthcheck_disable_file", path, &source(name));
+                let port = listen.map(|address| i64::from(address.port()));
+                for item in list(name) {
+                    if let Some((of, path)) = item.split_once(':')
+                        && types::integer(of) == port
+                    {
+                        draft.set("api.healthcheck_disable_file", path, &source(name));
+                    }
                 }
             }
             "enable_by_files" => {
                 let name = "enable_by_file_paths";
-                let paths = ini::list(&options.get(group, name).unwrap_or_default());
-                draft.set("api.healthcheck_enable_files", paths, &source(name));
+                draft.set("api.healthcheck_enable_files", list(name), &source(name));
             }
             _ => {
                 let why = "a backend is none of disable_by_file, disable_by_files_ports and \

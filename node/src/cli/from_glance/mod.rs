@@ -1,26 +1,31 @@
-//! `glimpse config from-glance`: the files of the reference in, our configuration out, and on standard
-//! error what is not in it and why (image-api 8). What becomes of each option stands in `table.rs`.
+//! `glimpse config from-glance`: converts Glance's configuration files, and reports on standard error what is not carried and why.
+//! `table.rs` says what becomes of each option.
 
+mod account;
+mod configparser;
+mod database;
 mod draft;
+mod environment;
+mod files;
 mod ini;
 mod joint;
+mod options;
+mod paste;
 mod store_table;
 mod stores;
+mod substitute;
 mod swift;
 mod table;
 #[cfg(test)]
 mod tests;
+mod types;
 mod write;
 
-use std::{
-    ffi::OsString,
-    path::{Path, PathBuf},
-    process::ExitCode,
-};
+use std::{path::PathBuf, process::ExitCode};
 
 use draft::{Draft, Said, option};
-use ini::Options;
-use joint::Files;
+use files::Files;
+use options::Options;
 use table::Fate;
 
 use super::{
@@ -28,23 +33,37 @@ use super::{
     output::{fail, print, say},
 };
 
-/// Something was left out that changes what the node does.
+/// The exit code if something was left out that changes what the node does.
 const LOST: u8 = 3;
 
-const REMOVED: &str = "is no option any more; the reference does not look at it either";
+const REMOVED: &str = "is no longer an option, and Glance ignores it too";
 
-/// Options that name a file of another form, which may be among those that are given.
-const NAMED: [&str; 2] = ["swift_store_config_file", "property_protection_file"];
+/// The arguments of `config from-glance`.
+#[derive(Debug, Default, clap::Args)]
+pub(super) struct Arguments {
+    /// glance-api.conf, and further files or directories of *.conf files; a later one overrides an earlier one
+    ///
+    /// glance-image-import.conf, glance.conf.d and glance-api.conf.d are found beside glance-api.conf and read in Glance's order. You
+    /// can also name copies of the paste file, the policy file, the Swift references and the property protections.
+    #[arg(required = true, value_name = "FILE")]
+    files: Vec<PathBuf>,
+    /// Keep the registry in Glance's database instead of the node's own
+    #[arg(long)]
+    with_database: bool,
+    /// Write Glance's metadata_encryption_key to this new file, and name the file in the configuration
+    #[arg(long, value_name = "FILE")]
+    encryption_key_file: Option<PathBuf>,
+}
 
-/// Reads the files and the environment, and writes what they come to.
-pub(super) fn run(files: &[PathBuf]) -> ExitCode {
-    let (mut options, files) = match read(files) {
+/// Reads the files and the environment, and prints the configuration.
+pub(super) fn run(arguments: &Arguments) -> ExitCode {
+    let mut draft = Draft::default();
+    let (mut options, files) = match files::read(&arguments.files, &mut draft) {
         Ok(read) => read,
         Err(why) => return fail(USAGE, &why),
     };
-    let mut draft = Draft::default();
-    override_by(&mut options, std::env::vars_os(), &mut draft);
-    convert(&mut options, &files, &mut draft);
+    environment::apply(&mut options, std::env::vars_os(), &mut draft);
+    convert(&mut options, &files, arguments, &mut draft);
     let text = match draft.text() {
         Ok(text) => text,
         Err(cause) => return fail(1, &cause),
@@ -57,116 +76,58 @@ pub(super) fn run(files: &[PathBuf]) -> ExitCode {
     print(text.as_bytes(), if draft.has_lost() { LOST } else { 0 })
 }
 
-/// What the files say. `glance-api.conf` has the last word wherever it is named; the files of other
-/// forms that it names are left alone.
-fn read(files: &[PathBuf]) -> Result<(Options, Files<'_>), String> {
-    let told = |path: &Path, why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
-    let mut texts = Vec::new();
-    for path in files {
-        let text = std::fs::read_to_string(path).map_err(|cause| told(path, &cause))?;
-        let mut alone = Options::default();
-        alone.read(&text).map_err(|cause| told(path, &cause))?;
-        texts.push((path, text, alone));
-    }
-    let named = |path: &Path| {
-        texts.iter().any(|(_, _, options)| {
-            let mut values = options.all().filter(|(_, name)| NAMED.contains(name));
-            values.any(|(group, name)| {
-                let value = options.get(group, name).unwrap_or_default();
-                Path::new(&value).file_name() == path.file_name()
-            })
-        })
-    };
-    let is_main = |path: &Path| {
-        path.file_name()
-            .is_some_and(|name| name == "glance-api.conf")
-    };
-    let mut mains: Vec<_> = texts.iter().filter(|(path, ..)| !named(path)).collect();
-    mains.sort_by_key(|(path, ..)| is_main(path));
-    let mut options = Options::default();
-    let mut folder = PathBuf::from(".");
-    for (path, text, _) in mains {
-        options.read(text).map_err(|cause| told(path, &cause))?;
-        folder = path.parent().unwrap_or(Path::new("")).to_owned();
-    }
-    let files = Files {
-        folder,
-        named: files,
-    };
-    Ok((options, files))
-}
-
-/// Lays variables of the form `OS_<GROUP>__<NAME>` over the files, as oslo.config does.
-fn override_by(
-    options: &mut Options,
-    environment: impl IntoIterator<Item = (OsString, OsString)>,
-    draft: &mut Draft,
-) {
-    let groups: Vec<String> = options
-        .all()
-        .map(|(group, _)| group)
-        .chain(table::all().map(|row| row.group))
-        .map(str::to_owned)
-        .collect();
-    for (variable, value) in environment {
-        let (Some(variable), Some(value)) = (variable.to_str(), value.to_str()) else {
-            continue;
-        };
-        let Some((group, name)) = variable
-            .strip_prefix("OS_")
-            .and_then(|rest| rest.split_once("__"))
-        else {
-            continue;
-        };
-        if let Some(group) = groups
-            .iter()
-            .find(|known| known.eq_ignore_ascii_case(group))
-        {
-            let name = name.to_ascii_lowercase();
-            options.set(group, &name, value);
-            let why = format!("is taken from {variable} of the environment");
-            draft.say(Said::Note, option(group, &name), why);
-        }
-    }
-}
-
-/// Makes keys of options.
-fn convert(options: &mut Options, files: &Files<'_>, draft: &mut Draft) {
-    for (from, to) in table::RENAMED {
-        options.rename(from, to);
-    }
-    let tokens = options.get("keystone_authtoken", "auth_section");
-    let tokens = tokens.map(|group| ini::folded(&group));
-    for (group, name) in options.all() {
-        if tokens.as_deref() == Some(group) || stores::is_of_store(options, group, name) {
-            continue;
-        }
-        let value = options.get(group, name).unwrap_or_default();
-        let option = option(group, name);
-        let Some(row) = table::find(group, name) else {
-            let why = "is no option of the reference, which does not look at it either";
-            draft.say(Said::Dropped, option, why);
-            continue;
-        };
-        match row.fate {
-            Fate::Joint => {}
-            Fate::Removed => draft.say(Said::Dropped, option, REMOVED),
-            _ if same(&value, row.default) => {}
-            Fate::Key(key, write) => match write(&value) {
-                Ok(value) => draft.set(key, value, &option),
-                Err(why) => draft.say(Said::Lost, option, why),
-            },
-            Fate::Dropped(why) => draft.say(Said::Dropped, option, why),
-            Fate::Lost(why) => draft.say(Said::Lost, option, why),
-        }
-    }
-    joint::add(options, files, draft);
-    stores::add(options, files, draft);
+fn convert(options: &mut Options, files: &Files, arguments: &Arguments, draft: &mut Draft) {
+    let pipeline = paste::read(options, files, draft);
+    stores::adopt_old_options(options, draft);
+    let stores = stores::list(options).unwrap_or_else(|why| {
+        draft.say(Said::Lost, option(ini::DEFAULT, "enabled_backends"), why);
+        Vec::new()
+    });
+    add_single_options(options, &stores, draft);
+    joint::add(options, files, pipeline, draft);
+    account::add_limits(options, draft);
+    database::add(options, arguments, draft);
+    stores::add(options, &stores, files, draft);
+    files.report_unused(draft);
     draft.settle();
 }
 
-/// Whether a value says what holds anyway.
-fn same(value: &str, default: &str) -> bool {
-    let truth = ini::truth(value);
-    truth.is_some() && truth == ini::truth(default) || ini::list(value) == ini::list(default)
+/// Carries or reports every option that needs no other option.
+fn add_single_options(options: &Options, stores: &[stores::Store], draft: &mut Draft) {
+    let logins = account::sections(options);
+    for (group, name) in options.all() {
+        let source = option(group, name);
+        let is_read_elsewhere = stores.iter().any(|store| store.reads(group, name))
+            || account::is_login_option(name) && logins.iter().any(|login| login == group);
+        let row = table::find(group, name).filter(|_| table::has_group(group));
+        let is_carried = row.is_some_and(|row| matches!(row.fate, Fate::Key(..) | Fate::Joint));
+        if (is_read_elsewhere || is_carried)
+            && let Some(cause) = options.reference_error(group, name)
+        {
+            let why = format!("{cause}; it is taken as written");
+            draft.say(Said::Lost, &source, why);
+        }
+        if is_read_elsewhere {
+            continue;
+        }
+        let Some(row) = row else {
+            report_unknown(group, name, draft);
+            continue;
+        };
+        let value = options.get(group, name).unwrap_or_default();
+        if let Some((key, value)) = row.apply(&value, &source, draft) {
+            draft.set(key, value, &source);
+        }
+    }
+}
+
+fn report_unknown(group: &str, name: &str, draft: &mut Draft) {
+    let (said, why) = if group.starts_with("cors.") {
+        (Said::Lost, "all origins share the settings of [api.cors]")
+    } else if store_table::find(name).is_some() {
+        (Said::Dropped, "no enabled store reads it in this group")
+    } else {
+        (Said::Dropped, "is not an option of Glance in this group")
+    };
+    draft.say(said, option(group, name), why);
 }

@@ -14,6 +14,11 @@ const PARTS: Fate = Dropped("whatever is larger than stores.part_size goes in pa
 const CHECKSUMS: Fate = Dropped("every part is sent with its checksum (stores.checksums)");
 const PROJECT: Fate = Dropped("user or application credential say which project it is");
 
+/// Returns the row of an option of any type of store.
+pub(super) fn find(name: &str) -> Option<&'static Row> {
+    TABLE.iter().find(|row| row.matches(name))
+}
+
 /// All of them.
 // One option, one line.
 #[rustfmt::skip]

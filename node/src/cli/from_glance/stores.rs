@@ -7,124 +7,151 @@ use toml::Value;
 
 use super::{
     draft::{Draft, Said, option},
-    ini::{self, Options},
-    joint::{Files, set},
-    same, swift,
-    table::{self, Fate},
+    files::Files,
+    ini::{self, DEFAULT},
+    options::Options,
+    store_table, swift,
+    table::{self, Row},
+    types,
     write::with_scheme,
 };
 
 /// Where a `file` store of the reference lies that says nothing.
-const DATADIR: &str = "/var/lib/glance/images";
+pub(super) const DATADIR: &str = "/var/lib/glance/images";
 
 /// What marks a directory that the node may take with what is in it.
 const MARKER: &str = ".glimpse-store";
 
 /// The group of stores as such.
-const SHARED: &str = "glance_store";
+pub(super) const SHARED: &str = "glance_store";
 
 /// The group of what holds for each of `enabled_backends` that says nothing else.
 const INHERITED: &str = "backend_defaults";
 
-/// The types that have rows in the table.
-const TYPES: [&str; 7] = ["file", "http", "rbd", "s3", "swift", "cinder", "vmware"];
+/// The types of stores that the node supports.
+const TYPES: [&str; 5] = ["file", "http", "rbd", "s3", "swift"];
 
-/// One store of the reference.
-struct Store {
-    /// What it is called.
+const MAX_STORES: usize = 256;
+
+/// One store of Glance.
+pub(super) struct Store {
     name: String,
-    /// Its type.
     kind: String,
-    /// Where its options stand.
-    group: String,
+    /// The group of its options.
+    pub(super) group: String,
+    is_default: bool,
 }
 
-/// Groups that hold options of a store, and its type.
-fn all(options: &Options) -> Vec<Store> {
-    let backends = options.get(ini::DEFAULT, "enabled_backends");
-    let backends = ini::pairs(&backends.unwrap_or_default());
-    if !backends.is_empty() {
-        let stores = backends.into_iter().map(|(name, kind)| Store {
-            group: ini::folded(&name),
-            name,
-            kind,
-        });
-        return stores.collect();
+impl Store {
+    fn is_backend(&self) -> bool {
+        self.group != SHARED
     }
-    let kinds = options.get(SHARED, "stores");
-    let kinds = ini::list(kinds.as_deref().unwrap_or("file,http"));
-    let stores = kinds.into_iter().map(|kind| {
-        let kind = kind_of(&kind).to_owned();
-        Store {
-            name: kind.clone(),
-            kind,
-            group: SHARED.to_owned(),
+
+    fn row(&self, name: &str) -> Option<&'static Row> {
+        let row = store_table::find(name);
+        row.filter(|row| row.group == self.kind || row.group == "store")
+    }
+
+    /// Whether this store reads an option.
+    pub(super) fn reads(&self, group: &str, name: &str) -> bool {
+        match group {
+            INHERITED => self.is_backend() && table::find(&self.kind, name).is_some(),
+            _ => group == self.group && self.row(name).is_some(),
         }
-    });
-    stores.collect()
+    }
 }
 
-/// The type behind the names that old files know it by.
+/// Returns the stores of `enabled_backends`, or else those of `[glance_store] stores` and `default_store`.
+pub(super) fn list(options: &Options) -> Result<Vec<Store>, &'static str> {
+    let backends = options.get(DEFAULT, "enabled_backends");
+    let mut pairs = types::dictionary(&backends.unwrap_or_default())?;
+    let has_backends = !pairs.is_empty();
+    let mut default = options.get(SHARED, "default_backend").unwrap_or_default();
+    if !has_backends {
+        let named = options.non_empty(SHARED, "default_store");
+        default = kind_of(named.as_deref().unwrap_or("file")).to_owned();
+        let kinds = options.get(SHARED, "stores");
+        // Old releases loaded the default store even if `stores` did not list it.
+        let kinds = types::list(kinds.as_deref().unwrap_or("file,http"));
+        for kind in kinds.iter().chain(&named) {
+            let pair = (kind_of(kind).to_owned(), kind_of(kind).to_owned());
+            if pairs.len() <= MAX_STORES && !pairs.contains(&pair) {
+                pairs.push(pair);
+            }
+        }
+    }
+    if pairs.len() > MAX_STORES {
+        return Err("there are more than 256 stores");
+    }
+    let stores = pairs.into_iter().map(|(name, kind)| Store {
+        group: ini::folded(if has_backends { &name } else { SHARED }),
+        kind: kind_of(&kind).to_owned(),
+        is_default: name == default,
+        name,
+    });
+    Ok(stores.collect())
+}
+
+/// Returns the type of store for a URL scheme or a class name such as `glance.store.rbd.Store`.
 fn kind_of(name: &str) -> &str {
-    match name {
-        "filesystem" | "glance.store.filesystem.Store" => "file",
-        "glance.store.http.Store" | "https" => "http",
-        "glance.store.rbd.Store" => "rbd",
-        "glance.store.s3.Store" | "s3+http" | "s3+https" => "s3",
-        "glance.store.swift.Store" | "swift+http" | "swift+https" | "swift+config" => "swift",
-        "glance.store.cinder.Store" => "cinder",
-        "vsphere" | "glance.store.vmware_datastore.Store" => "vmware",
+    let module = name.strip_suffix(".Store");
+    match module
+        .and_then(|path| path.rsplit('.').next())
+        .unwrap_or(name)
+    {
+        "filesystem" => "file",
+        "https" => "http",
+        "s3+http" | "s3+https" => "s3",
+        "swift+http" | "swift+https" | "swift+config" => "swift",
+        "vsphere" | "vmware_datastore" => "vmware",
         name => name,
     }
 }
 
-/// Whether an option is read here.
-pub(super) fn is_of_store(options: &Options, group: &str, name: &str) -> bool {
-    let stores = all(options);
-    let mut of_group = stores.iter().filter(|store| store.group == group);
-    match group == SHARED || group == INHERITED {
-        // Options of stores that are not enabled are not looked at.
-        true => TYPES.iter().any(|kind| table::find(kind, name).is_some()),
-        false => of_group.any(|store| {
-            [store.kind.as_str(), "store"]
-                .iter()
-                .any(|kind| table::find(kind, name).is_some())
-        }),
+/// Moves store options from `[DEFAULT]`, where old releases had them, to `[glance_store]`. Files that choose their stores in a
+/// newer way are left alone.
+pub(super) fn adopt_old_options(options: &mut Options, draft: &mut Draft) {
+    let has_backends = options.non_empty(DEFAULT, "enabled_backends").is_some();
+    if has_backends || options.has(SHARED, "default_store") {
+        return;
+    }
+    for old in options.names(DEFAULT) {
+        let name = match old.as_str() {
+            "known_stores" => "stores",
+            name @ ("stores" | "default_store") => name,
+            name if store_table::find(name).is_some_and(|row| row.group != "store") => name,
+            _ => continue,
+        };
+        if !options.has(SHARED, name) {
+            options.rename((DEFAULT, &old), (SHARED, name));
+            let why = "is read as in old releases of Glance; Glance 33 ignores it in this group";
+            draft.say(Said::Note, option(DEFAULT, &old), why);
+        }
     }
 }
 
-/// Adds the stores.
-pub(super) fn add(options: &mut Options, files: &Files<'_>, draft: &mut Draft) {
-    let multi = options.get(ini::DEFAULT, "enabled_backends").is_some();
-    let default = match multi {
-        true => options.get(SHARED, "default_backend").unwrap_or_default(),
-        false => kind_of(
-            options
-                .get(SHARED, "default_store")
-                .as_deref()
-                .unwrap_or("file"),
-        )
-        .to_owned(),
-    };
+/// Adds the stores to the draft.
+pub(super) fn add(options: &mut Options, stores: &[Store], files: &Files, draft: &mut Draft) {
     let mut accounts = swift::Accounts::default();
-    for store in all(options) {
-        if matches!(store.kind.as_str(), "cinder" | "vmware") || !TYPES.contains(&&*store.kind) {
-            let why = "stores of this type are not known";
+    for store in stores {
+        let source = match store.is_backend() {
+            true => option(DEFAULT, "enabled_backends"),
+            false if store.is_default => option(SHARED, "default_store"),
+            false => option(SHARED, "stores"),
+        };
+        if !TYPES.contains(&store.kind.as_str()) {
+            let why = format!(
+                "stores of type {:?} are not supported ({source})",
+                store.kind
+            );
             draft.say(Said::Lost, format!("[{}]", store.group), why);
             continue;
         }
-        if multi {
-            let is_of_type = |name: &str| table::find(&store.kind, name).is_some();
-            options.inherit(&store.group, INHERITED, is_of_type);
-        }
-        let source = match multi {
-            true => option(ini::DEFAULT, "enabled_backends"),
-            false => option(SHARED, "stores"),
-        };
+        options.inherit(&store.group, INHERITED, |name| store.reads(INHERITED, name));
         draft.add_store(&store.group);
         draft.set_of_store("name", store.name.clone(), &source);
         draft.set_of_store("type", store.kind.clone(), &source);
-        if store.name == default {
+        if store.is_default {
             draft.set_of_store("default", true, "[glance_store] default_backend");
         }
         match store.kind.as_str() {
@@ -134,7 +161,7 @@ pub(super) fn add(options: &mut Options, files: &Files<'_>, draft: &mut Draft) {
             "swift" => accounts.add(options, files, &store.group, draft),
             _ => {}
         }
-        add_options(options, &store, draft);
+        add_options(options, store, draft);
     }
     accounts.tell_of_unused(draft);
 }
@@ -142,7 +169,7 @@ pub(super) fn add(options: &mut Options, files: &Files<'_>, draft: &mut Draft) {
 /// The server of S3. A host of AWS says the region too, unless an option does, which is read later.
 fn add_host(options: &Options, group: &str, draft: &mut Draft) {
     let name = "s3_store_host";
-    let Some(host) = set(options, group, name) else {
+    let Some(host) = options.non_empty(group, name) else {
         return;
     };
     let endpoint = with_scheme("http", &host);
@@ -197,7 +224,11 @@ fn add_ways(options: &Options, group: &str, draft: &mut Draft) {
         draft.say(Said::Note, option(group, name), why);
     }
     let name = "http_proxy_information";
-    for (scheme, proxy) in ini::pairs(&options.get(group, name).unwrap_or_default()) {
+    let proxies = match types::dictionary(&options.get(group, name).unwrap_or_default()) {
+        Ok(proxies) => proxies,
+        Err(why) => return draft.say(Said::Lost, option(group, name), why),
+    };
+    for (scheme, proxy) in proxies {
         match scheme.as_str() {
             "http" | "https" => {
                 draft.set(
@@ -228,26 +259,12 @@ fn note_files(path: &Path, group: &str, draft: &mut Draft) {
 }
 
 fn add_options(options: &Options, store: &Store, draft: &mut Draft) {
-    for (group, name) in options.all().filter(|(group, _)| *group == store.group) {
-        let row = [store.kind.as_str(), "store"]
-            .iter()
-            .find_map(|kind| table::find(kind, name));
-        let (Some(row), Some(value)) = (row, options.get(group, name)) else {
-            continue;
-        };
-        if same(&value, row.default) {
-            continue;
-        }
-        let option = option(group, name);
-        match row.fate {
-            Fate::Key(key, write) => match write(&value) {
-                Ok(value) => draft.set_of_store(key, value, &option),
-                Err(why) => draft.say(Said::Lost, option, why),
-            },
-            Fate::Joint => {}
-            Fate::Removed => draft.say(Said::Dropped, option, super::REMOVED),
-            Fate::Dropped(why) => draft.say(Said::Dropped, option, why),
-            Fate::Lost(why) => draft.say(Said::Lost, option, why),
+    for name in options.names(&store.group) {
+        let source = option(&store.group, &name);
+        if let (Some(row), Some(value)) = (store.row(&name), options.get(&store.group, &name))
+            && let Some((key, value)) = row.apply(&value, &source, draft)
+        {
+            draft.set_of_store(key, value, &source);
         }
     }
 }

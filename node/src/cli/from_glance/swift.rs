@@ -4,9 +4,11 @@
 use std::{collections::BTreeSet, path::PathBuf};
 
 use super::{
+    configparser::Sections,
     draft::{Draft, Said, option},
-    ini::{self, DEFAULT, Options},
-    joint::{Files, set},
+    files::Files,
+    options::Options,
+    types,
     write::with_scheme,
 };
 
@@ -23,17 +25,11 @@ pub(super) struct Accounts {
 
 impl Accounts {
     /// Gives the last store of the draft the account that its group names.
-    pub(super) fn add(
-        &mut self,
-        options: &Options,
-        files: &Files<'_>,
-        group: &str,
-        draft: &mut Draft,
-    ) {
-        let reference = set(options, group, REFERENCE).unwrap_or("ref1".into());
+    pub(super) fn add(&mut self, options: &Options, files: &Files, group: &str, draft: &mut Draft) {
+        let reference = options.non_empty(group, REFERENCE).unwrap_or("ref1".into());
         draft.set_of_store("swift.reference", &*reference, &option(group, REFERENCE));
-        let single = |name: &str| set(options, group, &format!("swift_store_{name}"));
-        let Some(file) = set(options, group, FILE) else {
+        let single = |name: &str| options.non_empty(group, &format!("swift_store_{name}"));
+        let Some(file) = options.non_empty(group, FILE) else {
             return add_login(single, group, draft);
         };
         let references = match self.read(files, &file, &reference) {
@@ -47,31 +43,29 @@ impl Accounts {
             let option = option(group, &format!("swift_store_{name}"));
             draft.say(Said::Dropped, option, format!("{FILE} has the account"));
         }
-        let said = |name: &str| match references.raw(&reference, name).and_then(|all| all.last()) {
-            // The file is one of Python's configparser, to which `$` means nothing.
-            Some(value) if !value.is_empty() => Some(value.replace("%%", "%")),
+        let said = |name: &str| match references.get(&reference, name) {
+            Some(value) if !value.is_empty() => {
+                Some(types::unquote(&value).unwrap_or(&value).to_owned())
+            }
             _ => single(name).filter(|_| name == "auth_version"),
         };
         add_login(said, group, draft);
     }
 
     /// A file that has this reference.
-    fn read(&mut self, files: &Files<'_>, file: &str, reference: &str) -> Result<Options, String> {
+    fn read(&mut self, files: &Files, file: &str, reference: &str) -> Result<Sections, String> {
         let path = files
             .find(file)
             .ok_or("its file is not found; name a copy of it among the files")?;
-        let text = std::fs::read_to_string(&path).map_err(|cause| cause.to_string())?;
-        let mut references = Options::default();
-        references.read(&text).map_err(|cause| cause.to_string())?;
-        let named = references.all().filter(|(name, _)| *name != DEFAULT);
+        let references = Sections::read(&path)?;
+        let names = references.names();
         self.found
-            .extend(named.map(|(name, _)| (path.clone(), name.to_owned())));
-        let wanted = (path, ini::folded(reference));
+            .extend(names.map(|name| (path.clone(), name.to_owned())));
+        let wanted = (path, reference.to_owned());
         if !self.found.contains(&wanted) {
             return Err(format!("its file lacks what {REFERENCE} names"));
         }
         self.used.insert(wanted);
-        references.inherit(reference, DEFAULT, |_| true);
         Ok(references)
     }
 

@@ -1,10 +1,13 @@
 //! Every option of the reference, and what becomes of it (image-api 2.3, 3, 4.1, 5.1, 7.2 and 8.2).
 
+use toml::Value;
+
 use super::{
-    store_table,
+    draft::{Draft, Said},
+    store_table, types,
     write::{
-        Write, assignments, boolean, bytes, hours, integer, list, opposite, ports, quota, seconds,
-        storage_quota, text,
+        Write, assignments, boolean, bracketed, bytes, hours, integer, list, opposite, ports,
+        quota, seconds, storage_quota, text,
     },
 };
 
@@ -13,7 +16,7 @@ use super::{
 pub(super) enum Fate {
     /// It sets this key.
     Key(&'static str, Write),
-    /// It is read together with others (`joint.rs`, `stores.rs`, `swift.rs`).
+    /// It is read together with others by another module.
     Joint,
     /// It was an option once; what it was for is no more.
     Removed,
@@ -35,6 +38,49 @@ pub(super) struct Row {
     /// What becomes of it.
     pub(super) fate: Fate,
 }
+
+impl Row {
+    /// Whether this row is for the option `name`.
+    pub(super) fn matches(&self, name: &str) -> bool {
+        match self.name.strip_suffix('*') {
+            Some(prefix) => name.starts_with(prefix),
+            None => name == self.name,
+        }
+    }
+
+    /// Returns the key and the value to set for an option's value, or reports why there are none. A default needs neither.
+    pub(super) fn apply(
+        &self,
+        value: &str,
+        source: &str,
+        draft: &mut Draft,
+    ) -> Option<(&'static str, Value)> {
+        let is_boolean = matches!(self.default, "true" | "false");
+        let is_default = value == self.default
+            || is_boolean && types::boolean(value) == types::boolean(self.default);
+        match self.fate {
+            Joint if is_boolean => {
+                if let Err(why) = boolean(value) {
+                    draft.say(Said::Lost, source, why);
+                }
+            }
+            Joint => {}
+            Removed => draft.say(Said::Dropped, source, super::REMOVED),
+            Key(..) | Dropped(_) | Lost(_) if is_default => {}
+            Key(key, write) => match write(value) {
+                Ok(value) if write(self.default).is_ok_and(|default| default == value) => {}
+                Ok(value) => return Some((key, value)),
+                Err(why) => draft.say(Said::Lost, source, why),
+            },
+            Dropped(why) => draft.say(Said::Dropped, source, why),
+            Lost(why) => draft.say(Said::Lost, source, why),
+        }
+        None
+    }
+}
+
+/// The options whose values add up when they are repeated (`MultiStrOpt`).
+pub(super) const REPEATABLE: [&str; 3] = ["driver", "filesystem_store_datadirs", "policy_dirs"];
 
 /// The default of lists that a file can make empty: no value that it can have.
 const MANY: &str = "\0";
@@ -61,35 +107,53 @@ pub(super) fn all() -> impl Iterator<Item = &'static Row> {
 /// The row of an option; an exact one before one that stands for many.
 pub(super) fn find(group: &str, name: &str) -> Option<&'static Row> {
     let of_group = || all().filter(|row| row.group == group);
-    let many = |row: &&Row| {
-        row.name
-            .strip_suffix('*')
-            .is_some_and(|begin| name.starts_with(begin))
-    };
-    of_group()
-        .find(|row| row.name == name)
-        .or_else(|| of_group().find(many))
+    let exact = of_group().find(|row| row.name == name);
+    exact.or_else(|| of_group().find(|row| row.matches(name)))
+}
+
+/// Whether Glance defines a group of this name. The operator names the groups of stores.
+pub(super) fn has_group(group: &str) -> bool {
+    TABLE.iter().any(|row| row.group == group)
+}
+
+/// Returns an option's current group and name, after its rank: 0 for a current name, and more for each older one.
+pub(super) fn current_name<'a>(group: &'a str, name: &'a str) -> (usize, &'a str, &'a str) {
+    for (index, (old, new)) in RENAMED.iter().enumerate() {
+        if old.1 == name && old.0 == group {
+            return (index + 1, new.0, new.1);
+        }
+        if old.1 == name && old.0 == "*" && group != "DEFAULT" {
+            return (index + 1, group, new.1);
+        }
+    }
+    (0, group, name)
 }
 
 /// Group and name of an option.
 type Name = (&'static str, &'static str);
 
-/// Old names of options, and what they are called now.
+/// Old names of options and their current names. `*` is any group with a Keystone account.
 #[rustfmt::skip]
-pub(super) const RENAMED: [(Name, Name); 14] = [
+const RENAMED: &[(Name, Name)] = &[
     (("DEFAULT", "container_formats"), ("image_format", "container_formats")),
     (("DEFAULT", "disk_formats"), ("image_format", "disk_formats")),
     (("DEFAULT", "task_time_to_live"), ("task", "task_time_to_live")),
     (("DEFAULT", "sql_connection"), ("database", "connection")),
+    (("database", "sql_connection"), ("database", "connection")),
+    (("sql", "connection"), ("database", "connection")),
+    (("DEFAULT", "notification_driver"), ("oslo_messaging_notifications", "driver")),
     (("DEFAULT", "policy_file"), ("oslo_policy", "policy_file")),
     (("DEFAULT", "policy_dirs"), ("oslo_policy", "policy_dirs")),
     (("DEFAULT", "flavor"), ("paste_deploy", "flavor")),
     (("keystone_authtoken", "auth_uri"), ("keystone_authtoken", "www_authenticate_uri")),
-    (("keystone_authtoken", "auth_plugin"), ("keystone_authtoken", "auth_type")),
     (("keystone_authtoken", "memcache_servers"), ("keystone_authtoken", "memcached_servers")),
-    (("keystone_authtoken", "user_name"), ("keystone_authtoken", "username")),
-    (("keystone_authtoken", "tenant_name"), ("keystone_authtoken", "project_name")),
-    (("keystone_authtoken", "tenant_id"), ("keystone_authtoken", "project_id")),
+    (("*", "auth_plugin"), ("*", "auth_type")),
+    (("*", "user-name"), ("*", "username")),
+    (("*", "user_name"), ("*", "username")),
+    (("*", "tenant-name"), ("*", "project_name")),
+    (("*", "tenant_name"), ("*", "project_name")),
+    (("*", "tenant-id"), ("*", "project_id")),
+    (("*", "tenant_id"), ("*", "project_id")),
     (("image_import_opts", "image_import_plugin"), ("image_import_opts", "image_import_plugins")),
 ];
 
@@ -98,9 +162,7 @@ const SCRUB: Fate = Fate::Dropped("data of deleted images is removed by [workers
 const TOKENS: Fate = Fate::Dropped("tokens are remembered in the process itself");
 const POOL: Fate = Fate::Dropped("the cache is a pool of chunks with a hard bound");
 const NO_NOTE: Fate = Fate::Dropped("nothing is sent");
-const LIMITS: Fate =
-    Fate::Dropped("limits are asked for as the user of [keystone_authtoken], at its auth_url");
-const DATABASE: Fate = Fate::Dropped("the registry is the node's own");
+const DATABASE: Fate = Fate::Dropped("the node has its own settings in [registry]");
 const KEYS: Fate = Fate::Dropped("keys are not made here");
 const CATALOG: Fate = Fate::Dropped("the catalog is asked for at auth.keystone.auth_url");
 
@@ -128,7 +190,7 @@ const TABLE: &[Row] = &[
     row("DEFAULT", "show_image_direct_url", "false", Key("api.show_image_direct_url", boolean)),
     row("DEFAULT", "show_multiple_locations", "false", Key("api.show_multiple_locations", boolean)),
     row("DEFAULT", "enabled_backends", "", Joint),
-    row("DEFAULT", "enabled_import_methods", MANY, Key("import.methods", list)),
+    row("DEFAULT", "enabled_import_methods", MANY, Key("import.methods", bracketed)),
     row("DEFAULT", "node_staging_uri", "file:///tmp/staging/", Joint),
     // Limits.
     row("DEFAULT", "image_member_quota", "128", Key("limits.image_member_quota", quota)),
@@ -199,7 +261,8 @@ const TABLE: &[Row] = &[
     row("DEFAULT", "fatal_deprecations", "false", LOG),
     row("DEFAULT", "pydev_worker_debug_*", "", Dropped("is for who works on the reference")),
     // Secrets.
-    row("DEFAULT", "metadata_encryption_key", "", Lost("to share the database, put it into the file of registry.encryption_key_file")),
+    row("DEFAULT", "config_source", "", Lost("options from remote files and key managers are not read")),
+    row("DEFAULT", "metadata_encryption_key", "", Joint),
     row("DEFAULT", "digest_algorithm", "sha256", Dropped("is for signatures of old clients")),
     row("DEFAULT", "metadata_source_path", "/etc/glance/metadefs/", Dropped("definitions are loaded through the API")),
     // Formats.
@@ -218,18 +281,18 @@ const TABLE: &[Row] = &[
     row("taskflow_executor", "conversion_format", "", Lost("only imports convert images, not tasks of the old kind")),
     row("wsgi", "task_pool_threads", "16", Key("import.concurrent_jobs", integer)),
     row("wsgi", "python_interpreter", "", Dropped("there is none")),
-    row("image_import_opts", "image_import_plugins", "", Key("import.plugins", list)),
+    row("image_import_opts", "image_import_plugins", "[]", Key("import.plugins", bracketed)),
     row("image_import_opts", "max_parallel_stores", "1", Key("import.max_parallel_stores", integer)),
     row("image_conversion", "output_format", "raw", Key("import.conversion.output_format", text)),
     row("inject_metadata_properties", "ignore_user_roles", "admin", Key("import.inject.ignore_user_roles", list)),
     row("inject_metadata_properties", "inject", "", Key("import.inject.properties", assignments)),
-    row("glance_download_properties", "extra_properties", "hw_,trait:,os_distro,os_secure_boot,os_type", Key("import.glance_download.extra_properties", list)),
-    row("import_filtering_opts", "allowed_schemes", "http,https", Key("import.uri_filter.allowed_schemes", list)),
-    row("import_filtering_opts", "disallowed_schemes", "", Key("import.uri_filter.disallowed_schemes", list)),
-    row("import_filtering_opts", "allowed_hosts", "", Key("import.uri_filter.allowed_hosts", list)),
-    row("import_filtering_opts", "disallowed_hosts", "", Key("import.uri_filter.disallowed_hosts", list)),
-    row("import_filtering_opts", "allowed_ports", "80,443", Key("import.uri_filter.allowed_ports", ports)),
-    row("import_filtering_opts", "disallowed_ports", "", Key("import.uri_filter.disallowed_ports", ports)),
+    row("glance_download_properties", "extra_properties", "[hw_,trait:,os_distro,os_secure_boot,os_type]", Key("import.glance_download.extra_properties", bracketed)),
+    row("import_filtering_opts", "allowed_schemes", "[http,https]", Key("import.uri_filter.allowed_schemes", bracketed)),
+    row("import_filtering_opts", "disallowed_schemes", "[]", Key("import.uri_filter.disallowed_schemes", bracketed)),
+    row("import_filtering_opts", "allowed_hosts", "[]", Key("import.uri_filter.allowed_hosts", bracketed)),
+    row("import_filtering_opts", "disallowed_hosts", "[]", Key("import.uri_filter.disallowed_hosts", bracketed)),
+    row("import_filtering_opts", "allowed_ports", "[80,443]", Key("import.uri_filter.allowed_ports", ports)),
+    row("import_filtering_opts", "disallowed_ports", "[]", Key("import.uri_filter.disallowed_ports", ports)),
     // Stores as such; those of one store are below.
     row("glance_store", "stores", "file,http", Joint),
     row("glance_store", "default_store", "file", Joint),
@@ -240,8 +303,8 @@ const TABLE: &[Row] = &[
     row("os_glance_tasks_store", "*", "", Dropped("tasks work in the staging directory")),
     // Pipeline.
     row("paste_deploy", "flavor", "", Joint),
-    row("paste_deploy", "config_file", "", Dropped("pipelines are built in; filters of your own are not run")),
-    row("database", "connection", "", Lost("its images are served only once [registry] names it (ops/DATABASE.md)")),
+    row("paste_deploy", "config_file", "", Joint),
+    row("database", "connection", "", Joint),
     row("database", "*", "", DATABASE),
     // Identity.
     row("keystone_authtoken", "www_authenticate_uri", "", Key("auth.keystone.www_authenticate_uri", text)),
@@ -262,6 +325,10 @@ const TABLE: &[Row] = &[
     row("keystone_authtoken", "application_credential_id", "", Joint),
     row("keystone_authtoken", "application_credential_name", "", Joint),
     row("keystone_authtoken", "application_credential_secret", "", Joint),
+    row("keystone_authtoken", "system_scope", "", Joint),
+    row("keystone_authtoken", "domain_id", "", Joint),
+    row("keystone_authtoken", "domain_name", "", Joint),
+    row("keystone_authtoken", "trust_id", "", Joint),
     row("keystone_authtoken", "interface", "internal", Dropped("the identity service is asked at auth_url itself")),
     row("keystone_authtoken", "region_name", "", Dropped("the identity service is asked at auth_url itself")),
     row("keystone_authtoken", "cafile", "", Key("auth.keystone.cafile", text)),
@@ -273,6 +340,8 @@ const TABLE: &[Row] = &[
     row("keystone_authtoken", "memcached_servers", "", TOKENS),
     row("keystone_authtoken", "memcache_*", "", TOKENS),
     row("keystone_authtoken", "cache", "", TOKENS),
+    row("keystone_authtoken", "cache_*", "", TOKENS),
+    row("keystone_authtoken", "use_oslo_cache", "", TOKENS),
     row("keystone_authtoken", "token_cache_time", "300", Key("auth.keystone.token_cache_time", seconds)),
     row("keystone_authtoken", "include_service_catalog", "true", Dropped("nothing here reads the catalog of a caller")),
     row("keystone_authtoken", "enforce_token_bind", "permissive", Key("auth.keystone.enforce_token_bind", text)),
@@ -301,9 +370,7 @@ const TABLE: &[Row] = &[
     row("oslo_policy", "remote_ssl_client_crt_file", "", Key("auth.remote.ssl_client_crt_file", text)),
     row("oslo_policy", "remote_ssl_client_key_file", "", Key("auth.remote.ssl_client_key_file", text)),
     row("oslo_policy", "remote_timeout", "", Key("auth.remote.timeout", seconds)),
-    row("oslo_limit", "endpoint_region_name", "", Key("auth.keystone.region_name", text)),
-    row("oslo_limit", "endpoint_id", "", Lost("limits of all regions count: set auth.keystone.region_name to the endpoint's region")),
-    row("oslo_limit", "*", "", LIMITS),
+    row("oslo_limit", "*", "", Joint),
     // Middleware.
     row("cors", "allowed_origin", "", Key("api.cors.allowed_origin", list)),
     row("cors", "allow_credentials", "true", Joint),

@@ -1,5 +1,6 @@
 //! The table against the inventory of options, and whole conversions.
 
+mod dialect;
 mod servers;
 
 use super::*;
@@ -75,13 +76,14 @@ fn no_option_has_two_rows() {
 /// The result, and what is said besides.
 fn converted(text: &str) -> (toml::Table, Vec<String>, bool) {
     let mut options = Options::default();
-    options.read(text).unwrap();
-    let files = Files {
-        folder: PathBuf::from("/nonexistent"),
-        named: &[],
-    };
+    options.read(&format!("[DEFAULT]\n{text}")).unwrap();
     let mut draft = Draft::default();
-    convert(&mut options, &files, &mut draft);
+    convert(
+        &mut options,
+        &Files::default(),
+        &Arguments::default(),
+        &mut draft,
+    );
     let table = draft.text().unwrap().parse().unwrap();
     (table, draft.said(), draft.has_lost())
 }
@@ -327,7 +329,7 @@ fn the_service_user_is_carried_however_it_is_told() {
 fn the_environment_is_laid_over_the_files() {
     let mut options = Options::default();
     options
-        .read("bind_port = 1\n[Store1]\nweight = 1\n")
+        .read("[DEFAULT]\nbind_port = 1\n[Store1]\nweight = 1\n")
         .unwrap();
     let mut draft = Draft::default();
     let variables = [
@@ -337,7 +339,7 @@ fn the_environment_is_laid_over_the_files() {
         ("OS_AUTH_URL", "x"),
     ];
     let variables = variables.map(|(name, value)| (name.into(), value.into()));
-    override_by(&mut options, variables, &mut draft);
+    environment::apply(&mut options, variables, &mut draft);
     assert_eq!(options.get("DEFAULT", "bind_port").unwrap(), "2");
     assert_eq!(options.get("Store1", "weight").unwrap(), "3");
     assert_eq!(options.get("cors", "max_age").unwrap(), "5");
@@ -385,4 +387,82 @@ fn what_the_reference_does_without_a_word_is_said_here() {
     }
     assert_eq!(table["stores"][0]["path"].as_str(), Some("/srv/img"));
     assert_eq!(table["stores"][0]["name"].as_str(), Some("Fast"));
+}
+
+#[test]
+fn stores_in_the_default_group_of_an_old_file_are_carried() {
+    for text in [
+        "default_store = rbd\nrbd_store_pool = old",
+        "default_store = rbd\nknown_stores = glance.store.rbd.Store\nrbd_store_pool = old",
+        "default_store = rbd\n[glance_store]\nstores = glance_store._drivers.rbd.Store, rbd\nrbd_store_pool = old",
+    ] {
+        let (table, said, lost) = converted(text);
+        assert!(!lost, "{said:?}");
+        let store = table["stores"].as_array().unwrap().last().unwrap();
+        assert_eq!(store["rbd"]["pool"].as_str(), Some("old"), "{text}");
+        assert_eq!(store["default"].as_bool(), Some(true), "{text}");
+    }
+    let (_, said, lost) = converted("default_store = sheepdog");
+    assert!(lost && said.concat().contains("\"sheepdog\""), "{said:?}");
+}
+
+#[test]
+fn store_options_that_glance_ignores_are_reported() {
+    let (table, said, _) = converted(
+        "enabled_backends = default:file\nfilesystem_store_datadir = /srv/old\n\
+         [glance_store]\ndefault_backend = default\nrbd_store_pool = p\n[default]\nfilesystem_store_datadir = /srv/new",
+    );
+    assert_eq!(table["stores"][0]["path"].as_str(), Some("/srv/new"));
+    for option in [
+        "[DEFAULT] filesystem_store_datadir",
+        "[glance_store] rbd_store_pool",
+    ] {
+        assert!(
+            said.concat().contains(&format!("dropped  {option}")),
+            "{said:?}"
+        );
+    }
+}
+
+#[test]
+fn the_account_of_unified_limits_is_carried_without_keystone_auth() {
+    let account = "[oslo_limit]\nauth_url = http://127.0.0.1:1\nauth_type = password\nuser_name = limits\n\
+                   password = p\nuser_domain_id = d\nsystem_scope = all\nendpoint_id = e\nendpoint_region_name = r\n";
+    let (table, said, lost) = converted(&format!("use_keystone_limits = true\n{account}"));
+    assert!(!lost, "{said:?}");
+    let expected = toml::toml! {
+        auth_url = "http://127.0.0.1:1"
+        username = "limits"
+        password = "p"
+        user_domain_id = "d"
+        endpoint_id = "e"
+        region_name = "r"
+    };
+    assert_eq!(table["limits"]["keystone"].as_table(), Some(&expected));
+    assert_eq!(table["limits"]["unified"].as_bool(), Some(true));
+    let (table, said, _) = converted(account);
+    assert!(value(&table, "limits").is_none());
+    assert!(said.concat().contains("dropped  [oslo_limit] password"));
+}
+
+#[test]
+fn unsupported_options_and_invalid_values_are_reported_as_lost() {
+    for (text, option) in [
+        ("config_source = vault", "[DEFAULT] config_source"),
+        ("delayed_delete = maybe", "[DEFAULT] delayed_delete"),
+        ("enabled_backends = a:file,", "[DEFAULT] enabled_backends"),
+        (
+            "enabled_import_methods = web-download",
+            "[DEFAULT] enabled_import_methods",
+        ),
+        ("[cors.other]\nmax_age = 1", "[cors.other] max_age"),
+        (
+            "[glance_store]\nfilesystem_store_datadir = /$hunter2",
+            "[glance_store] filesystem_store_datadir",
+        ),
+    ] {
+        let said = converted(text).1.join("\n");
+        assert!(said.contains(&format!("lost     {option}: ")), "{said}");
+        assert!(!said.contains("hunter2"), "{said}");
+    }
 }

@@ -3,7 +3,7 @@
 
 use toml::Value;
 
-use super::ini;
+use super::types;
 use crate::config::values::show_size;
 
 /// Makes a value of ours from one of the reference's.
@@ -11,7 +11,7 @@ pub(super) type Write = fn(&str) -> Result<Value, String>;
 
 /// As it is.
 pub(super) fn text(value: &str) -> Result<Value, String> {
-    Ok(value.trim().into())
+    Ok(value.into())
 }
 
 /// A whole number.
@@ -20,13 +20,12 @@ pub(super) fn integer(value: &str) -> Result<Value, String> {
 }
 
 fn number(value: &str) -> Result<i64, String> {
-    let number = value.trim().parse();
-    number.map_err(|_| "its value is no whole number".to_owned())
+    types::integer(value).ok_or_else(|| "its value is no whole number".to_owned())
 }
 
 /// Yes or no.
 pub(super) fn boolean(value: &str) -> Result<Value, String> {
-    let truth = ini::truth(value).map(Value::from);
+    let truth = types::boolean(value).map(Value::from);
     truth.ok_or_else(|| "its value is neither true nor false".to_owned())
 }
 
@@ -38,19 +37,24 @@ pub(super) fn opposite(value: &str) -> Result<Value, String> {
 
 /// A list of texts.
 pub(super) fn list(value: &str) -> Result<Value, String> {
-    Ok(ini::list(value).into())
+    Ok(types::list(value).into())
+}
+
+/// A list of texts that Glance requires in square brackets.
+pub(super) fn bracketed(value: &str) -> Result<Value, String> {
+    Ok(types::bracketed_list(value)?.into())
 }
 
 /// A list of ports.
 pub(super) fn ports(value: &str) -> Result<Value, String> {
-    let ports = ini::list(value);
+    let ports = types::bracketed_list(value)?;
     let ports: Result<Vec<Value>, String> = ports.iter().map(|port| integer(port)).collect();
     ports.map(Value::Array)
 }
 
 /// A dictionary, as a list of `name=value`.
 pub(super) fn assignments(value: &str) -> Result<Value, String> {
-    let pairs = ini::pairs(value).into_iter();
+    let pairs = types::dictionary(value)?.into_iter();
     let pairs = pairs.map(|(key, value)| Value::from(format!("{key}={value}")));
     Ok(Value::Array(pairs.collect()))
 }
@@ -157,7 +161,7 @@ mod tests {
             assert_eq!(write(value), Ok(written.into()), "{value}");
         }
         assert_eq!(quota("-7"), Ok((-1).into()));
-        assert_eq!(ports("80, 443"), Ok(vec![80, 443].into()));
+        assert_eq!(ports("[80, 443]"), Ok(vec![80, 443].into()));
         assert_eq!(boolean("On"), Ok(true.into()));
     }
 

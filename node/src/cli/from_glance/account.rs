@@ -1,0 +1,139 @@
+//! Carries Glance's Keystone accounts: `[keystone_authtoken]` and `[oslo_limit]`.
+
+use super::{
+    draft::{Draft, Said, option},
+    ini::{DEFAULT, folded},
+    options::Options,
+    write,
+};
+
+/// The group of the account that validates tokens.
+pub(super) const TOKENS: &str = "keystone_authtoken";
+
+/// The group of the account that reads unified limits.
+const LIMITS: &str = "oslo_limit";
+
+/// Returns the groups that `auth_section` options name.
+pub(super) fn sections(options: &Options) -> Vec<String> {
+    let groups = [TOKENS, LIMITS].into_iter();
+    let named = groups.filter_map(|group| options.non_empty(group, "auth_section"));
+    let named = named.map(|group| folded(&group));
+    named
+        .filter(|group| !super::table::has_group(group))
+        .collect()
+}
+
+fn section(options: &Options, group: &str) -> String {
+    let named = options.non_empty(group, "auth_section");
+    named.unwrap_or_else(|| group.to_owned())
+}
+
+/// Fills `[auth.keystone]`.
+pub(super) fn add_tokens(options: &Options, draft: &mut Draft) {
+    let group = section(options, TOKENS);
+    add_login(options, &group, "auth.keystone", true, draft);
+    if options.non_empty(&group, "system_scope").is_some() {
+        let why = "the node validates tokens with a project-scoped token";
+        draft.say(Said::Lost, option(&group, "system_scope"), why);
+    }
+}
+
+/// Fills `[limits.keystone]` if unified limits are on, and reports the rest of `[oslo_limit]`.
+pub(super) fn add_limits(options: &Options, draft: &mut Draft) {
+    let group = section(options, LIMITS);
+    let is_on = options.is_true(DEFAULT, "use_keystone_limits");
+    let has_account = is_on && options.non_empty(&group, "auth_url").is_some();
+    if has_account {
+        let has_project = options.non_empty(&group, "system_scope").is_none();
+        add_login(options, &group, "limits.keystone", has_project, draft);
+    }
+    for name in options.names(LIMITS) {
+        let Some(value) = options.non_empty(LIMITS, &name) else {
+            continue;
+        };
+        let source = option(LIMITS, &name);
+        match name.as_str() {
+            _ if !is_on => draft.say(Said::Dropped, source, "use_keystone_limits is off"),
+            "endpoint_service_type" if value == "image" => {}
+            "endpoint_service_type" => {
+                let why = "the node reads the limits of auth.keystone.service_type";
+                draft.say(Said::Lost, source, why);
+            }
+            "endpoint_region_name" if has_account => {
+                draft.set("limits.keystone.region_name", value, &source);
+            }
+            "endpoint_region_name" => draft.set("auth.keystone.region_name", value, &source),
+            "endpoint_id" if !has_account => {
+                let why = "limits of all regions count: set auth.keystone.region_name to the endpoint's region";
+                draft.say(Said::Lost, source, why);
+            }
+            _ if !has_account => {
+                let why = "without auth_url, the account of [keystone_authtoken] reads the limits";
+                draft.say(Said::Dropped, source, why);
+            }
+            "endpoint_id" | "cafile" | "certfile" | "keyfile" => {
+                draft.set(&format!("limits.keystone.{name}"), value, &source);
+            }
+            "insecure" => match write::boolean(&value) {
+                Ok(value) => draft.set("limits.keystone.insecure", value, &source),
+                Err(why) => draft.say(Said::Lost, source, why),
+            },
+            name if is_login_option(name) => {}
+            _ => {
+                let why =
+                    "the node calls Keystone at auth_url, with the timeouts of [auth.keystone]";
+                draft.say(Said::Dropped, source, why);
+            }
+        }
+    }
+}
+
+/// Whether an option belongs to keystoneauth's password or application credential plugin.
+pub(super) fn is_login_option(name: &str) -> bool {
+    let plugin = "auth_type auth_section auth_url username user_id password project_name project_id system_scope trust_id \
+                  domain_id domain_name user_domain_id user_domain_name project_domain_id project_domain_name \
+                  default_domain_id default_domain_name application_credential_id application_credential_name \
+                  application_credential_secret";
+    plugin.split_whitespace().any(|known| known == name)
+}
+
+/// Copies the credentials in `group` to the keys below `table`.
+fn add_login(options: &Options, group: &str, table: &str, has_project: bool, draft: &mut Draft) {
+    let get = |name: &str| options.non_empty(group, name);
+    let mut names = vec!["auth_url", "username", "user_id"];
+    match get("auth_type").as_deref().unwrap_or("password") {
+        "password" | "v3password" if has_project => {
+            names.extend(["password", "project_name", "project_id"]);
+        }
+        "password" | "v3password" => names.push("password"),
+        "v3applicationcredential" => names.extend([
+            "application_credential_id",
+            "application_credential_name",
+            "application_credential_secret",
+        ]),
+        _ => {
+            let why = "only password and v3applicationcredential are supported";
+            draft.say(Said::Lost, option(group, "auth_type"), why);
+        }
+    }
+    for name in names {
+        if let Some(value) = get(name) {
+            draft.set(&format!("{table}.{name}"), value, &option(group, name));
+        }
+    }
+    for owner in ["user", "project"] {
+        for field in ["id", "name"] {
+            let key = format!("{owner}_domain_{field}");
+            let names = [key.clone(), format!("default_domain_{field}")];
+            if let Some((name, value)) = names.iter().find_map(|name| Some((name, get(name)?))) {
+                draft.set(&format!("{table}.{key}"), value, &option(group, name));
+            }
+        }
+    }
+    for name in ["domain_id", "domain_name", "trust_id"] {
+        if get(name).is_some() {
+            let why = "tokens scoped to a domain or a trust are not supported";
+            draft.say(Said::Lost, option(group, name), why);
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Carries `[database] connection` and `metadata_encryption_key`. Both need a flag, because the first changes where the registry
+//! lives and the second writes a file.
+
+use std::{
+    fs::OpenOptions,
+    io::{self, Write as _},
+    os::unix::fs::OpenOptionsExt as _,
+    path::Path,
+};
+
+use glimpse_sql::{Cipher, Dialect, Target};
+
+use super::{
+    Arguments,
+    draft::{Draft, Said, option},
+    ini::DEFAULT,
+    options::Options,
+};
+
+/// Fills `[registry]` as far as the flags ask for it, and reports the rest.
+pub(super) fn add(options: &Options, arguments: &Arguments, draft: &mut Draft) {
+    if let Some(url) = options.non_empty("database", "connection") {
+        add_connection(&url, arguments.with_database, draft);
+    } else if arguments.with_database {
+        let why = "is not set, so --with-database has no effect";
+        draft.say(Said::Lost, option("database", "connection"), why);
+    }
+    let name = "metadata_encryption_key";
+    let source = option(DEFAULT, name);
+    match (
+        options.non_empty(DEFAULT, name),
+        &arguments.encryption_key_file,
+    ) {
+        (Some(key), Some(path)) => match write_key(&key, path) {
+            Ok(path) => draft.set("registry.encryption_key_file", path, &source),
+            Err(cause) => draft.say(Said::Lost, source, format!("{}: {cause}", path.display())),
+        },
+        (Some(_), None) => {
+            let why = "locations in Glance's database cannot be read without it: add --encryption-key-file";
+            draft.say(Said::Lost, source, why);
+        }
+        (None, Some(_)) => draft.say(Said::Note, source, "is not set, so no key file is written"),
+        (None, None) => {}
+    }
+}
+
+fn add_connection(url: &str, is_wanted: bool, draft: &mut Draft) {
+    let source = option("database", "connection");
+    // Clients rely on MySQL's comparison of names, wherever the registry lives from now on.
+    if matches!(url.split([':', '+']).next(), Some("mysql" | "mariadb")) {
+        draft.set("api.name_match", "mysql", &source);
+    }
+    if !is_wanted {
+        let why = "the node starts without Glance's images: add --with-database to serve them (ops/DATABASE.md)";
+        return draft.say(Said::Lost, source, why);
+    }
+    let kind = match Target::parse(url, None).map(|target| target.dialect()) {
+        Ok(Dialect::MySql) => "mysql",
+        Ok(Dialect::Sqlite) => "sqlite",
+        Err(why) => return draft.say(Said::Lost, source, why),
+    };
+    draft.set("registry.type", kind, &source);
+    draft.set("registry.url", url, &source);
+    let why = "run `glimpse registry migrate` before the first start (ops/DATABASE.md)";
+    draft.say(Said::Note, source, why);
+}
+
+/// Writes the key to a new file that only its owner can read, and returns the absolute path. An existing file must hold the key.
+fn write_key(key: &str, path: &Path) -> io::Result<String> {
+    if Cipher::new(key.as_bytes()).is_none() {
+        return Err(io::Error::other("the key must have 16, 24 or 32 bytes"));
+    }
+    let path = std::path::absolute(path)?;
+    if !path.exists() {
+        let mut open = OpenOptions::new();
+        let mut file = open.write(true).create_new(true).mode(0o600).open(&path)?;
+        writeln!(file, "{key}")?;
+        file.sync_all()?;
+    } else if glimpse_text::read(&path)?.trim_end_matches(['\r', '\n']) != key {
+        return Err(io::Error::other("the file exists and has other content"));
+    }
+    Ok(path.to_string_lossy().into_owned())
+}

@@ -1,0 +1,49 @@
+//! Applies variables of the form `OS_<GROUP>__<NAME>`, which override Glance's files.
+
+use std::{collections::BTreeSet, ffi::OsString};
+
+use super::{
+    draft::{Draft, Said, option},
+    options::Options,
+    stores, table,
+};
+
+/// Sets the options that the variables name. As in oslo.config, a variable counts only in upper case.
+pub(super) fn apply(
+    options: &mut Options,
+    environment: impl IntoIterator<Item = (OsString, OsString)>,
+    draft: &mut Draft,
+) {
+    let mut variables: Vec<(String, OsString)> = environment
+        .into_iter()
+        .filter_map(|(variable, value)| Some((variable.into_string().ok()?, value)))
+        .filter(|(variable, _)| variable.starts_with("OS_") && *variable == variable.to_uppercase())
+        .collect();
+    // `enabled_backends` adds groups.
+    variables.sort_by_key(|(variable, _)| !variable.starts_with("OS_DEFAULT__"));
+    for (variable, value) in variables {
+        let found = groups(options).into_iter().find_map(|group| {
+            let name = variable.strip_prefix(&format!("OS_{}__", group.to_uppercase()))?;
+            Some((group, name.to_lowercase()))
+        });
+        let Some((group, name)) = found else {
+            continue;
+        };
+        let source = option(&group, &name);
+        if let Some(value) = value.to_str() {
+            options.set(&group, &name, value);
+            let why = format!("is taken from {variable} of the environment");
+            draft.say(Said::Note, source, why);
+        } else {
+            draft.say(Said::Lost, source, format!("{variable} is not valid UTF-8"));
+        }
+    }
+}
+
+fn groups(options: &Options) -> BTreeSet<String> {
+    let in_files = options.all().map(|(group, _)| group.to_owned());
+    let known = table::all().map(|row| row.group.to_owned());
+    let stores = stores::list(options).unwrap_or_default();
+    let of_stores = stores.into_iter().map(|store| store.group);
+    in_files.chain(known).chain(of_stores).collect()
+}

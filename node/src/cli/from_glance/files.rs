@@ -1,0 +1,199 @@
+//! Finds Glance's configuration files and reads them in Glance's order.
+
+use std::{
+    cell::RefCell,
+    collections::BTreeSet,
+    ffi::OsStr,
+    fmt::Display,
+    io,
+    path::{Path, PathBuf},
+};
+
+use super::{
+    draft::{Draft, Said},
+    options::Options,
+    paste,
+};
+
+const MAIN: &str = "glance-api.conf";
+const IMPORT: &str = "glance-image-import.conf";
+
+/// The directories beside `glance-api.conf` that Glance reads after it, in this order.
+const DROP_INS: [&str; 2] = ["glance.conf.d", "glance-api.conf.d"];
+
+/// Files that never override `glance-api.conf`, wherever they stand among the arguments.
+const READ_FIRST: [&str; 6] = [
+    IMPORT,
+    "glance.conf",
+    "glance-cache.conf",
+    "glance-manage.conf",
+    "glance-registry.conf",
+    "glance-scrubber.conf",
+];
+
+const MAX_FILES: usize = 256;
+
+/// The size limit of each file. Glance's sample file, with all its comments, has a fifth of it.
+pub(super) const MAX_FILE_BYTES: u64 = 1 << 20;
+
+/// Where the files are that options name: policy, Swift references, the paste file and others.
+#[derive(Debug, Default)]
+pub(super) struct Files {
+    /// The directories of the configuration files, in search order.
+    folders: Vec<PathBuf>,
+    /// Arguments that are not oslo.config files.
+    others: Vec<PathBuf>,
+    used: RefCell<BTreeSet<PathBuf>>,
+}
+
+impl Files {
+    /// Finds a file at its absolute path, beside a configuration file, or among the arguments by its last component.
+    pub(super) fn find(&self, name: &str) -> Option<PathBuf> {
+        let path = Path::new(name);
+        let absolute = path.is_absolute().then(|| path.to_owned());
+        let beside = self.folders.iter().map(|folder| folder.join(path));
+        let others = self.others.iter();
+        let copies = others.filter(|other| other.file_name() == path.file_name());
+        let mut candidates = absolute.into_iter().chain(beside).chain(copies.cloned());
+        let found = candidates.find(|candidate| candidate.exists())?;
+        self.used.borrow_mut().insert(found.clone());
+        Some(found)
+    }
+
+    /// Reports the arguments that no option has led to.
+    pub(super) fn report_unused(&self, draft: &mut Draft) {
+        let used = self.used.borrow();
+        for path in self.others.iter().filter(|path| !used.contains(*path)) {
+            let why = "no option leads to this file, so it is not used";
+            draft.say(Said::Note, path.display().to_string(), why);
+        }
+    }
+}
+
+/// Reads the files and directories of the command line, and what Glance reads beside `glance-api.conf`.
+pub(super) fn read(arguments: &[PathBuf], draft: &mut Draft) -> Result<(Options, Files), String> {
+    let paths = order(arguments, draft)?;
+    if paths.len() > MAX_FILES {
+        return Err(format!("there are more than {MAX_FILES} files to read"));
+    }
+    let mut texts = Vec::new();
+    let mut referred: Vec<PathBuf> = Vec::new();
+    for path in paths {
+        let text = glimpse_text::read_at_most(&path, MAX_FILE_BYTES);
+        let text = text.map_err(|cause| describe(&path, cause))?;
+        referred.extend(referred_files(&text));
+        texts.push((path, text));
+    }
+    let (mut options, mut files) = (Options::default(), Files::default());
+    for (path, text) in texts {
+        let name = file_name(&path);
+        let endings = [".json", ".yaml", ".yml", "paste.ini"];
+        if endings.iter().any(|ending| name.ends_with(ending))
+            || referred.iter().any(|other| file_name(other) == name)
+        {
+            files.others.push(path);
+        } else {
+            let result = options.read(&text);
+            result.map_err(|cause| describe(&path, cause))?;
+            files.folders.extend(path.parent().map(Path::to_owned));
+        }
+    }
+    // The folder of the last file comes first, but a drop-in directory does not hide files beside `glance-api.conf`.
+    files.folders.dedup();
+    files.folders.reverse();
+    let is_drop_in = |folder: &PathBuf| DROP_INS.contains(&file_name(folder));
+    files.folders.sort_by_key(is_drop_in);
+    Ok((options, files))
+}
+
+/// Returns the absolute paths of all files. A later file overrides an earlier one.
+fn order(arguments: &[PathBuf], draft: &mut Draft) -> Result<Vec<PathBuf>, String> {
+    let mut arguments = arguments.to_vec();
+    arguments.sort_by_key(|path| !READ_FIRST.contains(&file_name(path)));
+    let mut paths: Vec<PathBuf> = Vec::new();
+    for argument in &arguments {
+        let path = std::path::absolute(argument).map_err(|cause| describe(argument, cause))?;
+        if !path.is_dir() {
+            paths.push(path);
+            continue;
+        }
+        let found = list(&path).map_err(|cause| describe(&path, cause))?;
+        if found.is_empty() {
+            let why = "the directory has no *.conf file";
+            draft.say(Said::Note, path.display().to_string(), why);
+        }
+        paths.extend(found);
+    }
+    let Some(main) = paths.iter().find(|path| file_name(path) == MAIN).cloned() else {
+        return Ok(paths);
+    };
+    let mut drop_ins: Vec<PathBuf> = Vec::new();
+    for folder in DROP_INS.map(|name| main.with_file_name(name)) {
+        if folder.is_dir() {
+            drop_ins.extend(list(&folder).map_err(|cause| describe(&folder, cause))?);
+        }
+    }
+    let has_import = paths.iter().any(|path| file_name(path) == IMPORT);
+    let import = Some(main.with_file_name(IMPORT)).filter(|path| !has_import && path.exists());
+    for path in import.iter().chain(&drop_ins) {
+        if !paths.contains(path) {
+            let why = "is read too, because Glance reads it";
+            draft.say(Said::Note, path.display().to_string(), why);
+        }
+    }
+    paths.retain(|path| !drop_ins.contains(path));
+    let mut ordered = Vec::from_iter(import);
+    for path in paths {
+        let is_main = path == main;
+        ordered.push(path);
+        if is_main {
+            ordered.append(&mut drop_ins);
+        }
+    }
+    Ok(ordered)
+}
+
+/// Returns what `*.conf` matches in a directory, sorted by name. It stops once there are too many files.
+fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for entry in std::fs::read_dir(folder)? {
+        let entry = entry?;
+        let name = entry.file_name();
+        let name = name.as_encoded_bytes();
+        if name.ends_with(b".conf") && !name.starts_with(b".") {
+            paths.push(entry.path());
+        }
+        if paths.len() > MAX_FILES {
+            break;
+        }
+    }
+    paths.sort();
+    Ok(paths)
+}
+
+/// Returns the files of other formats that a configuration file names. A text that is no such file names none.
+fn referred_files(text: &str) -> Vec<PathBuf> {
+    let mut options = Options::default();
+    if options.read(text).is_err() {
+        return Vec::new();
+    }
+    let names_a_file = |(group, name): &(&str, &str)| {
+        (*group, *name) == (paste::GROUP, "config_file")
+            || matches!(
+                *name,
+                "swift_store_config_file" | "property_protection_file" | "policy_file"
+            )
+    };
+    let found = options.all().filter(names_a_file);
+    let values = found.filter_map(|(group, name)| options.non_empty(group, name));
+    values.map(PathBuf::from).collect()
+}
+
+/// Returns the last component of a path, or an empty text if that is missing or not UTF-8.
+pub(super) fn file_name(path: &Path) -> &str {
+    path.file_name().and_then(OsStr::to_str).unwrap_or_default()
+}
+
+fn describe(path: &Path, cause: impl Display) -> String {
+    format!("{}: {cause}", path.display())
+}

@@ -1,0 +1,169 @@
+//! Glance's options as oslo.config sees them after it has read several files and the environment.
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use super::{
+    ini::{self, Malformed, folded},
+    substitute, table,
+};
+
+/// The limit on assignments in all files together.
+const MAX_ASSIGNMENTS: usize = 5000;
+
+#[derive(Debug, Default)]
+struct Entry {
+    /// Every assignment, in rising priority.
+    values: Vec<String>,
+    /// Whether `$` is an ordinary character in the values.
+    is_literal: bool,
+}
+
+/// Options by group and name. Group names are [`folded`], and options have their current names.
+#[derive(Debug, Default)]
+pub(super) struct Options {
+    groups: BTreeMap<String, BTreeMap<String, Entry>>,
+    assignments: usize,
+}
+
+impl Options {
+    /// Adds a file. It overrides earlier files, also where it uses an option's old name. Within the file the current name wins.
+    pub(super) fn read(&mut self, text: &str) -> Result<(), Malformed> {
+        let mut renamed = Vec::new();
+        for assignment in ini::parse(text)? {
+            self.assignments += 1;
+            if self.assignments > MAX_ASSIGNMENTS {
+                return Err(Malformed {
+                    line: assignment.line,
+                    what: "the files set more than 5000 options",
+                });
+            }
+            let group = folded(assignment.group);
+            let (age, group, name) = table::current_name(&group, assignment.name);
+            renamed.push((age, group.to_owned(), name.to_owned(), assignment.value));
+        }
+        renamed.sort_by_key(|(age, ..)| Reverse(*age));
+        for (_, group, name, value) in renamed {
+            self.entry(&group, &name).values.push(value);
+        }
+        Ok(())
+    }
+
+    fn entry(&mut self, group: &str, name: &str) -> &mut Entry {
+        let names = self.groups.entry(folded(group)).or_default();
+        names.entry(name.to_owned()).or_default()
+    }
+
+    fn find(&self, group: &str, name: &str) -> Option<&Entry> {
+        self.groups.get(&folded(group))?.get(name)
+    }
+
+    /// Replaces an option with a value that may refer to other options.
+    pub(super) fn set(&mut self, group: &str, name: &str, value: &str) {
+        *self.entry(group, name) = Entry {
+            values: vec![value.to_owned()],
+            is_literal: false,
+        };
+    }
+
+    /// Replaces an option with values in which `$` is an ordinary character.
+    pub(super) fn set_literal(&mut self, group: &str, name: &str, values: Vec<String>) {
+        *self.entry(group, name) = Entry {
+            values,
+            is_literal: true,
+        };
+    }
+
+    /// Unsets an option.
+    pub(super) fn remove(&mut self, group: &str, name: &str) {
+        if let Some(names) = self.groups.get_mut(&folded(group)) {
+            names.remove(name);
+        }
+    }
+
+    /// Moves an option to another group and name, replacing what is there.
+    pub(super) fn rename(&mut self, from: (&str, &str), to: (&str, &str)) {
+        let names = self.groups.get_mut(&folded(from.0));
+        if let Some(entry) = names.and_then(|names| names.remove(from.1)) {
+            *self.entry(to.0, to.1) = entry;
+        }
+    }
+
+    /// Copies the wanted options of group `from` to `group`, unless they are set there. References resolve in `from`.
+    pub(super) fn inherit(&mut self, group: &str, from: &str, wanted: impl Fn(&str) -> bool) {
+        for name in self.names(from) {
+            if wanted(&name) && !self.has(group, &name) {
+                let values = self.values(from, &name);
+                self.set_literal(group, &name, values);
+            }
+        }
+    }
+
+    /// Returns group and name of every option that is set.
+    pub(super) fn all(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.groups.iter().flat_map(|(group, names)| {
+            let names = names.keys().map(String::as_str);
+            names.map(move |name| (group.as_str(), name))
+        })
+    }
+
+    /// Returns the names that are set in a group.
+    pub(super) fn names(&self, group: &str) -> Vec<String> {
+        let names = self.groups.get(&folded(group)).into_iter().flatten();
+        names.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Whether an option is set, even if to an empty value.
+    pub(super) fn has(&self, group: &str, name: &str) -> bool {
+        self.find(group, name).is_some()
+    }
+
+    /// Returns an option's last value as it is written, and whether `$` is an ordinary character in it.
+    pub(super) fn raw(&self, group: &str, name: &str) -> Option<(&str, bool)> {
+        let entry = self.find(group, name)?;
+        Some((entry.values.last()?.as_str(), entry.is_literal))
+    }
+
+    /// Returns an option's last value with its references replaced.
+    pub(super) fn get(&self, group: &str, name: &str) -> Option<String> {
+        let (value, is_literal) = self.raw(group, name)?;
+        Some(self.expand(group, value, is_literal))
+    }
+
+    /// Returns an option's last value, unless that is empty.
+    pub(super) fn non_empty(&self, group: &str, name: &str) -> Option<String> {
+        self.get(group, name).filter(|value| !value.is_empty())
+    }
+
+    /// Whether a boolean option is set to true.
+    pub(super) fn is_true(&self, group: &str, name: &str) -> bool {
+        let value = self.get(group, name);
+        value.is_some_and(|value| super::types::boolean(&value) == Some(true))
+    }
+
+    /// Returns the values of a repeatable option from all files.
+    pub(super) fn values(&self, group: &str, name: &str) -> Vec<String> {
+        let Some(entry) = self.find(group, name) else {
+            return Vec::new();
+        };
+        let expand = |value: &String| self.expand(group, value, entry.is_literal);
+        entry.values.iter().map(expand).collect()
+    }
+
+    /// Returns why the references in an option cannot be replaced. [`Self::get`] returns such a value as it is written.
+    pub(super) fn reference_error(&self, group: &str, name: &str) -> Option<substitute::Error> {
+        let entry = self.find(group, name).filter(|entry| !entry.is_literal)?;
+        let count = match table::REPEATABLE.contains(&name) {
+            true => entry.values.len(),
+            false => 1,
+        };
+        let mut values = entry.values.iter().rev().take(count);
+        values.find_map(|value| substitute::expand(self, &folded(group), value).err())
+    }
+
+    fn expand(&self, group: &str, value: &str, is_literal: bool) -> String {
+        if is_literal {
+            return value.to_owned();
+        }
+        substitute::expand(self, &folded(group), value).unwrap_or_else(|_| value.to_owned())
+    }
+}

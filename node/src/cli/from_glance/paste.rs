@@ -1,0 +1,266 @@
+//! Reads the flavor's pipeline from `glance-api-paste.ini`.
+//!
+//! The pipeline decides whether tokens are needed and whether answers are compressed. Settings in the sections of the CORS, health
+//! check, proxy and token middleware override `glance-api.conf`, as they do in Glance.
+
+use std::{collections::BTreeSet, path::Path};
+
+use super::{
+    account::TOKENS,
+    configparser::Sections,
+    draft::{Draft, Said, option},
+    files::{Files, file_name},
+    ini::DEFAULT,
+    options::Options,
+    table,
+};
+
+/// The group of `flavor` and `config_file`.
+pub(super) const GROUP: &str = "paste_deploy";
+
+const FILE: &str = "glance-api-paste.ini";
+
+/// The flavors of the paste file that Glance ships.
+const FLAVORS: [&str; 6] = [
+    "",
+    "caching",
+    "cachemanagement",
+    "keystone",
+    "keystone+caching",
+    "keystone+cachemanagement",
+];
+
+/// The packages of known factories, by prefix.
+const PACKAGES: [&str; 5] = [
+    "glance.",
+    "keystoneclient.",
+    "keystonemiddleware",
+    "oslo",
+    "osprofiler",
+];
+
+/// What a filter or an application does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// Middleware with options in this group of `glance-api.conf`.
+    Configured(&'static str),
+    NoTokens,
+    Gzip,
+    CacheManagement,
+    /// The node needs no setting for it.
+    BuiltIn,
+}
+
+/// Roles by a part of the factory's name, in lower case and without underscores.
+const ROLES: [(&str, Role); 15] = [
+    ("authtoken", Role::Configured(TOKENS)),
+    ("cors", Role::Configured("cors")),
+    ("healthcheck", Role::Configured("healthcheck")),
+    ("httpproxytowsgi", Role::Configured("oslo_middleware")),
+    (":unauthenticatedcontext", Role::NoTokens),
+    ("gzip", Role::Gzip),
+    ("cachemanage", Role::CacheManagement),
+    (":cachefilter", Role::BuiltIn),
+    (":contextmiddleware", Role::BuiltIn),
+    ("api.v1.router", Role::BuiltIn),
+    ("api.v2.router", Role::BuiltIn),
+    ("api.versions", Role::BuiltIn),
+    ("osprofiler", Role::BuiltIn),
+    ("requestid", Role::BuiltIn),
+    ("versionnegotiation", Role::BuiltIn),
+];
+
+/// What other options need to know of the pipeline.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Pipeline {
+    /// False only if the pipeline certainly lets everyone in.
+    pub(super) needs_tokens: bool,
+    pub(super) manages_cache: bool,
+    /// False if no paste file was read, so that the one that Glance ships is assumed.
+    pub(super) is_from_file: bool,
+}
+
+/// Reads the paste file, if there is one, and applies its settings to `options`.
+pub(super) fn read(options: &mut Options, files: &Files, draft: &mut Draft) -> Pipeline {
+    let flavor = options.get(GROUP, "flavor").unwrap_or_default();
+    let name = options.non_empty(GROUP, "config_file");
+    let wanted = name.as_deref().unwrap_or(FILE);
+    let base_name = file_name(Path::new(wanted));
+    let mut assumed = Pipeline {
+        needs_tokens: flavor.contains("keystone"),
+        manages_cache: flavor.contains("cachemanagement"),
+        is_from_file: false,
+    };
+    let mut give_up = |source: String, why: &str, draft: &mut Draft| {
+        assumed.needs_tokens = true;
+        let why = format!("{why}, so the pipeline is not carried and tokens are required");
+        draft.say(Said::Lost, source, why);
+    };
+    if let Some(path) = files.find(wanted).or_else(|| files.find(base_name)) {
+        let found = Sections::read(&path).and_then(|file| {
+            let sections = walk(&file, &flavor, draft)?;
+            Ok((file, sections))
+        });
+        match found {
+            Ok((file, sections)) => return apply(&file, &sections, options, draft),
+            Err(why) => give_up(path.display().to_string(), &why, draft),
+        }
+    } else if !FLAVORS.contains(&flavor.as_str()) {
+        let why = "no paste file was found for this flavor";
+        give_up(option(GROUP, "flavor"), why, draft);
+    } else if base_name != FILE {
+        let why = "the file was not found";
+        give_up(option(GROUP, "config_file"), why, draft);
+    } else if name.is_some() {
+        let why = "the file was not found, so the pipeline that Glance ships is assumed";
+        draft.say(Said::Note, option(GROUP, "config_file"), why);
+    }
+    assumed
+}
+
+/// Returns the sections of the filters and applications that requests can reach. Each section is visited once.
+fn walk(file: &Sections, flavor: &str, draft: &mut Draft) -> Result<Vec<String>, String> {
+    const APP: &[&str] = &["app", "composite", "pipeline"];
+    const FILTER: &[&str] = &["filter"];
+    let (root, flavor) = match flavor {
+        "" => ("glance-api".to_owned(), "default".to_owned()),
+        _ => (format!("glance-api-{flavor}"), flavor.to_lowercase()),
+    };
+    let mut pending = vec![(APP, root)];
+    let mut seen = BTreeSet::new();
+    let mut reached = Vec::new();
+    while let Some((kinds, name)) = pending.pop() {
+        let mut candidates = kinds.iter().map(|kind| format!("{kind}:{name}"));
+        let section = candidates.find(|section| file.has(section));
+        let section = section.ok_or_else(|| format!("the file has no section for {name:?}"))?;
+        if !seen.insert(section.clone()) {
+            continue;
+        }
+        pending.extend(file.get(&section, "filter-with").map(|name| (FILTER, name)));
+        let factory = factory(file, &section);
+        let is_pipeline = section.starts_with("pipeline:");
+        if is_pipeline || factory == "glance.api:pipelinefactory" {
+            let key = if is_pipeline {
+                "pipeline"
+            } else {
+                flavor.as_str()
+            };
+            let names = file.get(&section, key).unwrap_or_default();
+            let mut names = names.split_whitespace().map(str::to_owned);
+            let app = names.next_back();
+            pending.push((
+                APP,
+                app.ok_or_else(|| format!("[{section}] lacks {key:?}"))?,
+            ));
+            pending.extend(names.map(|name| (FILTER, name)));
+        } else if factory == "glance.api:rootappfactory" || factory.contains("urlmap") {
+            let keys = file.keys(&section).into_iter();
+            for path in keys.filter(|key| key.starts_with('/')) {
+                pending.extend(file.get(&section, path).map(|name| (APP, name)));
+                if !matches!(path, "/" | "/v1" | "/v2" | "/healthcheck") {
+                    let why = "the node does not serve this path";
+                    draft.say(Said::Lost, option(&section, path), why);
+                }
+            }
+        } else {
+            reached.push(section);
+        }
+    }
+    Ok(reached)
+}
+
+fn is_factory_key(key: &str) -> bool {
+    key == "use" || key.starts_with("paste.")
+}
+
+/// Returns the name of a section's factory, in lower case and without underscores.
+fn factory(file: &Sections, section: &str) -> String {
+    let key = file
+        .keys(section)
+        .into_iter()
+        .find(|key| is_factory_key(key));
+    let name = key
+        .and_then(|key| file.get(section, key))
+        .unwrap_or_default();
+    let name = name.trim_start_matches("egg:").trim_start_matches("call:");
+    name.to_lowercase().replace('_', "")
+}
+
+fn role(file: &Sections, section: &str) -> Option<Role> {
+    let factory = factory(file, section);
+    let is_known = PACKAGES.iter().any(|package| factory.starts_with(package));
+    let found = ROLES.iter().find(|(part, _)| factory.contains(part));
+    found.filter(|_| is_known).map(|(_, role)| *role)
+}
+
+fn apply(
+    file: &Sections,
+    sections: &[String],
+    options: &mut Options,
+    draft: &mut Draft,
+) -> Pipeline {
+    let mut roles = Vec::new();
+    for section in sections {
+        let role = role(file, section);
+        match role {
+            Some(Role::Configured(group)) => copy_settings(file, section, group, options, draft),
+            Some(Role::Gzip) => draft.set("api.gzip", true, &format!("[{section}]")),
+            Some(Role::NoTokens | Role::CacheManagement | Role::BuiltIn) => {}
+            None => {
+                let why = "the node cannot run this part of the pipeline, and requires tokens";
+                draft.say(Said::Lost, format!("[{section}]"), why);
+            }
+        }
+        roles.push(role);
+    }
+    let has = |role: Role| roles.contains(&Some(role));
+    for group in ["cors", "healthcheck", "oslo_middleware"] {
+        if !has(Role::Configured(group)) {
+            for name in options.names(group) {
+                options.remove(group, &name);
+                let why = "no middleware of the pipeline reads it";
+                draft.say(Said::Dropped, option(group, &name), why);
+            }
+        }
+    }
+    let checks_tokens = has(Role::Configured(TOKENS));
+    if !checks_tokens && !has(Role::NoTokens) {
+        let why = "the pipeline has neither authtoken nor unauthenticated-context, so tokens are required";
+        draft.say(Said::Lost, option(GROUP, "flavor"), why);
+    }
+    Pipeline {
+        needs_tokens: checks_tokens || !has(Role::NoTokens) || roles.contains(&None),
+        manages_cache: has(Role::CacheManagement),
+        is_from_file: true,
+    }
+}
+
+/// Overrides the options of `group` with the settings of a section and of the paste file's `[DEFAULT]`.
+fn copy_settings(
+    file: &Sections,
+    section: &str,
+    group: &str,
+    options: &mut Options,
+    draft: &mut Draft,
+) {
+    let shared = file.keys(DEFAULT).into_iter();
+    let shared = shared.filter(|key| table::find(group, key).is_some());
+    for key in file.keys(section).into_iter().chain(shared) {
+        let skipped = ["filter-with", "oslo_config_project", "oslo_config_program"];
+        if is_factory_key(key) || skipped.contains(&key) {
+            continue;
+        }
+        let value = file.get(section, key).unwrap_or_default();
+        if key == "oslo_config_file" || key.contains(' ') || value.contains("%(") {
+            let why = "oslo_config_file, set, get and nested or unknown %(name)s are not supported";
+            draft.say(Said::Lost, option(section, key), why);
+            continue;
+        }
+        let (_, group, name) = table::current_name(group, key);
+        if options.get(group, name).is_some_and(|old| old != value) {
+            let why = format!("[{section}] of the paste file overrides it");
+            draft.say(Said::Note, option(group, name), why);
+        }
+        options.set_literal(group, name, vec![value]);
+    }
+}

@@ -1,0 +1,182 @@
+//! Replaces `$name`, `${name}` and `${group.name}` in a value as oslo.config does.
+//!
+//! A reference names an option that Glance defines, in the same group or else in `[DEFAULT]`. An option that is not set gives its
+//! default. `$$` and `\$` stand for a dollar sign.
+
+use super::{
+    account::TOKENS,
+    ini::DEFAULT,
+    options::Options,
+    store_table, stores,
+    table::{self, Fate, Row},
+    types,
+};
+
+/// The limit on references that one value may follow, nested ones included. It also ends cycles.
+const MAX_REFERENCES: usize = 100;
+
+/// The limit on the total size of the values that one value refers to.
+const MAX_REFERRED_BYTES: usize = 16 << 10;
+
+/// Lists and dictionaries that are neither repeatable nor written to a key of their own.
+const OTHER_COLLECTIONS: [&str; 10] = [
+    "backends",
+    "default_log_levels",
+    "disable_by_file_paths",
+    "disabled_notifications",
+    "enable_by_file_paths",
+    "enabled_backends",
+    "http_proxy_information",
+    "memcached_servers",
+    "stores",
+    "topics",
+];
+
+/// Why a value's references cannot be replaced. The message names no reference, which may be a part of a password.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Error {
+    #[error("its value refers to an option that Glance does not have (write $$ for a dollar sign)")]
+    Unknown,
+    #[error("its value refers to an option whose value is invalid")]
+    Invalid,
+    #[error("its value refers to a list or dictionary, which is not supported")]
+    Collection,
+    #[error("its value refers to an option that is not set and whose default is not known")]
+    UnknownDefault,
+    #[error("its value refers to itself, or to more than 100 values or 16 KiB of text")]
+    TooLarge,
+}
+
+/// Returns `value`, which belongs to an option of `group`, with its references replaced.
+pub(super) fn expand(options: &Options, group: &str, value: &str) -> Result<String, Error> {
+    let mut expansion = Expansion {
+        options,
+        references: 0,
+        bytes: 0,
+    };
+    expansion.expand(group, value)
+}
+
+struct Expansion<'a> {
+    options: &'a Options,
+    references: usize,
+    bytes: usize,
+}
+
+impl Expansion<'_> {
+    fn expand(&mut self, group: &str, value: &str) -> Result<String, Error> {
+        let value = value.replace("\\$", "$$");
+        let mut rest = value.as_str();
+        let mut text = String::new();
+        while let Some((before, after)) = rest.split_once('$') {
+            text.push_str(before);
+            if let Some((key, tail)) = split_reference(after) {
+                text.push_str(&self.resolve(group, key)?);
+                rest = tail;
+            } else {
+                text.push('$');
+                rest = after.strip_prefix('$').unwrap_or(after);
+            }
+        }
+        text.push_str(rest);
+        Ok(text)
+    }
+
+    fn resolve(&mut self, group: &str, key: &str) -> Result<String, Error> {
+        let options = self.options;
+        let (groups, name) = match key.split_once('.') {
+            // oslo.config does not count DEFAULT as a group here.
+            Some((DEFAULT, _)) => return Err(Error::Unknown),
+            Some((group, name)) => ([group, group], name),
+            None => ([group, DEFAULT], key),
+        };
+        let found = groups
+            .into_iter()
+            .find_map(|group| Some((group, definition(options, group, name)?)));
+        let (group, row) = found.ok_or(Error::Unknown)?;
+        if is_collection(row) {
+            return Err(Error::Collection);
+        }
+        let default = default_of(row);
+        let unset = default.filter(|_| table::has_group(group));
+        let raw = options.raw(group, name).or(unset.map(|text| (text, true)));
+        let (raw, is_literal) = raw.ok_or(Error::UnknownDefault)?;
+        self.references += 1;
+        self.bytes += raw.len();
+        if self.references > MAX_REFERENCES || self.bytes > MAX_REFERRED_BYTES {
+            return Err(Error::TooLarge);
+        }
+        let value = match is_literal {
+            true => raw.to_owned(),
+            false => self.expand(group, raw)?,
+        };
+        format_as_python(name, default.unwrap_or_default(), value).ok_or(Error::Invalid)
+    }
+}
+
+/// Splits the text after a `$` into the reference and the rest. Dots belong to the reference, with or without braces.
+fn split_reference(text: &str) -> Option<(&str, &str)> {
+    let braced = text.strip_prefix('{');
+    let text = braced.unwrap_or(text);
+    if !text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') {
+        return None;
+    }
+    let end = text.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == '.'));
+    let (key, rest) = text.split_at(end.unwrap_or(text.len()));
+    match braced {
+        Some(_) => Some((key, rest.strip_prefix('}')?)),
+        None => Some((key, rest)),
+    }
+}
+
+/// Returns the row of an option that Glance defines in this group. Wildcard rows and removed options count only if they are set.
+fn definition(options: &Options, group: &str, name: &str) -> Option<&'static Row> {
+    let row = match group {
+        stores::SHARED => table::find(group, name).or_else(|| store_table::find(name)),
+        _ if table::has_group(group) => table::find(group, name),
+        // The operator has named this group, for a store or for `auth_section`.
+        _ => store_table::find(name).or_else(|| table::find(TOKENS, name)),
+    }?;
+    let is_current = row.name == name && !matches!(row.fate, Fate::Removed);
+    (is_current || options.has(group, name)).then_some(row)
+}
+
+fn is_collection(row: &Row) -> bool {
+    if let Fate::Key(_, write) = row.fate {
+        let gives_array = |empty: &str| write(empty).is_ok_and(|value| value.is_array());
+        return gives_array("") || gives_array("[]");
+    }
+    table::REPEATABLE.contains(&row.name) || OTHER_COLLECTIONS.contains(&row.name)
+}
+
+/// Returns Glance's default. Rows leave it out if the option is always carried or always dropped.
+fn default_of(row: &Row) -> Option<&'static str> {
+    match (row.name, row.default) {
+        ("filesystem_store_datadir", "") => Some(stores::DATADIR),
+        ("https_insecure", _) => Some("true"),
+        ("rbd_store_pool", _) => Some("images"),
+        ("remote_ssl_verify_server_crt", _) => Some("false"),
+        ("remote_timeout", _) => None,
+        (_, "") if !matches!(row.fate, Fate::Key(..) | Fate::Joint) => None,
+        (_, default) => Some(default),
+    }
+}
+
+/// Writes a boolean or an integer as Python prints it. The default shows the option's type.
+fn format_as_python(name: &str, default: &str, value: String) -> Option<String> {
+    if matches!(default, "true" | "false") {
+        let text = match types::boolean(&value)? {
+            true => "True",
+            false => "False",
+        };
+        return Some(text.to_owned());
+    }
+    let is_text = matches!(name, "user_storage_quota" | "swift_store_auth_version");
+    if is_text || types::integer(default).is_none() {
+        return Some(value);
+    }
+    match types::strip(&value) {
+        "" => Some(String::new()),
+        _ => types::integer(&value).map(|number| number.to_string()),
+    }
+}

@@ -1,0 +1,91 @@
+//! Parses values as the types of oslo.config do (`oslo_config/types.py`). Errors never quote a value.
+
+use std::collections::BTreeSet;
+
+/// Python's `str.isspace`.
+pub(super) fn is_space(c: char) -> bool {
+    c.is_whitespace() || ('\x1c'..='\x1f').contains(&c)
+}
+
+/// Python's `str.strip`.
+pub(super) fn strip(text: &str) -> &str {
+    text.trim_matches(is_space)
+}
+
+/// Removes the quotes around a text, if it has any. Returns `None` if a quote is not closed.
+pub(super) fn unquote(text: &str) -> Option<&str> {
+    for quote in ['"', '\''] {
+        if let Some(rest) = text.strip_prefix(quote) {
+            return rest.strip_suffix(quote);
+        }
+    }
+    Some(text)
+}
+
+/// Parses a `BoolOpt`.
+pub(super) fn boolean(value: &str) -> Option<bool> {
+    match value.to_ascii_lowercase().as_str() {
+        "true" | "1" | "yes" | "on" => Some(true),
+        "false" | "0" | "no" | "off" => Some(false),
+        _ => None,
+    }
+}
+
+/// Parses an `IntOpt`. Python allows single underscores between digits.
+pub(super) fn integer(value: &str) -> Option<i64> {
+    let value = value.trim();
+    let digits = value.strip_prefix(['+', '-']).unwrap_or(value);
+    if digits.split('_').any(str::is_empty) {
+        return None;
+    }
+    value.replace('_', "").parse().ok()
+}
+
+/// Parses a plain `ListOpt`, in which quotes and brackets are ordinary characters. Empty items are left out.
+pub(super) fn list(value: &str) -> Vec<String> {
+    let items = value.split(',').map(strip).filter(|item| !item.is_empty());
+    items.map(str::to_owned).collect()
+}
+
+/// Parses a `ListOpt` with `bounds` whose items may be quoted. Empty items are left out.
+pub(super) fn bracketed_list(value: &str) -> Result<Vec<String>, &'static str> {
+    let inside = strip(value).trim_end_matches(',').strip_prefix('[');
+    let inside = inside.and_then(|rest| rest.strip_suffix(']'));
+    let inside = inside.ok_or("its value must be a list in square brackets")?;
+    let mut items = Vec::new();
+    let mut pending = String::new();
+    for part in inside.split(',') {
+        pending.push_str(part);
+        match unquote(strip(&pending)).map(str::to_owned) {
+            Some(item) => {
+                items.push(item);
+                pending.clear();
+            }
+            None => pending.push(','),
+        }
+    }
+    items.retain(|item| !item.is_empty());
+    match pending.is_empty() {
+        true => Ok(items),
+        false => Err("its value has a quote that is not closed"),
+    }
+}
+
+/// Parses a `DictOpt`. Text without a colon becomes part of the next key.
+pub(super) fn dictionary(value: &str) -> Result<Vec<(String, String)>, &'static str> {
+    let mut pairs = Vec::new();
+    let mut keys = BTreeSet::new();
+    let mut rest = Some(strip(value)).filter(|text| !text.is_empty());
+    while let Some(text) = rest {
+        let pair = text.split_once(':');
+        let (key, after) = pair.ok_or("its value must be key:value pairs separated by commas")?;
+        let (item, next) = after.split_once(',').unzip();
+        let key = strip(key);
+        if key.is_empty() || !keys.insert(key) {
+            return Err("its value has an empty or repeated key");
+        }
+        pairs.push((key.to_owned(), strip(item.unwrap_or(after)).to_owned()));
+        rest = next;
+    }
+    Ok(pairs)
+}
