@@ -5,7 +5,7 @@ use crate::config::Config;
 const UNIT: &str = include_str!("../../../ops/glimpse.service");
 
 /// System calls of this program that systemd's `@system-service` lacks, or that the unit takes out
-/// again with `@resources`: a node that makes one which is not allowed is killed.
+/// again with `@resources`: a call that is not allowed fails.
 const BEYOND: [(&str, &str); 3] = [
     ("mincore", "cache/src/pool/map.rs: is_resident"),
     ("prlimit64", "serve/open_files.rs: fit"),
@@ -53,4 +53,15 @@ fn a_wrong_configuration_is_not_tried_again_and_nothing_overrides_the_file() {
     assert_eq!(values("RestartPreventExitStatus"), ["2"]);
     assert!(values("ExecStartPre").is_empty());
     assert!(values("Environment").is_empty());
+}
+
+#[test]
+fn a_denied_system_call_does_not_kill_qemu_img() {
+    assert_eq!(values("SystemCallErrorNumber"), ["EPERM"]);
+}
+
+#[test]
+fn the_group_can_read_image_files_but_not_the_data_directory() {
+    assert_eq!(values("UMask"), ["0027"]);
+    assert_eq!(values("StateDirectoryMode"), ["0700"]);
 }
