@@ -69,6 +69,7 @@ pub(crate) fn open(
         };
         let opened: Arc<dyn Store> = match store.kind.as_str() {
             "file" => {
+                refuse_lost_directory(store, known).map_err(refused)?;
                 let known = roots.entry(store.name.clone()).or_default();
                 open_files(config, store, known, data_dir).map_err(refused)?
             }
@@ -181,6 +182,21 @@ fn keep(store: &StoreConfig, is_remote: bool) -> Keep {
         StoreCache::Trust => Keep::Again,
         StoreCache::Auto if !is_remote && store.places().all(near) => Keep::Again,
         StoreCache::Auto | StoreCache::Pool => Keep::Both,
+    }
+}
+
+/// Refuses a new or renamed store whose directory is missing although another store has had it: its disk may not be mounted.
+fn refuse_lost_directory(store: &StoreConfig, known: &StoreRoots) -> Result<(), String> {
+    let is_lost = |path: &&Path| {
+        let was_used = |path: PathBuf| known.values().flatten().any(|root| *root == path);
+        !path.exists() && absolute(path).is_ok_and(was_used)
+    };
+    match store.places().map(|(path, _)| path).find(is_lost) {
+        Some(path) if !known.contains_key(&store.name) => {
+            let dir = path.to_owned();
+            Err(NotOurs::Unmarked { dir }.to_string())
+        }
+        _ => Ok(()),
     }
 }
 

@@ -4,7 +4,6 @@
 use std::{
     collections::BTreeMap,
     ffi::OsStr,
-    fs,
     os::unix::ffi::OsStrExt as _,
     path::{Path, absolute},
 };
@@ -35,7 +34,7 @@ impl Shares {
         file: &Path,
         mut directories: impl Iterator<Item = &'a Path>,
     ) -> Result<Self, String> {
-        let text = fs::read_to_string(file).map_err(|error| error.to_string())?;
+        let text = glimpse_text::read(file).map_err(|error| error.to_string())?;
         let shares = match serde_json::from_str(&text) {
             Ok(File::One(share)) => vec![share],
             Ok(File::Several(shares)) => shares,
@@ -82,7 +81,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("shares.json");
         let read = |text: &str, directories: &[&str]| {
-            fs::write(&file, text).unwrap();
+            std::fs::write(&file, text).unwrap();
             Shares::read(&file, directories.iter().map(Path::new))
         };
         let one = r#"{"id": "a", "mountpoint": "/srv/one"}"#;

@@ -259,3 +259,24 @@ async fn a_store_finds_its_data_under_another_name_and_again_under_its_own() {
         .await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_parents_are_made_for_a_new_store_and_never_again() {
+    let temp = tempfile::tempdir().unwrap();
+    let (mut config, disk) = (config(temp.path()), temp.path().join("disk"));
+    config.stores[0].path = disk.join("glance/images");
+    serving(&config, async |api, _| {
+        assert_status(&upload(api, &image(api).await, "data").await, 204);
+    })
+    .await;
+
+    fs::remove_dir_all(&disk).unwrap();
+    serving(&config, async |api, _| {
+        assert_status(&upload(api, &image(api).await, "data").await, 503);
+    })
+    .await;
+    config.stores[0].name = "renamed".to_owned();
+    let refusal = refused(&config).await;
+    assert!(refusal.contains("mount its disk"), "{refusal}");
+    assert!(!disk.exists());
+}

@@ -70,7 +70,7 @@ pub trait File: Send + Sync + 'static {
     fn set_size(&self, len: u64) -> io::Result<()>;
     /// Sets the permission bits.
     fn set_mode(&self, mode: u32) -> io::Result<()>;
-    /// Takes the lock that [`Disk::create`] takes, until the file is dropped.
+    /// Takes a lock that conflicts with that of [`Disk::create`], until the file is dropped.
     fn try_lock(&self) -> io::Result<Lock>;
     /// Makes data and size durable.
     fn sync(&self) -> io::Result<()>;
@@ -111,6 +111,23 @@ impl RealDisk {
 /// disk is that was to be mounted there. `mode` is subject to the umask.
 pub fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
     make_level(path, mode, &mut |folder| fs::File::open(folder)?.sync_all())
+}
+
+/// Like [`make_folder`], but makes missing parents too, as Glance does for a store.
+pub(super) fn make_folder_and_parents(path: &Path, mode: u32) -> io::Result<()> {
+    let is_missing = |level: &&Path| !level.as_os_str().is_empty() && !level.exists();
+    let parents: Vec<&Path> = path.ancestors().skip(1).take_while(is_missing).collect();
+    for parent in parents.iter().rev() {
+        make_folder(parent, mode)?;
+    }
+    if let Some(top) = parents.last() {
+        tracing::warn!(
+            directory = %path.display(),
+            first_missing = %top.display(),
+            "the parents of a new directory were missing and have been made: check that no disk should be mounted there"
+        );
+    }
+    make_folder(path, mode)
 }
 
 fn make_level(
@@ -377,7 +394,13 @@ impl File for RealFile {
     }
 
     fn try_lock(&self) -> io::Result<Lock> {
-        match self.file.try_lock() {
+        // NFS grants an exclusive lock only to a file that is open for writing. A shared lock conflicts with a writer's too.
+        let locked = if rustix::fs::fcntl_getfl(&self.file)?.contains(OFlags::WRONLY) {
+            self.file.try_lock()
+        } else {
+            self.file.try_lock_shared()
+        };
+        match locked {
             Ok(()) => Ok(Lock::Taken),
             Err(fs::TryLockError::WouldBlock) => Ok(Lock::Held),
             Err(fs::TryLockError::Error(error)) => match Errno::from_io_error(&error) {
@@ -395,6 +418,22 @@ impl File for RealFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_cleaner_takes_a_shared_lock_that_conflicts_with_the_writers() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = RealDisk::open(dir.path()).unwrap();
+        let writer = disk.create("file", false).unwrap();
+        let cleaners = [(); 2].map(|()| disk.open("file", false).unwrap());
+        assert_eq!(cleaners[0].try_lock().unwrap(), Lock::Held);
+        drop(writer);
+        // NFS refuses an exclusive lock on a file that is open only for reading.
+        for cleaner in &cleaners {
+            assert_eq!(cleaner.try_lock().unwrap(), Lock::Taken);
+        }
+        let exclusive = fs::File::open(dir.path().join("file")).unwrap().try_lock();
+        assert!(matches!(exclusive, Err(fs::TryLockError::WouldBlock)));
+    }
 
     #[test]
     fn a_level_that_is_made_is_durable_in_the_level_above_which_is_not_made() {

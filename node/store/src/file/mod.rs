@@ -324,24 +324,26 @@ fn remove_unlocked(disk: &dyn Disk) -> io::Result<u64> {
         if !name.starts_with(TEMPORARY) {
             continue;
         }
-        let gone = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
-        // Locked until it is gone, so that a writer that has just made it notices.
-        let _locked = match disk.open(&name, false) {
-            Ok(file) => match file.try_lock()? {
-                Lock::Taken => file,
-                Lock::Held | Lock::Unsupported => continue,
-            },
-            Err(error) if gone(&error) => continue,
-            Err(error) => return Err(error),
-        };
-        match disk.remove(&name) {
-            Ok(()) => removed += 1,
-            Err(error) if gone(&error) => {}
-            Err(error) => return Err(error),
+        match remove_if_unlocked(disk, &name) {
+            Ok(is_removed) => removed += u64::from(is_removed),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            // One file must not keep the others, or the search for orphans that follows.
+            Err(error) => {
+                tracing::warn!(file = name, %error, "an unfinished upload cannot be removed")
+            }
         }
     }
     if removed > 0 {
         disk.sync()?;
     }
     Ok(removed)
+}
+
+fn remove_if_unlocked(disk: &dyn Disk, name: &str) -> io::Result<bool> {
+    // Locked until it is gone, so that a writer that has just made it notices.
+    let file = disk.open(name, false)?;
+    if file.try_lock()? != Lock::Taken {
+        return Ok(false);
+    }
+    disk.remove(name).map(|()| true)
 }

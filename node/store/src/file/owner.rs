@@ -13,7 +13,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use super::disk::make_folder;
+use super::disk::make_folder_and_parents;
 
 /// The name of the marker; no key and no unfinished object has such a one.
 pub const MARKER: &str = ".glimpse-store";
@@ -122,7 +122,7 @@ impl Owner {
     pub fn claim(&self, dir: &Path, known: bool) -> Result<(), NotOurs> {
         let claimed = match self.claimable(dir, known) {
             Ok(false) => return Ok(()),
-            Ok(true) => make_folder(dir, 0o777)
+            Ok(true) => make_folder_and_parents(dir, 0o777)
                 .map_err(at(dir))
                 .and_then(|()| self.mark(dir)),
             Err(problem) => Err(problem),
@@ -282,13 +282,15 @@ mod tests {
         let mounted = temp.path().join("mounted");
         fs::create_dir_all(mounted.join("lost+found")).unwrap();
         owner("b").claim(&mounted, false).unwrap();
-        // Where levels are missing, a disk is.
+        // Missing parents are made for a new store only.
         let deep = temp.path().join("not/there/images");
         assert!(matches!(
-            owner("c").claim(&deep, false),
-            Err(NotOurs::Io { .. })
+            owner("c").claim(&deep, true),
+            Err(NotOurs::Unmarked { .. })
         ));
         assert!(!temp.path().join("not").exists());
+        owner("c").claim(&deep, false).unwrap();
+        owner("c").check(&deep).unwrap();
     }
 
     #[test]

@@ -650,3 +650,26 @@ async fn run(disk: &SimDisk, seed: u64) -> Vec<Done> {
     }
     done
 }
+
+#[test]
+fn a_leftover_that_cannot_be_opened_does_not_end_the_clean_up() {
+    use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
+    let dir = tempfile::tempdir().unwrap();
+    for (name, mode) in [("a", 0o600), ("b", 0), ("c", 0o600)] {
+        let file = fs::File::create(dir.path().join(format!(".upload-{name}"))).unwrap();
+        file.set_permissions(fs::Permissions::from_mode(mode))
+            .unwrap();
+    }
+    let path = dir.path().to_owned();
+    let unprivileged = std::thread::spawn(move || {
+        let mut rights = capabilities(None).unwrap();
+        rights.effective.remove(CapabilitySet::DAC_OVERRIDE);
+        rights.effective.remove(CapabilitySet::DAC_READ_SEARCH);
+        set_capabilities(None, rights).unwrap();
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.enable_all().build().unwrap();
+        runtime.block_on(async { open(Config::new(path)).remove_unfinished().await })
+    });
+    assert_eq!(unprivileged.join().unwrap().unwrap(), 2);
+    assert!(dir.path().join(".upload-b").exists());
+}
