@@ -1,14 +1,12 @@
 //! One call to a service of the cloud: in its turn, tried again where that can do no harm, with an
 //! answer of bounded size. The caller bounds its time.
 
-use std::{
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{path::PathBuf, time::Duration};
 
 use bytes::{Bytes, BytesMut};
+use glimpse_tls::Trust;
 use http::{HeaderMap, StatusCode};
-use reqwest::{Certificate, Identity, Method, RequestBuilder};
+use reqwest::{Method, RequestBuilder};
 use tokio::sync::Semaphore;
 
 use super::{Error, SetupError};
@@ -83,35 +81,28 @@ impl Transport {
             key,
             cause,
         };
-        let read = |key, path: &Path| {
-            std::fs::read(path).map_err(|cause| failed(key, format!("{}: {cause}", path.display())))
+        let trust = match reach.cafile {
+            None if reach.plain => Trust::Nothing,
+            cafile => Trust::new(cafile.map(PathBuf::as_path), reach.insecure),
         };
-        let of_key = |key| move |error: reqwest::Error| failed(key, error.to_string());
-        crate::tls::use_ring();
-        let mut builder = reqwest::Client::builder()
+        let identity = reach
+            .identity
+            .map(|(cert, key)| (cert.as_path(), key.as_path()));
+        let tls = glimpse_tls::client_config(trust, identity).map_err(|error| match error {
+            glimpse_tls::Error::Trust(cause) => failed("cafile", cause),
+            glimpse_tls::Error::Certificate(cause) => failed("certfile", cause),
+            glimpse_tls::Error::Key(cause) => failed("keyfile", cause),
+        })?;
+        let http = reqwest::Client::builder()
             .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
             // A redirect would take tokens elsewhere.
             .redirect(reqwest::redirect::Policy::none())
             .no_proxy()
-            .connect_timeout(reach.connect_timeout);
-        if let Some(path) = reach.cafile {
-            let trusted = read("cafile", path)?;
-            let trusted = Certificate::from_pem_bundle(&trusted).map_err(of_key("cafile"))?;
-            builder = builder.tls_certs_only(trusted);
-        } else if reach.plain {
-            builder = builder.tls_certs_only([]);
-        }
-        if let Some((certificate, key)) = reach.identity {
-            let mut both = read("keyfile", key)?;
-            both.extend(read("certfile", certificate)?);
-            let identity = Identity::from_pem(&both).map_err(of_key("certfile"))?;
-            builder = builder.identity(identity);
-        }
-        if reach.insecure {
-            builder = builder.tls_danger_accept_invalid_certs(true);
-        }
+            .connect_timeout(reach.connect_timeout)
+            .tls_backend_preconfigured(tls)
+            .build();
         Ok(Self {
-            http: builder.build().map_err(of_key("cafile"))?,
+            http: http.map_err(|error| failed("cafile", error.to_string()))?,
             turns: Semaphore::new(reach.concurrent_calls.min(Semaphore::MAX_PERMITS)),
             retries: reach.retries,
             answer_bytes: reach.answer_size,

@@ -8,12 +8,9 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::Bytes;
+use glimpse_tls::Trust;
 use http::{HeaderValue, Request, Response, StatusCode, header};
-use rustls::{
-    ClientConfig, RootCertStore,
-    pki_types::{CertificateDer, pem::PemObject as _},
-};
-use rustls_platform_verifier::ConfigVerifierExt as _;
+use rustls::ClientConfig;
 use tokio::{sync::watch, time::Instant};
 
 pub(crate) use self::link::Priority;
@@ -45,22 +42,13 @@ pub(super) struct Upstream {
 /// Whom an edge believes to be its upstream.
 pub(crate) fn trust(config: &EdgeConfig) -> Result<ClientConfig, String> {
     crate::tls::use_ring();
-    let mut roots = RootCertStore::empty();
     let mut urls = config.fallbacks.iter().chain([&config.upstream]);
-    if let Some(path) = &config.ca_file {
-        let all = CertificateDer::pem_file_iter(path);
-        let all = all.map_err(|cause| format!("{}: {cause}", path.display()))?;
-        if roots.add_parsable_certificates(all.flatten()).0 == 0 {
-            return Err(format!(
-                "{}: no certificate in PEM form in it",
-                path.display()
-            ));
-        }
-    } else if urls.any(|url| url.starts_with("https://")) {
-        return ClientConfig::with_platform_verifier().map_err(|cause| cause.to_string());
-    }
-    let config = ClientConfig::builder().with_root_certificates(roots);
-    Ok(config.with_no_client_auth())
+    let trust = match &config.ca_file {
+        Some(path) => Trust::File(path),
+        None if urls.any(|url| url.starts_with("https://")) => Trust::System,
+        None => Trust::Nothing,
+    };
+    glimpse_tls::client_config(trust, None).map_err(|cause| cause.to_string())
 }
 
 impl Upstream {

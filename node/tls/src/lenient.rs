@@ -1,0 +1,123 @@
+//! Checks for server certificates that `openssl req` and `openssl x509` make by default, and that rustls refuses.
+//!
+//! Such a certificate is accepted only if it is trusted itself, or a trusted certificate signed it directly. Its dates, its
+//! purpose and its name must still be right.
+
+use std::net::IpAddr;
+
+use rustls::{
+    CertificateError, Error,
+    client::verify_server_name,
+    pki_types::{CertificateDer, ServerName, SignatureVerificationAlgorithm, UnixTime},
+    server::ParsedCertificate,
+};
+use x509_cert::{
+    AlgorithmIdentifier, Certificate, SubjectPublicKeyInfo, TbsCertificate, Version,
+    der::{Any, Decode as _, Encode as _, oid::db::rfc5280::ID_KP_SERVER_AUTH},
+    ext::pkix::{BasicConstraints, ExtendedKeyUsage, NameConstraints, SubjectAltName},
+};
+
+/// Says why rustls refuses this certificate for a server although OpenSSL accepts it, if that is so.
+pub(crate) fn defect(certificate: &Certificate) -> Option<&'static str> {
+    let fields = certificate.tbs_certificate();
+    let constraints = fields.get_extension::<BasicConstraints>();
+    if fields.version() == Version::V1 {
+        Some("is of X.509 version 1")
+    } else if matches!(
+        constraints,
+        Ok(Some((_, BasicConstraints { ca: true, .. })))
+    ) {
+        Some("is marked as a CA")
+    } else if lacks_alt_names(fields) {
+        Some("has no subjectAltName")
+    } else {
+        None
+    }
+}
+
+/// Whether `issuer` signed the certificate. An issuer with name constraints never counts, because they are not evaluated here.
+pub(crate) fn is_signed_by(
+    certificate: &Certificate,
+    issuer: &CertificateDer<'_>,
+    algorithms: &[&dyn SignatureVerificationAlgorithm],
+) -> bool {
+    let fields = certificate.tbs_certificate();
+    let (Ok(issuer), Ok(message)) = (Certificate::from_der(issuer), fields.to_der()) else {
+        return false;
+    };
+    let issuer = issuer.tbs_certificate();
+    let key = issuer.subject_public_key_info();
+    let signature = certificate.signature().raw_bytes();
+    issuer.subject() == fields.issuer()
+        && matches!(issuer.get_extension::<NameConstraints>(), Ok(None))
+        && algorithms.iter().any(|algorithm| {
+            is_algorithm(fields.signature(), &algorithm.signature_alg_id())
+                && verifies(*algorithm, key, &message, signature)
+        })
+}
+
+/// Whether `signature` is that of `key` over `message`.
+pub(crate) fn verifies(
+    algorithm: &dyn SignatureVerificationAlgorithm,
+    key: &SubjectPublicKeyInfo,
+    message: &[u8],
+    signature: &[u8],
+) -> bool {
+    let bits = key.subject_public_key.raw_bytes();
+    is_algorithm(&key.algorithm, &algorithm.public_key_alg_id())
+        && algorithm.verify_signature(bits, message, signature).is_ok()
+}
+
+/// Compares an identifier with one of rustls, which is DER without the outer tag and length.
+fn is_algorithm(identifier: &AlgorithmIdentifier, wanted: &[u8]) -> bool {
+    Any::encode_from(identifier).is_ok_and(|encoded| encoded.value() == wanted)
+}
+
+/// Checks that a trusted certificate is valid at `now` for a server of this name.
+pub(crate) fn check_use(
+    certificate: &Certificate,
+    der: &CertificateDer<'_>,
+    name: &ServerName<'_>,
+    now: UnixTime,
+) -> Result<(), Error> {
+    let fields = certificate.tbs_certificate();
+    if now.as_secs() < fields.validity().not_before.to_unix_duration().as_secs() {
+        return Err(CertificateError::NotValidYet.into());
+    }
+    if now.as_secs() > fields.validity().not_after.to_unix_duration().as_secs() {
+        return Err(CertificateError::Expired.into());
+    }
+    match fields.get_extension::<ExtendedKeyUsage>() {
+        Ok(None) => {}
+        Ok(Some((_, purposes))) if purposes.0.contains(&ID_KP_SERVER_AUTH) => {}
+        _ => return Err(CertificateError::InvalidPurpose.into()),
+    }
+    if fields.extensions().is_some() {
+        // Parsing refuses unknown critical extensions.
+        let parsed = ParsedCertificate::try_from(der)?;
+        if !lacks_alt_names(fields) {
+            return verify_server_name(&parsed, name);
+        }
+    }
+    match fields.subject().common_name() {
+        Ok(Some(common)) if matches_host(&common.value(), &name.to_str()) => Ok(()),
+        _ => Err(CertificateError::NotValidForName.into()),
+    }
+}
+
+fn lacks_alt_names(fields: &TbsCertificate) -> bool {
+    matches!(fields.get_extension::<SubjectAltName>(), Ok(None))
+}
+
+/// Compares a common name with a host. A wildcard stands for the first label of a DNS name that has at least three.
+fn matches_host(common_name: &str, host: &str) -> bool {
+    let (pattern, host) = match (common_name.strip_prefix("*."), host.split_once('.')) {
+        (Some(domain), Some((_, rest)))
+            if rest.contains('.') && host.parse::<IpAddr>().is_err() =>
+        {
+            (domain, rest)
+        }
+        _ => (common_name, host),
+    };
+    pattern.eq_ignore_ascii_case(host)
+}

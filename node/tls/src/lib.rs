@@ -1,0 +1,126 @@
+//! TLS settings of the clients that connect to other services: which servers they trust, and their own certificate.
+//!
+//! Pass the result of [`client_config`] to `reqwest::ClientBuilder::tls_backend_preconfigured`, or to any other user of rustls.
+
+mod lenient;
+mod verifier;
+
+use std::{fmt::Display, path::Path, sync::Arc};
+
+use rustls::{
+    ClientConfig,
+    crypto::ring,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
+};
+
+use self::verifier::Verifier;
+
+/// Which server certificates a client accepts.
+#[derive(Debug, Clone, Copy)]
+pub enum Trust<'a> {
+    /// The CA certificates of the system.
+    System,
+    /// The certificates of a PEM file, or of a directory of PEM files.
+    File(&'a Path),
+    /// No certificate. For clients that speak only plain HTTP.
+    Nothing,
+    /// Every certificate, without any check.
+    Anything,
+}
+
+impl<'a> Trust<'a> {
+    /// Combines the two settings that most clients have. `insecure` wins.
+    pub fn new(ca_file: Option<&'a Path>, insecure: bool) -> Self {
+        match ca_file {
+            _ if insecure => Self::Anything,
+            Some(path) => Self::File(path),
+            None => Self::System,
+        }
+    }
+
+    fn certificates(self) -> Result<Vec<CertificateDer<'static>>, String> {
+        let (found, place) = match self {
+            Self::Nothing | Self::Anything => return Ok(Vec::new()),
+            Self::File(path) if !path.is_dir() => return read_certificates(path),
+            Self::File(path) => (
+                rustls_native_certs::load_certs_from_paths(None, Some(path)),
+                path.display().to_string(),
+            ),
+            Self::System => (
+                rustls_native_certs::load_native_certs(),
+                "this system".to_owned(),
+            ),
+        };
+        if found.certs.is_empty() {
+            return Err(format!("{place} has no CA certificates"));
+        }
+        Ok(found.certs)
+    }
+}
+
+/// A setting that cannot be used. The text names the file and never quotes it.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The trusted certificates.
+    #[error("{0}")]
+    Trust(String),
+    /// The client's certificate.
+    #[error("{0}")]
+    Certificate(String),
+    /// The client's private key.
+    #[error("{0}")]
+    Key(String),
+}
+
+/// Builds the settings of a client. `identity` is the PEM file of its certificate and that of its key, which may be one file. Blocks.
+pub fn client_config(
+    trust: Trust<'_>,
+    identity: Option<(&Path, &Path)>,
+) -> Result<ClientConfig, Error> {
+    let provider = Arc::new(ring::default_provider());
+    let verifier = Verifier::new(
+        trust.certificates().map_err(Error::Trust)?,
+        matches!(trust, Trust::Anything),
+        provider.signature_verification_algorithms,
+    );
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(|cause| Error::Trust(cause.to_string()))?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier));
+    let Some((certificate, key)) = identity else {
+        return Ok(builder.with_no_client_auth());
+    };
+    let chain = read_certificates(certificate).map_err(Error::Certificate)?;
+    let key = read_key(key).map_err(Error::Key)?;
+    let config = builder.with_client_auth_cert(chain, key);
+    config.map_err(|cause| Error::Certificate(in_file(certificate, cause)))
+}
+
+/// Like [`client_config`], for a client that may need only plain HTTP: on a system without CA certificates it trusts nothing.
+pub fn client_config_or_plain(
+    trust: Trust<'_>,
+    identity: Option<(&Path, &Path)>,
+) -> Result<ClientConfig, Error> {
+    match (client_config(trust, identity), trust) {
+        (Err(Error::Trust(_)), Trust::System) => client_config(Trust::Nothing, identity),
+        (config, _) => config,
+    }
+}
+
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+    let text = glimpse_text::read(path).map_err(|cause| in_file(path, cause))?;
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
+    let found = found.ok().filter(|found| !found.is_empty());
+    found.ok_or_else(|| in_file(path, "no certificate in PEM form in it"))
+}
+
+fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
+    let text = glimpse_text::read(path).map_err(|cause| in_file(path, cause))?;
+    let key = PrivateKeyDer::from_pem_slice(text.as_bytes());
+    key.map_err(|_| in_file(path, "no unencrypted private key in PEM form in it"))
+}
+
+fn in_file(path: &Path, cause: impl Display) -> String {
+    format!("{}: {cause}", path.display())
+}
