@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use glimpse_store::{layers::Retry, rbd, remote::Settings, s3, swift};
+use glimpse_store::{Secret, layers::Retry, rbd, remote::Settings, s3, swift};
 use serde::{Deserialize, Serialize};
 
 use crate::config::values;
@@ -50,6 +50,8 @@ pub struct StoreConfig {
     /// `http`, `s3`, `swift`: who must have signed the certificates, PEM; `None`: whom the system trusts.
     #[serde(with = "values::optional_path")]
     pub https_ca_certificates_file: Option<PathBuf>,
+    /// `s3`, `swift`: the URL of an HTTP proxy, which may hold a password; empty: none.
+    pub proxy: Secret,
     /// Servers: how often what found one unavailable is tried again.
     pub retries: u32,
     /// Servers: before the first of these tries at most; doubled for each other one.
@@ -126,6 +128,7 @@ impl StoreConfig {
             checksums: self.checksums,
             insecure: self.https_insecure,
             ca_file: self.https_ca_certificates_file.clone(),
+            proxy: self.proxy.clone(),
             threads: self.threads,
             thin_provisioning: self.thin_provisioning,
         }
@@ -160,6 +163,7 @@ impl Default for StoreConfig {
             timeout: None,
             https_insecure: false,
             https_ca_certificates_file: None,
+            proxy: Secret::default(),
             retries: usual.retry.retries,
             retry_pause: usual.retry.pause,
             concurrent_calls: 64,

@@ -34,6 +34,9 @@ fn a_wrong_value_is_refused_by_its_key() {
         (RBD, "cache", "'trust'", "files"),
         (RBD, "concurrent_calls", "0", "at least 1"),
         (RBD, "probe_interval", "'0s'", "longer than 0"),
+        (RBD, "proxy", "'http://proxy:3128'", "s3 and swift"),
+        (S3, "proxy", "'proxy:3128'", "must be a URL"),
+        (SWIFT, "proxy", "'http://proxy:port'", "must be a URL"),
         (S3, "parallel_parts", "0", "at least 1"),
         (S3, "part_size", "'4MiB'", "at least 5MiB"),
         (S3, "s3.endpoint", "'host'", "http(s)://"),
@@ -81,7 +84,8 @@ fn two_stores_cannot_have_one_place() {
 #[test]
 fn a_key_is_never_shown_and_a_new_one_is_a_change_all_the_same() {
     let s3 = format!("{S3}s3.access_key = 'hunter2'\ns3.secret_key = 'hunter2'");
-    for text in [&s3, SWIFT] {
+    let proxied = format!("{S3}proxy = 'http://user:hunter2@proxy:3128'");
+    for text in [s3.as_str(), SWIFT, proxied.as_str()] {
         let old = load(text).unwrap();
         let shown = format!("{old:?}{}", serde_json::to_string(&old).unwrap());
         assert!(!shown.contains("hunter2"), "{shown}");

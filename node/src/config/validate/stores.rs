@@ -133,6 +133,17 @@ fn check_driver(store: &StoreConfig, key: &dyn Fn(&str) -> String, found: &mut V
             refuse(table, &format!("is set for a store of type {kind:?}"));
         }
     }
+    let proxy = store.proxy.reveal();
+    if !proxy.is_empty() {
+        if !matches!(kind, "s3" | "swift") {
+            refuse("proxy", "is for stores of type s3 and swift");
+        } else if !super::is_url(proxy) || reqwest::Url::parse(proxy).is_err() {
+            refuse(
+                "proxy",
+                "must be a URL such as \"http://proxy.example.org:3128\"",
+            );
+        }
+    }
     if let Some(path) = &store.https_ca_certificates_file
         && let Err(cause) = std::fs::File::open(path)
     {

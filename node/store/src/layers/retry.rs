@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::{Call, Layer, Open, Operation};
-use crate::{Pieces, Result, StoreError, buffer::BLOCK};
+use crate::{Pieces, Result, StoreError, buffer::BLOCK, remote::web::is_throttled};
 
 /// A pause is doubled so often at most.
 const DOUBLINGS: u32 = 6;
@@ -46,6 +46,25 @@ impl Retry {
         }
     }
 
+    /// Like [`Retry::run`], with twice the retries while the server throttles. A read may have another copy to turn to, but one
+    /// failed request of an upload loses all that was sent.
+    pub(crate) async fn run_for_upload<T, F: Future<Output = Result<T>>>(
+        self,
+        call: impl Fn() -> F,
+    ) -> Result<T> {
+        let mut failures = 0;
+        loop {
+            let error = match call().await {
+                Ok(done) => return Ok(done),
+                Err(error) => error,
+            };
+            let factor = if is_throttled(&error) { 2 } else { 1 };
+            let retries = self.retries.saturating_mul(factor);
+            let retry = Self { retries, ..self };
+            retry.after(error, &mut failures).await?;
+        }
+    }
+
     /// Waits for the next try, or gives the error back.
     async fn after(self, error: StoreError, failures: &mut u32) -> Result<()> {
         if !matches!(error, StoreError::Unavailable(_)) || *failures >= self.retries {
@@ -64,9 +83,12 @@ impl Retry {
 impl Layer for Retry {
     async fn call<'a, T: Send + 'a>(
         &self,
-        _: Operation,
+        operation: Operation,
         call: &(dyn Fn() -> Call<'a, T> + Sync),
     ) -> Result<T> {
+        if matches!(operation, Operation::Put) {
+            return self.run_for_upload(call).await;
+        }
         self.run(call).await
     }
 

@@ -9,7 +9,7 @@ pub(crate) mod web;
 
 use std::{path::PathBuf, time::Duration};
 
-use crate::{Result, StoreError, layers::Retry};
+use crate::{Result, Secret, StoreError, layers::Retry};
 
 /// How a server is dealt with, whatever it speaks.
 #[derive(Debug, Clone)]
@@ -32,6 +32,8 @@ pub struct Settings {
     pub insecure: bool,
     /// `s3`, `swift`: who must have signed the certificates, PEM; `None`: whom the system trusts.
     pub ca_file: Option<PathBuf>,
+    /// `s3`, `swift`: the URL of an HTTP proxy for all requests to the store; empty: none.
+    pub proxy: Secret,
     /// `rbd`: calls that block, at once at most.
     pub threads: usize,
     /// `rbd`: leave out runs of zeros.
@@ -50,6 +52,7 @@ impl Default for Settings {
             checksums: true,
             insecure: false,
             ca_file: None,
+            proxy: Secret::default(),
             threads: 10,
             thin_provisioning: false,
         }
@@ -95,6 +98,12 @@ impl Count {
             (_, written) => Ok(written),
         }
     }
+}
+
+/// Reads a file of credentials without blocking the runtime.
+pub(crate) async fn read_text(path: &str) -> std::io::Result<String> {
+    let path = path.to_owned();
+    tokio::task::spawn_blocking(move || glimpse_text::read(path)).await?
 }
 
 /// Cleans up after a write that was dropped. What stays is an [`crate::Attempt`].

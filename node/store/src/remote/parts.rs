@@ -22,9 +22,14 @@ use crate::{
 /// Parts of one object at most: what S3 allows, and what Swift lists at once.
 const MOST_PARTS: u64 = 10_000;
 
-/// A part is this share of all before it once that is more than the configured size: [`MOST_PARTS`] then hold more than a
-/// million times that. The declared size is not looked at, or a client could have large parts held for him by a header.
-const GROWTH: u64 = MOST_PARTS / 8;
+/// Bytes of a part at most, in S3 and in Swift.
+const MAX_PART_BYTES: u64 = 5 << 30;
+
+/// Parts of the configured size that an upload gets if it may need more than [`MOST_PARTS`].
+const EQUAL_PARTS: u64 = MOST_PARTS / 2;
+
+/// Each later part is this fraction of all bytes before it. [`MOST_PARTS`] then hold a million times the configured size.
+const GROWTH: u64 = 900;
 
 /// The requests of an upload, in a driver's protocol.
 #[async_trait]
@@ -33,7 +38,7 @@ pub(crate) trait Server: Store + Clone {
     fn checksum(blocks: &[Bytes]) -> String;
     /// What it says of the object under a key now.
     async fn head(&self, key: &str) -> Result<Head>;
-    /// Makes the bucket or container of a key, which was found missing, or says why not.
+    /// Makes the bucket or container of a key after a 404, if it is missing, or says why not.
     async fn make_place(&self, key: &str) -> Result<()>;
     /// Puts an object of one part, with its [`mark`].
     async fn put_whole(&self, key: &str, mark: &str, part: &Part) -> Result<()>;
@@ -142,11 +147,19 @@ impl Uploads {
     }
 }
 
-/// Bytes of the part that comes after so many.
-fn part_size(least: u64, before: u64) -> u64 {
-    let needed = before / GROWTH;
+/// Returns the size of the part that follows `before` bytes.
+///
+/// Cloudflare R2 requires that all parts but the last have one size, so parts grow only where they might not suffice. A
+/// declared size never makes them larger: a client could otherwise claim memory with a header.
+fn part_size(least: u64, declared: Option<u64>, before: u64) -> u64 {
     // No chunk lies in two of them.
-    needed.max(least).max(1).next_multiple_of(BLOCK as u64)
+    let equal = least.max(1).next_multiple_of(BLOCK as u64);
+    let fits = declared.is_some_and(|size| size.div_ceil(equal) <= MOST_PARTS);
+    if fits || before / equal < EQUAL_PARTS {
+        return equal;
+    }
+    let grown = (before / GROWTH).next_multiple_of(BLOCK as u64);
+    grown.min(MAX_PART_BYTES).max(equal)
 }
 
 /// The object of one upload.
@@ -179,7 +192,7 @@ impl<S: Server> Target<S> {
             let done = request().await.found()?;
             done.ok_or_else(|| StoreError::unavailable("it has lost the upload"))
         };
-        self.uploads.settings.retry.run(once).await
+        self.uploads.settings.retry.run_for_upload(once).await
     }
 
     async fn begin(&self) -> Result<Attempt> {
@@ -331,7 +344,7 @@ impl<S: Server> Write for PartWrite<S> {
         let least = self.target.uploads.settings.part_size;
         while !data.is_empty() {
             // Only once more has come: the last part is never empty.
-            if self.filled == part_size(least, self.before) {
+            if self.filled == part_size(least, self.count.declared, self.before) {
                 self.send().await?;
             }
             // A copy: the caller has few buffers, and needs this one back.
@@ -377,11 +390,23 @@ mod tests {
         let (least, largest) = (5 << 20, 5 << 40);
         let (mut bytes, mut parts) = (0, 0);
         while bytes < largest {
-            let part = part_size(least, bytes);
+            let part = part_size(least, None, bytes);
             assert!((least..=5 << 30).contains(&part));
             (bytes, parts) = (bytes + part, parts + 1);
         }
         assert!(parts <= MOST_PARTS, "{parts}");
-        assert_eq!(part_size(least, 5 << 30), least);
+        assert_eq!(part_size(least, None, 5 << 30), least);
+    }
+
+    #[test]
+    fn parts_have_one_size_while_they_suffice() {
+        let least = 16 << 20;
+        let is_equal = |declared, parts: u64| part_size(least, declared, parts * least) == least;
+        let largest = least * MOST_PARTS;
+        assert!((0..MOST_PARTS).all(|parts| is_equal(Some(largest), parts)));
+        for declared in [None, Some(largest + 1), Some(u64::MAX)] {
+            assert!((0..EQUAL_PARTS).all(|parts| is_equal(declared, parts)));
+            assert!(!is_equal(declared, EQUAL_PARTS));
+        }
     }
 }

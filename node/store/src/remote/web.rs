@@ -5,9 +5,10 @@ use std::{convert::Infallible, error::Error, pin::pin, sync::Arc, time::Duration
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use glimpse_tls::Trust;
 use http::{Method, StatusCode, request::Parts};
 use parking_lot::Mutex;
-use reqwest::{Body, Certificate, Client, Response, Url, redirect::Policy};
+use reqwest::{Body, Client, Proxy, Response, Url, redirect::Policy};
 use tokio::{
     sync::Notify,
     time::{Instant, sleep, sleep_until, timeout},
@@ -24,6 +25,9 @@ const DOCUMENT_TIMEOUTS: u32 = 10;
 
 /// Connections are closed after so long without a request, before servers do it.
 const IDLE: Duration = Duration::from_secs(15);
+
+/// What precedes the status in the text of a [`refusal`].
+const ANSWERS: &str = "it answers ";
 
 /// A request without its credentials.
 #[derive(Clone)]
@@ -48,6 +52,10 @@ impl Request {
             body: Vec::new(),
             patience: 1,
         }
+    }
+
+    pub(crate) fn is_head(&self) -> bool {
+        self.method == Method::HEAD
     }
 
     pub(crate) fn query(mut self, name: &str, value: &str) -> Self {
@@ -107,32 +115,25 @@ pub(crate) struct Web {
 impl Web {
     /// Reads the certificates that are trusted; connects to nothing. Blocks.
     pub(crate) fn new(settings: &Settings) -> Result<Self> {
-        // The process has one provider; whoever comes first installs the same.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let builder = || {
-            Client::builder()
-                .no_proxy()
-                // Credentials would go along.
-                .redirect(Policy::none())
-                .retry(reqwest::retry::never())
-                .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
-                .pool_idle_timeout(IDLE)
-                .tls_danger_accept_invalid_certs(settings.insecure)
-        };
-        let client = match &settings.ca_file {
-            Some(path) => {
-                let pem = std::fs::read(path).unwrap_or_default();
-                let trusted = Certificate::from_pem_bundle(&pem).unwrap_or_default();
-                if trusted.is_empty() {
-                    return Err(StoreError::unavailable("its file of certificates has none"));
-                }
-                builder().tls_certs_only(trusted).build()
-            }
-            // On a system without any, what is plain goes on.
-            None => (builder().build()).or_else(|_| builder().tls_certs_only([]).build()),
-        };
+        let trust = Trust::new(settings.ca_file.as_deref(), settings.insecure);
+        // The cause is left out because it names a path.
+        let tls = glimpse_tls::client_config_or_plain(trust, None)
+            .map_err(|_| StoreError::unavailable("its file of certificates has none"))?;
+        let mut builder = Client::builder()
+            .no_proxy()
+            // Credentials would go along.
+            .redirect(Policy::none())
+            .retry(reqwest::retry::never())
+            .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
+            .pool_idle_timeout(IDLE)
+            .tls_backend_preconfigured(tls);
+        if !settings.proxy.is_empty() {
+            let proxy = Proxy::all(settings.proxy.reveal());
+            let proxy = proxy.map_err(|_| StoreError::unavailable("its proxy is not a URL"))?;
+            builder = builder.proxy(proxy);
+        }
         Ok(Self {
-            client: client.map_err(failed)?,
+            client: builder.build().map_err(failed)?,
             timeout: settings.timeout,
             not_before: Mutex::new(Instant::now()),
         })
@@ -193,7 +194,7 @@ impl Web {
 /// What a status without success means; `reason` is a word for it.
 pub(crate) fn refusal(status: StatusCode, reason: Option<&str>) -> StoreError {
     let reason = reason.or(status.canonical_reason()).unwrap_or_default();
-    let text = format!("it answers {} {reason}", status.as_u16());
+    let text = format!("{ANSWERS}{} {reason}", status.as_u16());
     match status.as_u16() {
         401 | 403 | 405 => StoreError::Denied(text),
         404 => StoreError::NotFound,
@@ -203,6 +204,15 @@ pub(crate) fn refusal(status: StatusCode, reason: Option<&str>) -> StoreError {
         501 => StoreError::Unsupported("its server does not implement the request"),
         _ => StoreError::Unavailable(text),
     }
+}
+
+/// Whether [`refusal`] made this error from a status by which a server asks for fewer requests, such as S3's `SlowDown`.
+pub(crate) fn is_throttled(error: &StoreError) -> bool {
+    let StoreError::Unavailable(text) = error else {
+        return false;
+    };
+    let status = text.strip_prefix(ANSWERS).and_then(|rest| rest.get(..3));
+    matches!(status, Some("429" | "498" | "503"))
 }
 
 /// No answer, or one that broke off: by its first cause, which names no URL.

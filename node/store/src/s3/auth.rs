@@ -19,7 +19,7 @@ use super::Config;
 use crate::{
     Result, StoreError,
     remote::{
-        Settings,
+        Settings, read_text,
         web::{Request, Web},
     },
 };
@@ -68,8 +68,9 @@ impl Auth {
         Ok(Self { context, signer })
     }
 
-    pub(super) async fn sign(&self, head: &mut Parts) -> Result<()> {
+    pub(super) async fn sign(&self, head: &mut Parts, region: &str) -> Result<()> {
         let signer = self.signer.lock().0.clone();
+        let signer = signer.with_request_signer(RequestSigner::new("s3", region));
         // Its text may quote a file of secrets.
         let none = |_| StoreError::Denied("no credentials were found for it".to_owned());
         signer.sign(head, None).await.map_err(none)
@@ -91,7 +92,7 @@ struct System(Arc<Web>);
 
 impl FileRead for System {
     async fn file_read(&self, path: &str) -> Result<Vec<u8>, Error> {
-        Ok(tokio::fs::read(path).await?)
+        Ok(read_text(path).await?.into_bytes())
     }
 }
 

@@ -1,10 +1,15 @@
 //! Requests to one bucket: signed, and their refusals understood.
 
-use http::StatusCode;
+use http::{Method, StatusCode};
+use parking_lot::Mutex;
 use reqwest::Response;
 use serde::{Deserialize, de::DeserializeOwned};
 
-use super::{Config, auth::Auth};
+use super::{
+    Config,
+    auth::Auth,
+    region::{self, Route},
+};
 use crate::{
     Result, StoreError,
     remote::{
@@ -34,7 +39,9 @@ const TOLD: [&str; 14] = [
 pub(super) struct Client {
     web: Web,
     auth: Auth,
-    base: String,
+    config: Config,
+    /// Changes when the server names another region for the bucket.
+    route: Mutex<Route>,
 }
 
 impl Client {
@@ -42,8 +49,14 @@ impl Client {
         Ok(Self {
             web: Web::new(settings)?,
             auth: Auth::new(config, settings.timeout)?,
-            base: config.base(),
+            config: config.clone(),
+            route: Mutex::new(Route::configured(config)),
         })
+    }
+
+    /// The region that requests are signed for.
+    pub(super) fn region(&self) -> String {
+        self.route.lock().region.clone()
     }
 
     /// The answer, if it is one of success.
@@ -55,20 +68,67 @@ impl Client {
         self.send_once(request).await
     }
 
+    /// Sends the request, and repeats it once if the server names another region.
     async fn send_once(&self, request: &Request) -> Result<Response> {
-        let mut head = request.head(&self.base)?;
-        self.auth.sign(&mut head).await?;
-        let answer = self.web.send(head, request).await?;
-        let status = answer.status();
-        if status.is_success() {
-            return Ok(answer);
-        }
-        let body = self.web.document(answer).await.unwrap_or_default();
+        let mut route = self.route.lock().clone();
+        let mut has_moved = false;
+        let (status, body) = loop {
+            let answer = self.send_by(&route, request).await?;
+            let status = answer.status();
+            if status.is_success() {
+                return Ok(answer);
+            }
+            let (mut named, body) = self.read_refusal(answer).await;
+            if has_moved || !matches!(status.as_u16(), 301 | 302 | 307 | 400) {
+                break (status, body);
+            }
+            if named.is_none() && request.is_head() {
+                named = self.ask_region(&route).await;
+            }
+            match named.map(|region| Route::in_region(&self.config, region)) {
+                Some(new) if new != route => route = new,
+                _ => break (status, body),
+            }
+            has_moved = true;
+            self.follow(&route);
+        };
         // A session that has ended is a 400, and an answer to HEAD cannot say which.
         if status == StatusCode::BAD_REQUEST && body.is_empty() {
             self.auth.renew();
         }
         Err(refusal(status, &body).unwrap_or_else(|| web::refusal(status, None)))
+    }
+
+    async fn send_by(&self, route: &Route, request: &Request) -> Result<Response> {
+        let mut head = request.head(&route.base)?;
+        self.auth.sign(&mut head, &route.region).await?;
+        self.web.send(head, request).await
+    }
+
+    /// Returns the region that a refusal names, and its body.
+    async fn read_refusal(&self, answer: Response) -> (Option<String>, Vec<u8>) {
+        let header = web::header(&answer, "x-amz-bucket-region").map(str::to_owned);
+        let body = self.web.document(answer).await.unwrap_or_default();
+        (region::named(header, &body), body)
+    }
+
+    /// Finds the region with an empty listing. An answer to HEAD has no body that could name it.
+    async fn ask_region(&self, route: &Route) -> Option<String> {
+        let listing = Request::new(Method::GET, []).query("max-keys", "0");
+        let answer = self.send_by(route, &listing).await.ok()?;
+        self.read_refusal(answer).await.0
+    }
+
+    /// Uses this route for all later requests.
+    fn follow(&self, route: &Route) {
+        let before = std::mem::replace(&mut *self.route.lock(), route.clone());
+        if before != *route {
+            tracing::warn!(
+                bucket = self.config.bucket,
+                region = route.region,
+                "S3 has named the region of a bucket, and requests go there now: check s3.region and s3.endpoint"
+            );
+        }
     }
 
     /// Reads an answer to its end, where an error can stand after a status of success.

@@ -5,6 +5,7 @@ mod client;
 mod config;
 mod list;
 mod location;
+mod region;
 #[cfg(test)]
 mod tests;
 mod write;

@@ -73,6 +73,35 @@ fn the_bucket_is_named_in_the_host_where_that_is_asked_for_or_fits() {
 }
 
 #[test]
+fn only_an_endpoint_of_aws_changes_with_the_region() {
+    let regional = "images.s3.eu-west-1.amazonaws.com";
+    for (host, base) in [
+        ("s3.amazonaws.com/", regional),
+        ("s3.us-east-2.amazonaws.com", regional),
+        ("s3-us-west-2.amazonaws.com", regional),
+        (
+            "s3.dualstack.us-east-2.amazonaws.com",
+            "images.s3.dualstack.eu-west-1.amazonaws.com",
+        ),
+        (
+            "s3-accelerate.amazonaws.com",
+            "images.s3-accelerate.amazonaws.com",
+        ),
+        ("s3.example.org", "s3.example.org/images"),
+    ] {
+        let config = Config {
+            endpoint: format!("https://{host}"),
+            ..config()
+        };
+        let route = region::Route::in_region(&config, "eu-west-1".to_owned());
+        assert_eq!(route.base, format!("https://{base}"));
+    }
+    for name in ["", "example.org/", "a\nb", "a".repeat(65).as_str()] {
+        assert_eq!(region::named(Some(name.to_owned()), b""), None);
+    }
+}
+
+#[test]
 fn each_problem_of_a_configuration_names_its_key() {
     let named = |change: fn(&mut Config)| {
         let mut config = config();

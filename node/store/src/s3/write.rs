@@ -10,6 +10,7 @@ use serde::Deserialize;
 use super::{FIRST_REGION, S3Store};
 use crate::{
     Attempt, Result, StoreError,
+    errors::Found as _,
     remote::{
         parts::{Head, Part, Sent, Server},
         web::Request,
@@ -52,17 +53,20 @@ impl Server for S3Store {
     }
 
     async fn make_place(&self, _: &str) -> Result<()> {
+        // An aborted upload is a 404 too. In us-east-1, CreateBucket resets the ACL of a bucket that exists.
+        let bucket = self.client.send(&Request::new(Method::HEAD, [])).await;
+        if bucket.found()?.is_some() {
+            return Ok(());
+        }
         if !self.config.create_bucket {
             return Err(StoreError::unavailable(
-                "its bucket is not there (create_bucket), or has lost the upload",
+                "its bucket is not there (create_bucket)",
             ));
         }
         let mut request = Request::new(Method::PUT, []);
-        if self.config.region != FIRST_REGION {
-            let place = format!(
-                "<LocationConstraint>{}</LocationConstraint>",
-                self.config.region
-            );
+        let region = self.client.region();
+        if region != FIRST_REGION {
+            let place = format!("<LocationConstraint>{region}</LocationConstraint>");
             let body = format!("<CreateBucketConfiguration>{place}</CreateBucketConfiguration>");
             request = request.body(vec![body.into()]);
         }

@@ -10,7 +10,10 @@ use serde_json::{Value, json};
 use super::Config;
 use crate::{
     Result, StoreError,
-    remote::web::{self, Request, Web},
+    remote::{
+        read_text,
+        web::{self, Request, Web},
+    },
 };
 
 /// What a login gave.
@@ -29,7 +32,7 @@ pub(super) struct Login {
 pub(super) async fn login(config: &Config, web: &Web, trust: Option<&str>) -> Result<Login> {
     let key = match config.key_file.as_str() {
         "" => config.key.reveal().to_owned(),
-        file => match tokio::fs::read_to_string(file).await {
+        file => match read_text(file).await {
             Ok(text) => text.trim_end_matches(['\r', '\n']).to_owned(),
             Err(_) => return Err(StoreError::Denied("its key_file cannot be read".to_owned())),
         },

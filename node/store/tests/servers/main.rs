@@ -25,6 +25,7 @@ mod proxy;
 mod rbd;
 mod rbd_faults;
 mod s3;
+mod s3_mock;
 mod swift;
 mod web;
 

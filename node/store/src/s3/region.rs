@@ -1,0 +1,64 @@
+//! Where requests go when the bucket is in another region than the configured one. Locations keep the configured endpoint.
+
+use serde::Deserialize;
+
+use super::Config;
+
+/// Bytes of a region's name at most.
+const MAX_NAME_BYTES: usize = 64;
+
+/// The region that requests are signed for, and the URL of the bucket there.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct Route {
+    pub(super) region: String,
+    pub(super) base: String,
+}
+
+impl Route {
+    pub(super) fn configured(config: &Config) -> Self {
+        Self {
+            region: config.region.clone(),
+            base: config.base(),
+        }
+    }
+
+    /// An endpoint of AWS becomes that of the region. Any other endpoint stays, so no answer can send requests to a third party.
+    pub(super) fn in_region(config: &Config, region: String) -> Self {
+        let mut config = config.clone();
+        if let Some(endpoint) = aws_endpoint(&config.endpoint, &region) {
+            config.endpoint = endpoint;
+        }
+        config.region = region;
+        Self::configured(&config)
+    }
+}
+
+/// Returns the endpoint of `region` if `endpoint` is the global or a regional endpoint of AWS.
+fn aws_endpoint(endpoint: &str, region: &str) -> Option<String> {
+    let (scheme, host) = endpoint.trim_end_matches('/').split_once("://")?;
+    let labels: Vec<&str> = host.strip_suffix(".amazonaws.com")?.split('.').collect();
+    let service = match labels[..] {
+        ["s3"] | ["s3", _] => "s3",
+        ["s3", "dualstack", _] => "s3.dualstack",
+        // As in s3-eu-west-1.
+        [old] if old.starts_with("s3-") && old.ends_with(|c: char| c.is_ascii_digit()) => "s3",
+        _ => return None,
+    };
+    Some(format!("{scheme}://{service}.{region}.amazonaws.com"))
+}
+
+/// Returns the region that the header `x-amz-bucket-region` or an error document names, if it is a plain name.
+pub(super) fn named(header: Option<String>, body: &[u8]) -> Option<String> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Document {
+        region: String,
+    }
+    let in_body = || {
+        let document: Document = quick_xml::de::from_reader(body).ok()?;
+        Some(document.region)
+    };
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+    let name = header.or_else(in_body)?;
+    ((1..=MAX_NAME_BYTES).contains(&name.len()) && name.chars().all(is_plain)).then_some(name)
+}

@@ -1,0 +1,225 @@
+//! Answers that AWS gives and the test servers do not, from a mock. These tests need no servers.
+
+use std::sync::Arc;
+
+use glimpse_store::{
+    Result, Secret, Store,
+    remote::Settings,
+    s3::{self, S3Store},
+    swift::{self, SwiftStore},
+    testing::sample,
+};
+use parking_lot::Mutex;
+
+use crate::{
+    MIB, guarded, settings, upload,
+    web::{self, Reply, Request, Response},
+};
+
+/// Bytes of the object that [`Mock::upload`] sends in two parts.
+const SIZE: usize = MIB + 1;
+
+#[derive(Default)]
+struct State {
+    /// Method and target of each request.
+    requests: Vec<String>,
+    mark: Option<String>,
+    is_complete: bool,
+}
+
+/// A bucket that takes one multipart upload.
+struct Mock {
+    origin: String,
+    state: Arc<Mutex<State>>,
+}
+
+/// Returns an answer in place of the usual one, given a request and those that came before it.
+type Quirk = fn(&Request, &[String]) -> Option<Response>;
+
+impl Mock {
+    async fn start(quirk: Quirk) -> Self {
+        let state = Arc::<Mutex<State>>::default();
+        let shared = Arc::clone(&state);
+        let reply = move |request: Request| async move {
+            let state = &mut *shared.lock();
+            let special = quirk(&request, &state.requests);
+            let mut response = special.unwrap_or_else(|| answer(&request, state));
+            if request.method() == "HEAD" {
+                response.body_mut().clear();
+            }
+            let line = format!("{} {}", request.method(), request.uri());
+            state.requests.push(line);
+            Reply::Close(Some(response))
+        };
+        let origin = web::serve(None, reply).await;
+        Self { origin, state }
+    }
+
+    async fn upload(&self, endpoint: &str, settings: Settings) -> Result<String> {
+        let config = s3::Config {
+            endpoint: endpoint.to_owned(),
+            bucket: "images".to_owned(),
+            create_bucket: true,
+            access_key: Secret::new("key"),
+            secret_key: Secret::new("secret"),
+            ..s3::Config::default()
+        };
+        let store = guarded(S3Store::open(config, settings.clone())?, &settings);
+        upload(&*store, "image", &sample(SIZE, 0)).await
+    }
+
+    fn requests(&self) -> Vec<String> {
+        self.state.lock().requests.clone()
+    }
+}
+
+fn answer(request: &Request, state: &mut State) -> Response {
+    const MARK: &str = "x-amz-meta-glimpse-put";
+    let query = request.uri().query().unwrap_or_default();
+    match request.method().as_str() {
+        _ if request.uri().path() == "/images" => {
+            web::response(200, "<Result><IsTruncated>false</IsTruncated></Result>")
+        }
+        "HEAD" if state.is_complete => {
+            let found = with(web::response(200, ""), MARK, state.mark.as_ref().unwrap());
+            with(found, "content-length", &SIZE.to_string())
+        }
+        "HEAD" => web::response(404, ""),
+        "POST" if query.starts_with("uploads") => {
+            state.mark = Some(header(request, MARK).to_owned());
+            web::response(200, "<Result><UploadId>u</UploadId></Result>")
+        }
+        "POST" => {
+            state.is_complete = true;
+            web::response(200, "<Result/>")
+        }
+        _ => with(web::response(200, ""), "etag", "part"),
+    }
+}
+
+fn with(mut response: Response, name: &'static str, value: &str) -> Response {
+    response.headers_mut().insert(name, value.parse().unwrap());
+    response
+}
+
+fn header<'a>(request: &'a Request, name: &str) -> &'a str {
+    let value = request.headers().get(name);
+    value.map_or("", |value| value.to_str().unwrap())
+}
+
+fn refusal(status: u16, code: &str) -> Response {
+    web::response(status, format!("<Error><Code>{code}</Code></Error>"))
+}
+
+fn count(requests: &[String], words: &str) -> usize {
+    requests.iter().filter(|line| line.contains(words)).count()
+}
+
+fn is_signed_for_ireland(request: &Request) -> bool {
+    header(request, "authorization").contains("/eu-west-1/s3/")
+}
+
+#[tokio::test]
+async fn requests_follow_the_region_that_a_header_or_a_body_names() {
+    let quirks: [Quirk; 2] = [
+        |request, _| {
+            let moved = refusal(301, "PermanentRedirect");
+            (!is_signed_for_ireland(request))
+                .then(|| with(moved, "x-amz-bucket-region", "eu-west-1"))
+        },
+        |request, _| {
+            let body = "<Error><Code>AuthorizationHeaderMalformed</Code><Region>eu-west-1</Region></Error>";
+            (!is_signed_for_ireland(request)).then(|| web::response(400, body))
+        },
+    ];
+    for quirk in quirks {
+        let mock = Mock::start(quirk).await;
+        mock.upload(&mock.origin, settings(MIB)).await.unwrap();
+        // The region is remembered, so no part is sent twice.
+        assert_eq!(count(&mock.requests(), "partNumber"), 2);
+    }
+}
+
+#[tokio::test]
+async fn a_server_that_keeps_naming_other_regions_is_given_up() {
+    let mock = Mock::start(|_, before| {
+        let region = format!("region-{}", before.len());
+        Some(with(
+            refusal(301, "PermanentRedirect"),
+            "x-amz-bucket-region",
+            &region,
+        ))
+    });
+    let mock = mock.await;
+    let error = mock.upload(&mock.origin, settings(MIB)).await.unwrap_err();
+    assert!(error.to_string().contains("301"), "{error}");
+    // Two tries, and each follows once.
+    assert_eq!(mock.requests().len(), 4);
+}
+
+#[tokio::test]
+async fn each_request_of_an_upload_has_twice_the_retries_while_the_server_throttles() {
+    fn fail_twice(request: &Request, before: &[String], status: u16) -> Option<Response> {
+        let line = format!("{} {}", request.method(), request.uri());
+        let earlier = before.iter().filter(|earlier| **earlier == line).count();
+        (earlier < 2).then(|| refusal(status, "SlowDown"))
+    }
+    // The settings allow one retry.
+    let mock = Mock::start(|request, before| fail_twice(request, before, 503)).await;
+    mock.upload(&mock.origin, settings(MIB)).await.unwrap();
+    let mock = Mock::start(|request, before| fail_twice(request, before, 500)).await;
+    mock.upload(&mock.origin, settings(MIB)).await.unwrap_err();
+}
+
+#[tokio::test]
+async fn an_aborted_upload_does_not_create_the_bucket() {
+    let quirks: [Quirk; 2] = [
+        |request, _| {
+            let is_part = request.uri().to_string().contains("partNumber=2");
+            is_part.then(|| refusal(404, "NoSuchUpload"))
+        },
+        |request, _| {
+            let is_join = request.method() == "POST" && request.uri().query() == Some("uploadId=u");
+            is_join.then(|| refusal(404, "NoSuchUpload"))
+        },
+    ];
+    for quirk in quirks {
+        let mock = Mock::start(quirk).await;
+        let error = mock.upload(&mock.origin, settings(MIB)).await.unwrap_err();
+        assert!(error.to_string().contains("lost the upload"), "{error}");
+        assert!(!mock.requests().contains(&"PUT /images".to_owned()));
+    }
+}
+
+#[tokio::test]
+async fn s3_and_swift_send_their_requests_through_the_proxy() {
+    let proxy = Mock::start(|request, _| {
+        let has_password = header(request, "proxy-authorization") == "Basic dXNlcjpwYXNz";
+        (!has_password).then(|| web::response(407, ""))
+    });
+    let (proxy, target) = (proxy.await, Mock::start(|_, _| None).await);
+    let settings = Settings {
+        proxy: Secret::new(proxy.origin.replace("://", "://user:pass@")),
+        ..settings(MIB)
+    };
+    proxy
+        .upload(&target.origin, settings.clone())
+        .await
+        .unwrap();
+
+    let config = swift::Config {
+        auth_url: format!("{}/auth/v1.0", target.origin),
+        auth_version: 1,
+        user: "project:user".to_owned(),
+        key: Secret::new("key"),
+        ..swift::Config::default()
+    };
+    let swift = SwiftStore::open(config, settings).unwrap();
+    // The mock gives no token.
+    swift
+        .stat(&swift.urls("image").unwrap()[0])
+        .await
+        .unwrap_err();
+    assert_ne!(count(&proxy.requests(), "/auth/v1.0"), 0);
+    assert_eq!(target.requests(), [""; 0]);
+}
