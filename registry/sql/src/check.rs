@@ -18,10 +18,10 @@ use crate::{
     compare::{MOST, Survey},
     connection::Connection,
     error::{Error, Result},
-    glance::Changed,
+    glance::{Changed, cache},
     ledger,
     migrate::{again, connect, identify, verify},
-    schema::{GLANCE, IMAGE, METADEFS, OURS, TASK},
+    schema::{CACHE_TABLES, GLANCE, IMAGE, METADEFS, OURS, TASK},
     session::Session,
     share::Share,
 };
@@ -164,8 +164,12 @@ pub async fn stats(config: &Config) -> Result<Vec<(&'static str, u64)>> {
     let mut db = connect(config).await?;
     let head = again(&mut db, config, async |db| verify(db, config).await).await?;
     let mut counts = vec![("changes", head.mark.version)];
+    let has_cache_tables = cache::has_tables(&mut db).await?;
     db.begin_snapshot().await?;
     for table in GLANCE.iter().chain(OURS) {
+        if !has_cache_tables && CACHE_TABLES.contains(&table.name) {
+            continue;
+        }
         let row = db
             .row(&format!("SELECT COUNT(*) FROM {}", table.name), &[])
             .await?;

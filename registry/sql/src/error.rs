@@ -73,13 +73,39 @@ impl From<sqlx::Error> for Error {
             // A certificate that is refused comes as data that is invalid.
             let is_lost = matches!(&error, sqlx::Error::Io(it) if it.kind() != ErrorKind::InvalidData)
                 || matches!(error, sqlx::Error::Protocol(_) | sqlx::Error::WorkerCrashed);
-            return if is_lost { Self::Lost } else { Self::Refused }(error.to_string());
+            return if is_lost { Self::Lost } else { Self::Refused }(with_advice(
+                error.to_string(),
+            ));
         };
         let kind = match said.try_downcast_ref::<MySqlDatabaseError>() {
             Some(said) => of_mysql(said.number(), said.message()),
             None => of_sqlite(said.code().and_then(|code| code.parse().ok()).unwrap_or(0)),
         };
-        kind(said.message().to_owned())
+        kind(with_advice(said.message().to_owned()))
+    }
+}
+
+/// Words in an error of the server or of rustls, and what the operator can do about that error.
+const ADVICE: [(&str, &str); 3] = [
+    (
+        "log_bin_trust_function_creators",
+        "Set log_bin_trust_function_creators = ON on the server, and keep it on until the cut-over has ended",
+    ),
+    (
+        "UnsupportedCertVersion",
+        "The server's certificate is of X.509 version 1: issue one with a subjectAltName, or add ssl_mode=disabled to the URL",
+    ),
+    (
+        "CaUsedAsEndEntity",
+        "The server's certificate is marked as a CA: issue one with CA:FALSE, or add ssl_mode=required to the URL to \
+         encrypt without verifying it",
+    ),
+];
+
+fn with_advice(message: String) -> String {
+    match ADVICE.iter().find(|(words, _)| message.contains(*words)) {
+        Some((_, advice)) => format!("{message}. {advice}"),
+        None => message,
     }
 }
 

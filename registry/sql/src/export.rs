@@ -72,6 +72,8 @@ impl Export {
             return Ok(Readiness::Empty);
         }
         let (mut db, cipher) = (connect(config).await?, config.cipher.as_ref());
+        // The cut-over drops a trigger after the source has been closed.
+        again(&mut db, config, fence::probe).await?;
         let tables = names(&mut db, "table").await?;
         let head = ledger::head_if_any(&mut db, &tables).await?;
         let readiness = match head.filter(|head| head.mark.version > 0) {

@@ -1,7 +1,11 @@
 //! Keeps Glance from writing to a database whose registry is closed. Each of its writes goes through the inbox, so one more
 //! trigger there fails them all; and that is only made once those that are under way have ended.
 
-use crate::{connection::Connection, error::Result, target::Dialect};
+use crate::{
+    connection::Connection,
+    error::{Error, Result},
+    target::Dialect,
+};
 
 const WHY: &str = "The image registry has moved: see glimpse registry reopen --help";
 
@@ -26,4 +30,22 @@ pub(crate) async fn raise(db: &mut Connection) -> Result<()> {
 
 pub(crate) async fn lower(db: &mut Connection) -> Result<()> {
     db.script("DROP TRIGGER IF EXISTS glimpse_fence").await
+}
+
+/// Fails if the server would refuse to create or drop a trigger for this user.
+///
+/// The probe asks for a trigger on a table that does not exist. The server checks privileges first and then reports the missing
+/// table, so nothing is changed or locked.
+pub(crate) async fn probe(db: &mut Connection) -> Result<()> {
+    if db.dialect() == Dialect::Sqlite {
+        return Ok(());
+    }
+    let sql = "CREATE TRIGGER glimpse_probe BEFORE INSERT ON glimpse_no_such_table FOR EACH ROW SET @glimpse = 1";
+    match db.script(sql).await {
+        Err(Error::Schema(_)) => Ok(()),
+        Err(Error::Refused(cause)) => Err(Error::Refused(format!(
+            "this user cannot create triggers, which a migration and a cut-over need: {cause}"
+        ))),
+        other => other,
+    }
 }

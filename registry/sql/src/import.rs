@@ -22,7 +22,7 @@ use crate::{
     glance::cache,
     home::begin,
     ledger,
-    migrate::{connect, identify},
+    migrate::{connect, identify, require_trigger_privilege},
     put::note,
     remains::{COUNTED_AS, Keeper, Sweep},
     session::{Batch, Session},
@@ -59,6 +59,10 @@ impl Import {
         clock: Arc<dyn Clock>,
     ) -> Result<Self> {
         let has_closed = Self::has_closed(config, name).await?;
+        if !has_closed {
+            // The operator stops Glance after this run, and the cut-over then needs a trigger.
+            require_trigger_privilege(config).await?;
+        }
         let session = begin(config, &identify(config).await?, path, memory, clock).await?;
         let mut import = Self {
             remains: Keeper::of(&session.mirror, config)?,

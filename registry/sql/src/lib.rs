@@ -50,7 +50,9 @@ pub use crate::{
     export::{Export, Readiness},
     home::{MIRROR, open},
     import::{Import, reopen},
-    migrate::{Migrated, closed, identify, migrate, remove, require_glance},
+    migrate::{
+        Migrated, closed, identify, migrate, remove, require_glance, require_trigger_privilege,
+    },
     remains::counts,
     target::{Dialect, Target},
 };

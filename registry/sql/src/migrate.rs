@@ -8,8 +8,9 @@ use crate::{
     Config,
     connection::Connection,
     error::{Error, Result},
+    fence,
     ledger::{self, Head},
-    schema::{GLANCE, GLANCE_REVISION, METADEFS, OURS, REVISION},
+    schema::{CACHE_TABLES, EARLIER_REVISIONS, GLANCE, GLANCE_REVISION, METADEFS, OURS, REVISION},
     target::{Dialect, Place},
     value::cells,
     walk::{Walk, Way},
@@ -46,6 +47,14 @@ pub async fn require_glance(config: &Config) -> Result<()> {
     let verified = again(&mut db, config, async |db| verify_glance(db, &tables).await).await;
     db.close().await;
     verified
+}
+
+/// Proves that the user may create and drop triggers, as a migration and a cut-over do. Changes nothing.
+pub async fn require_trigger_privilege(config: &Config) -> Result<()> {
+    let mut db = connect(config).await?;
+    let probed = again(&mut db, config, fence::probe).await;
+    db.close().await;
+    probed
 }
 
 /// Why the registry in a database is closed, if it is.
@@ -154,13 +163,18 @@ pub(crate) async fn verify_glance(db: &mut Connection, tables: &BTreeSet<String>
             .await?;
         found.extend(rows.into_iter().map(|mut row| row.word()));
     }
-    if found != [GLANCE_REVISION] {
+    let is_earlier = EARLIER_REVISIONS.iter().any(|known| found == [*known]);
+    if !is_earlier && found != [GLANCE_REVISION] {
         return Err(Error::Schema(format!(
-            "Glance's schema is at the revisions {found:?}, and this program knows {GLANCE_REVISION:?} alone; an older or half \
-             migrated one is brought there by `glance-manage db sync`"
+            "Glance's schema is at the revisions {found:?}. This program knows those of Glance 22 (Wallaby) to 33, \
+             {EARLIER_REVISIONS:?} and {GLANCE_REVISION:?}. For an older or half migrated schema, run `glance-manage db sync` \
+             of one of these releases, such as 2024.1"
         )));
     }
     for table in GLANCE {
+        if is_earlier && CACHE_TABLES.contains(&table.name) {
+            continue;
+        }
         match db.script(&table.probe()).await {
             Err(Error::Schema(cause)) => {
                 let name = table.name;
@@ -235,6 +249,10 @@ async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<M
         None if !made_schema => check_key(db, config).await?,
         None => {}
     }
+    let missing = missing_triggers(db).await?;
+    if !missing.is_empty() {
+        fence::probe(db).await?;
+    }
     if dialect == Dialect::Sqlite {
         // Else readers and the writer wait for each other, and a commit takes three syncs.
         db.script("PRAGMA journal_mode = WAL").await?;
@@ -263,7 +281,6 @@ async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<M
         ))
         .await?;
     }
-    let missing = missing_triggers(db).await?;
     let revision = "UPDATE glimpse_head SET revision = ? WHERE id = 1";
     if !missing.is_empty() {
         // Until all rows are in the inbox the records may be behind them.

@@ -2,8 +2,18 @@
 
 use crate::target::Dialect;
 
-/// The one revision of Glance's schema that is known here.
+/// The revision of Glance's schema that a new database gets: that of every release since 2024.1.
 pub(crate) const GLANCE_REVISION: &str = "2024_1_contract01";
+/// The revisions of Wallaby to 2023.2. They differ from [`GLANCE_REVISION`] only in that they lack [`CACHE_TABLES`].
+pub(crate) const EARLIER_REVISIONS: [&str; 5] = [
+    "wallaby_contract01",
+    "xena_contract01",
+    "yoga_contract01",
+    "zed_contract01",
+    "2023_1_contract01",
+];
+/// The tables of Glance's image cache, which nodes do not use.
+pub(crate) const CACHE_TABLES: [&str; 2] = ["node_reference", "cached_images"];
 /// That of our tables. 0 stands in their head while they are being made.
 pub(crate) const REVISION: u32 = 1;
 

@@ -74,13 +74,28 @@ fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnec
     for (key, value) in url.query_pairs() {
         names_tls |= key.starts_with("ssl");
         options = match &*key.replace('-', "_") {
-            "ssl_ca" => options.ssl_ca(&*value),
-            "ssl_cert" => options.ssl_client_cert(&*value),
-            "ssl_key" => options.ssl_client_key(&*value),
+            "ssl_ca" => match read_pem(&value)? {
+                Some(pem) => options.ssl_ca_from_pem(pem),
+                None => options.ssl_ca(&*value),
+            },
+            "ssl_cert" => match read_pem(&value)? {
+                Some(pem) => options.ssl_client_cert_from_pem(pem),
+                None => options.ssl_client_cert(&*value),
+            },
+            "ssl_key" => match read_pem(&value)? {
+                Some(pem) => options.ssl_client_key_from_pem(pem),
+                None => options.ssl_client_key(&*value),
+            },
             "ssl_mode" => {
                 let known = "disabled, preferred, required, verify_ca or verify_identity";
                 let said = value.parse();
                 mode = Some(said.map_err(|_| format!("has an ssl_mode that is not {known}"))?);
+                options
+            }
+            // PyMySQL's words for what any `ssl` parameter implies here.
+            "ssl_verify_cert" | "ssl_verify_identity" | "ssl_check_hostname"
+                if value.eq_ignore_ascii_case("true") =>
+            {
                 options
             }
             "unix_socket" => options.socket(&*value),
@@ -96,6 +111,15 @@ fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnec
         true => MySqlSslMode::VerifyIdentity,
         false => MySqlSslMode::Preferred,
     })))
+}
+
+/// Reads a PEM file. Returns `None` if the system refuses: the file may be meant for another machine, and connecting reports it.
+fn read_pem(path: &str) -> Result<Option<Vec<u8>>, String> {
+    match glimpse_text::read(path) {
+        Ok(text) => Ok(Some(text.into_bytes())),
+        Err(cause) if cause.raw_os_error().is_some() => Ok(None),
+        Err(cause) => Err(format!("names {path}: {cause}")),
+    }
 }
 
 impl fmt::Display for Target {
@@ -140,6 +164,8 @@ mod tests {
         };
         assert_eq!(mode("").unwrap(), "Preferred");
         assert_eq!(mode("ssl_ca=/ca.pem").unwrap(), "VerifyIdentity");
+        assert_eq!(mode("ssl_verify_cert=true").unwrap(), "VerifyIdentity");
+        assert!(mode("ssl_ca=/dev/zero").unwrap_err().contains("larger"));
         assert_eq!(mode("ssl-mode=required&ssl-ca=c").unwrap(), "Required");
         for query in ["ssl=true", "ssl_mode=yes", "read_default_file=/etc/my.cnf"] {
             assert!(!mode(query).unwrap_err().contains("secret"));

@@ -1,15 +1,16 @@
 //! Which databases and data directories a node takes, and `glimpse registry`.
 
-use glimpse_tests::{Database, Node, Setup};
+use glimpse_tests::{Database, MariaDb, Node, Setup};
 use serde_json::json;
 
-use crate::{assert_sound, id, new_image, on_both, started};
+use crate::{assert_sound, id, moves::registry, new_image, on_both, started};
 
 on_both!(
     the_doctor_finds_a_trigger_that_is_gone,
     a_database_that_is_not_as_it_must_be_is_refused_by_what_is_wrong,
     all_that_was_there_before_the_migration_is_served_newest_first,
     a_node_that_has_lost_its_mirror_or_missed_too_much_reads_all_anew,
+    the_schemas_of_earlier_releases_are_served_and_imported,
     a_snapshot_of_a_node_on_a_database_begins_a_replicated_registry,
 );
 
@@ -225,4 +226,89 @@ async fn the_doctor_finds_a_trigger_that_is_gone(database: Database) {
         said.code == Some(1) && said.stdout.contains("glimpse_images_update"),
         "{said:?}"
     );
+}
+
+async fn the_schemas_of_earlier_releases_are_served_and_imported(database: Database) {
+    let database = database.migrated();
+    let mut node = Setup::new().on(&database).prepare();
+    registry(&node, &["unmigrate", "--yes"]).await;
+    database.sql("DROP TABLE cached_images; DROP TABLE node_reference");
+    database.sql(&new_image(&id(1), "queued", "2020-01-01 00:00:00"));
+    for release in ["wallaby", "zed", "2023_1"] {
+        database.sql(&format!(
+            "UPDATE alembic_version SET version_num = '{release}_contract01'"
+        ));
+        registry(&node, &["migrate"]).await;
+    }
+    node.restart().await;
+    node.client().show(&id(1)).await.expect(200);
+    assert_sound(&node).await;
+    registry(&node, &["stats"]).await;
+
+    let (successor, url) = (Setup::new().prepare(), database.url());
+    let imported = registry(&successor, &["import", "--from", &url]).await;
+    assert_eq!(imported["carried"]["images"], 1, "{imported}");
+    // Glance's own `db sync` creates the cache tables later, and would fail if they existed.
+    database.refusal("SELECT 1 FROM cached_images");
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn a_missing_privilege_for_triggers_is_found_before_anything_is_changed() {
+    let server = MariaDb::start("log-bin = binlog\nserver-id = 1");
+    let (database, empty) = (server.database(), server.database());
+    let trust = |value: &str| {
+        database.sql(&format!(
+            "SET GLOBAL log_bin_trust_function_creators = {value}"
+        ))
+    };
+    let assert_refused = async |node: &Node, words: &[&str]| {
+        let output = node.command(&[&["registry"], words].concat()).await;
+        let has_advice = output.stderr.contains("until the cut-over has ended");
+        assert!(output.code == Some(1) && has_advice, "{output:?}");
+    };
+    let node = Setup::new().on(&database).prepare();
+    assert_refused(&node, &["migrate"]).await;
+    assert_eq!(database.sql("SHOW TABLES"), "");
+    trust("ON");
+    registry(&node, &["migrate"]).await;
+
+    trust("OFF");
+    let (successor, url) = (Setup::new().prepare(), database.url());
+    let dry_run = registry(&successor, &["import", "--from", &url, "--dry-run"]).await;
+    assert!(
+        dry_run["flaws"].to_string().contains("triggers"),
+        "{dry_run}"
+    );
+    assert_refused(&successor, &["import", "--from", &url]).await;
+    let replicated = Setup::new().start().await;
+    assert_refused(&replicated, &["export", "--to", &empty.url(), "--dry-run"]).await;
+
+    trust("ON");
+    let imported = registry(&successor, &["import", "--from", &url, "--cut-over"]).await;
+    assert_eq!(imported["cut_over"], true);
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB and openssl: cargo xtask test --servers --stage database"]
+async fn a_version_1_certificate_stops_only_a_node_that_requires_tls() {
+    let folder = tempfile::tempdir().unwrap();
+    // `openssl x509 -req` makes version 3 since OpenSSL 3.2, which has this option instead.
+    let script = "openssl req -newkey rsa:2048 -nodes -subj /CN=db -keyout key.pem -out request.pem && \
+                  { openssl req -x509v1 -in request.pem -key key.pem -out cert.pem || \
+                    openssl x509 -req -in request.pem -signkey key.pem -out cert.pem; }";
+    let mut shell = std::process::Command::new("sh");
+    let made = shell.args(["-c", script]).current_dir(&folder).output();
+    assert!(made.unwrap().status.success());
+    let path = folder.path().display();
+    let server = MariaDb::start(&format!(
+        "ssl-cert = {path}/cert.pem\nssl-key = {path}/key.pem"
+    ));
+
+    let (node, database) = started(server.database()).await;
+    node.logs("the connection is not encrypted").await;
+    let url = format!("{}?ssl_mode=required", database.url());
+    let strict = Setup::new().on(&database).set("registry.url", url);
+    let output = strict.refused().await.output;
+    assert!(output.contains("X.509 version 1"), "{output}");
 }

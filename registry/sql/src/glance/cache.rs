@@ -3,7 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::{connection::Connection, error::Result, times, value::cells};
+use crate::{
+    connection::Connection, error::Result, migrate::names, schema::CACHE_TABLES, times,
+    value::cells,
+};
 
 /// What the keys of those notes begin with. The rest is `<image id> <URL of the worker>`.
 pub(crate) const CACHED: &str = "glance-cache/";
@@ -14,7 +17,16 @@ pub(crate) type Notes = BTreeMap<String, String>;
 /// What a note says, as JSON: last access and last change in whole seconds, size, hits, checksum.
 type Entry = (String, String, i64, i64, Option<String>);
 
+/// Whether the database has these tables. Glance added them in 2024.1.
+pub(crate) async fn has_tables(db: &mut Connection) -> Result<bool> {
+    let tables = names(db, "table").await?;
+    Ok(CACHE_TABLES.iter().all(|name| tables.contains(*name)))
+}
+
 pub(crate) async fn load(db: &mut Connection) -> Result<Notes> {
+    if !has_tables(db).await? {
+        return Ok(Notes::new());
+    }
     let sql = "SELECT image_id, node_reference_url, CAST(last_accessed AS CHAR), CAST(last_modified AS CHAR), size, hits, checksum \
                FROM cached_images JOIN node_reference USING (node_reference_id)";
     let mut notes = Notes::new();
@@ -29,11 +41,8 @@ pub(crate) async fn load(db: &mut Connection) -> Result<Notes> {
 
 /// Makes their rows in a database that has none: where it has, they are Glance's own, and no older.
 pub(crate) async fn store(db: &mut Connection, notes: &Notes) -> Result<()> {
-    if db
-        .row("SELECT 1 FROM cached_images LIMIT 1", &[])
-        .await?
-        .is_some()
-    {
+    let any_row = "SELECT 1 FROM cached_images LIMIT 1";
+    if !has_tables(db).await? || db.row(any_row, &[]).await?.is_some() {
         return Ok(());
     }
     const WORKER: &str =
