@@ -39,7 +39,9 @@ pub mod signatures;
 mod simulation;
 pub mod stores;
 pub mod telemetry;
+mod terminal;
 pub mod tls;
 pub mod workers;
+mod yaml;
 
 pub use node::Node;

@@ -78,6 +78,7 @@ pub fn start(config: &LogConfig) -> Result<Guard, String> {
     let registry = tracing_subscriber::registry().with(filter);
     let set = if human {
         let layer = layer.with_ansi(io::stderr().is_terminal());
+        let layer = layer.fmt_fields(crate::terminal::EscapedFields);
         tracing::subscriber::set_global_default(registry.with(layer))
     } else {
         let layer = layer.json().flatten_event(true).with_current_span(false);

@@ -60,12 +60,12 @@ fn read(cert: &Path, key: &Path) -> (blake3::Hash, Result<Arc<ServerConfig>, Tls
         path: path.to_owned(),
         cause,
     };
-    let files = std::fs::read(cert)
+    let files = read_pem(cert)
         .map_err(|cause| unreadable(cert, cause))
         .and_then(|chain| {
             Ok((
                 chain,
-                std::fs::read(key).map_err(|cause| unreadable(key, cause))?,
+                read_pem(key).map_err(|cause| unreadable(key, cause))?,
             ))
         });
     let (chain, secret) = match files {
@@ -78,13 +78,18 @@ fn read(cert: &Path, key: &Path) -> (blake3::Hash, Result<Arc<ServerConfig>, Tls
     (digest.finalize(), parse(cert, &chain, key, &secret))
 }
 
+/// Reads a PEM file, which may have a byte-order mark or CRLF line ends.
+pub(crate) fn read_pem(path: &Path) -> std::io::Result<Vec<u8>> {
+    glimpse_text::read(path).map(String::into_bytes)
+}
+
 /// Reads a chain and its key.
 pub(crate) fn pair(
     cert: &Path,
     key: &Path,
 ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TlsError> {
     let read = |path: &Path| {
-        std::fs::read(path).map_err(|cause| TlsError::Unreadable {
+        read_pem(path).map_err(|cause| TlsError::Unreadable {
             path: path.to_owned(),
             cause,
         })

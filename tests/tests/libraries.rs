@@ -30,3 +30,9 @@ fn clouds_mean_what_they_mean_to_openstacksdk() {
 fn policy_files_mean_what_they_mean_to_oslo_policy() {
     compare("compare_policy.py");
 }
+
+#[test]
+#[ignore = "needs oslo.config: cargo xtask test --stage differential"]
+fn glance_api_conf_means_what_it_means_to_oslo_config() {
+    compare("compare_glance_conf.py");
+}

@@ -93,7 +93,7 @@ impl Arrivals {
                 }
             }
             Self::Trace(file) => {
-                let text = std::fs::read_to_string(file)
+                let text = glimpse_text::read_at_most(file, 1 << 30)
                     .with_context(|| format!("reading {}", file.display()))?;
                 all = parse_trace(&text).with_context(|| file.display().to_string())?;
                 all.retain(|at| *at < seconds);

@@ -39,7 +39,7 @@ pub(crate) fn built_in(size: u64) -> Vec<Read> {
 
 /// Reads that were recorded: an offset and a length in bytes on each line; `#` begins a remark.
 pub(crate) fn recorded(file: &Path, size: u64) -> Result<Vec<Read>> {
-    let text = std::fs::read_to_string(file);
+    let text = glimpse_text::read_at_most(file, 1 << 30);
     let text = text.with_context(|| format!("reading {}", file.display()))?;
     let reads = parse(&text).with_context(|| file.display().to_string())?;
     let reads = within(reads, size);

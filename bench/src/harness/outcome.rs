@@ -184,7 +184,7 @@ impl Outcome {
     pub(crate) const FORMAT: u32 = FORMAT;
 
     pub(crate) fn read(file: &Path) -> Result<Self> {
-        let text = std::fs::read_to_string(file);
+        let text = glimpse_text::read_at_most(file, 1 << 30);
         let text = text.with_context(|| format!("reading {}", file.display()))?;
         let outcome: Self = serde_json::from_str(&text)
             .with_context(|| format!("{} is no outcome of a run", file.display()))?;

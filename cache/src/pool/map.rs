@@ -293,7 +293,7 @@ impl Place {
         // are as small as they get. It touches nothing else.
         let result = unsafe {
             let address = self.segment.map.as_mut_ptr().add(self.offset());
-            // Named in ops/glimpse.service, whose filter would end the node here.
+            // Named in ops/glimpse.service, whose filter would deny this call.
             libc::mincore(address.cast(), len, pages.as_mut_ptr())
         };
         // Only the lowest bit means anything.

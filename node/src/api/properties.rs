@@ -5,7 +5,7 @@
 //! Of JSON Schema only what says something about a string is taken. A file with any other keyword
 //! is refused, for what it asks would be shown to clients and not be enforced.
 
-use std::{collections::BTreeMap, io::Read as _, path::Path};
+use std::{collections::BTreeMap, path::Path};
 
 use regex::Regex;
 use serde_json::{Map, Value, json};
@@ -57,13 +57,8 @@ impl Properties {
     /// What is wrong with the file, with its name.
     pub(crate) fn read(path: &Path) -> Result<Self, String> {
         let in_file = |cause: String| format!("{}: {cause}", path.display());
-        let mut text = String::new();
-        std::fs::File::open(path)
-            .and_then(|file| file.take(FILE_BYTES + 1).read_to_string(&mut text))
-            .map_err(|cause| in_file(cause.to_string()))?;
-        if text.len() as u64 > FILE_BYTES {
-            return Err(in_file(format!("longer than {FILE_BYTES} bytes")));
-        }
+        let text = glimpse_text::read_at_most(path, FILE_BYTES);
+        let text = text.map_err(|cause| in_file(cause.to_string()))?;
         let document = serde_json::from_str(&text).map_err(|cause| in_file(cause.to_string()))?;
         Self::parse(document).map_err(in_file)
     }
@@ -356,6 +351,6 @@ mod tests {
             refusal.starts_with(file.path().to_str().unwrap()),
             "{refusal}"
         );
-        assert!(refusal.contains("longer"), "{refusal}");
+        assert!(refusal.contains("larger"), "{refusal}");
     }
 }

@@ -36,6 +36,8 @@ pub struct Context {
     pub is_admin: bool,
     /// Token scoped to the system or a domain: no project rule applies to it.
     pub foreign_scope: bool,
+    /// Keystone has an admin project and the token is not scoped to it, so `is_admin_project` is false in policy rules.
+    pub outside_admin_project: bool,
     /// May change nothing: an anonymous caller.
     pub read_only: bool,
 }

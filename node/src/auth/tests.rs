@@ -103,6 +103,15 @@ fn the_headers_of_the_proxy_fill_the_context() {
 }
 
 #[test]
+fn a_caller_is_in_the_admin_project_unless_the_proxy_denies_it() {
+    assert!(!ask(&[CONFIRMED]).unwrap().outside_admin_project);
+    for (value, expected) in [("True", false), ("False", true)] {
+        let context = ask(&[CONFIRMED, ("X-Is-Admin-Project", value)]).unwrap();
+        assert_eq!(context.outside_admin_project, expected, "{value}");
+    }
+}
+
+#[test]
 fn the_old_name_of_the_project_counts_only_where_the_new_one_is_absent() {
     let context = ask(&[CONFIRMED, ("X-Tenant-Id", "p2"), ("X-Roles", "member")]).unwrap();
     assert_eq!(context.project_id.as_deref(), Some("p2"));

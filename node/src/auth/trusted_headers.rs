@@ -11,7 +11,7 @@ use super::{Context, Unauthorized};
 use crate::policy::Policy;
 
 /// The headers that are read.
-pub(crate) const NAMES: [&str; 11] = [
+pub(crate) const NAMES: [&str; 12] = [
     "x-identity-status",
     "x-service-identity-status",
     "x-user-id",
@@ -21,6 +21,7 @@ pub(crate) const NAMES: [&str; 11] = [
     "x-project-domain-id",
     "x-domain-id",
     "openstack-system-scope",
+    "x-is-admin-project",
     "x-roles",
     "x-service-roles",
 ];
@@ -42,6 +43,9 @@ pub(super) fn context(headers: &HeaderMap, policy: &Policy) -> Result<Context, U
         service_roles: roles(said.of("x-service-roles").filter(|_| service_confirmed)),
         foreign_scope: said.of("openstack-system-scope").is_some()
             || said.of("x-domain-id").is_some(),
+        outside_admin_project: said
+            .of("x-is-admin-project")
+            .is_some_and(|value| !value.eq_ignore_ascii_case("true")),
         ..Context::default()
     };
     context.is_admin = super::is_admin(policy, &context);

@@ -130,12 +130,7 @@ enum ConfigCommand {
     /// Standard error says what is not in it and why: "lost" changes what the node does (exit code
     /// 3), "dropped" does not, "note" is worth knowing. No value is said there. Variables
     /// `OS_<GROUP>__<NAME>` of the environment stand in place of options, as for Glance.
-    FromGlance {
-        /// glance-api.conf, which has the last word, glance-image-import.conf, and the files of Swift
-        /// references and property protections that they name
-        #[arg(required = true, value_name = "FILE")]
-        files: Vec<PathBuf>,
-    },
+    FromGlance(from_glance::Arguments),
 }
 
 #[derive(Debug, Args)]
@@ -187,7 +182,7 @@ pub fn run(cli: &Cli) -> ExitCode {
         Command::Replicate(command) => replicate::run(command),
         Command::Task(command) => task::run(command),
         Command::Metadefs(command) => metadefs::run(command),
-        Command::Config(ConfigCommand::FromGlance { files }) => from_glance::run(files),
+        Command::Config(ConfigCommand::FromGlance(arguments)) => from_glance::run(arguments),
         Command::Completions { shell } => {
             let mut text = Vec::new();
             clap_complete::generate(*shell, &mut Cli::command(), "glimpse", &mut text);

@@ -22,7 +22,7 @@ pub(super) fn warnings(config: &Config) -> Vec<Problem> {
     let mut found = Vec::new();
     let data_dir = &config.node.data_dir;
     let data = DataDir::look(data_dir);
-    if let Some(message) = directory(data_dir, None) {
+    if let Some(message) = directory(data_dir, false) {
         found.push(Problem::new("node.data_dir", message));
     } else if let Err(problem) = &data {
         found.push(Problem::new("node.data_dir", problem.to_string()));
@@ -33,7 +33,7 @@ pub(super) fn warnings(config: &Config) -> Vec<Problem> {
             found.push(Problem::new(key, message));
         }
         for (path, _) in store.places() {
-            let place = directory(path, Some(data_dir));
+            let place = directory(path, true);
             let message = place.or_else(|| {
                 // Whose the store would have to be is not known of a data directory that is refused.
                 let data = data.as_ref().ok()?.as_ref();
@@ -67,17 +67,16 @@ pub(super) fn warnings(config: &Config) -> Vec<Problem> {
     found
 }
 
-/// What is wrong with a directory that the node makes where it is missing, but none above it.
-/// `made` is there by then.
-fn directory(path: &Path, made: Option<&Path>) -> Option<String> {
+/// Says what is wrong with a directory that the node makes if it is missing, with or without its parents.
+fn directory(path: &Path, makes_parents: bool) -> Option<String> {
     let shown = path.display();
     match path.metadata() {
         Ok(found) if !found.is_dir() => Some(format!("{shown} is not a directory")),
         Ok(_) => cannot_write(path),
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => {
-            let parent = above(path);
-            if made == Some(parent) {
-                return None;
+            let mut parent = above(path);
+            while makes_parents && !parent.exists() && above(parent) != parent {
+                parent = above(parent);
             }
             match parent.metadata() {
                 Ok(_) => cannot_write(parent),
@@ -184,7 +183,7 @@ mod tests {
         let mut config = config(dir.path());
         config.node.data_dir = dir.path().join("absent/data");
         config.stores[0].path = dir.path().join("absent/images");
-        assert_eq!(keys(&config), ["node.data_dir", "stores[0].path"]);
+        assert_eq!(keys(&config), ["node.data_dir"]);
         std::fs::write(dir.path().join("absent"), "a file").unwrap();
         assert_eq!(keys(&config), ["node.data_dir", "stores[0].path"]);
         config.node.data_dir = dir.path().join("absent");

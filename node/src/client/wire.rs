@@ -1,12 +1,13 @@
 //! HTTP as a cloud wants it: whom to trust, and answers of bounded size within a bounded time.
 
-use std::{path::Path, time::Duration};
+use std::{path::PathBuf, time::Duration};
 
+use glimpse_tls::Trust;
 use http::{HeaderMap, StatusCode};
-use reqwest::{Certificate, Identity, Method, RequestBuilder};
+use reqwest::{Method, RequestBuilder};
 
 use super::cloud::Cloud;
-use crate::{outbound::chain, tls};
+use crate::outbound::chain;
 
 /// For a connection, and for a whole answer that is no image data.
 const CONNECT: Duration = Duration::from_secs(20);
@@ -41,38 +42,25 @@ pub(super) struct Wire(reqwest::Client);
 impl Wire {
     /// For requests to the server of this URL.
     pub(super) fn new(cloud: &Cloud, url: &str, stalls: Stalls) -> Result<Self, String> {
-        tls::use_ring();
-        let mut builder = reqwest::Client::builder()
+        let file = |key: &str| cloud.text(&[key]).map(expand_home);
+        let (ca_file, certificate, key) = (file("cacert"), file("cert"), file("key"));
+        let insecure = cloud.says("insecure", true) || cloud.says("verify", false);
+        let trust = match url.starts_with("https://") {
+            true => Trust::new(ca_file.as_deref(), insecure),
+            false => Trust::Nothing,
+        };
+        // Without `key`, the certificate's file holds the key too.
+        let identity = certificate.as_deref();
+        let identity = identity.map(|path| (path, key.as_deref().unwrap_or(path)));
+        let tls = glimpse_tls::client_config(trust, identity).map_err(|cause| cause.to_string())?;
+        let builder = reqwest::Client::builder()
             .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
             // A redirect would take the token elsewhere.
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT)
+            .tls_backend_preconfigured(tls)
             // A peer that is gone without a word.
             .tcp_user_timeout((stalls == Stalls::Cut).then_some(ANSWER));
-        if cloud.says("insecure", true) || cloud.says("verify", false) {
-            builder = builder.tls_danger_accept_invalid_certs(true);
-        }
-        if !url.starts_with("https://") {
-            // The system's are neither needed nor read.
-            builder = builder.tls_certs_only([]);
-        } else if let Some(path) = cloud.text(&["cacert"]) {
-            let trusted = Certificate::from_pem_bundle(&read(path)?);
-            let trusted = trusted.map_err(|cause| format!("{path}: {}", chain(cause)))?;
-            if trusted.is_empty() {
-                return Err(format!("{path}: no certificate in PEM form in it"));
-            }
-            builder = builder.tls_certs_only(trusted);
-        }
-        if let Some(path) = cloud.text(&["cert"]) {
-            let mut both = read(path)?;
-            if let Some(key) = cloud.text(&["key"]) {
-                both.push(b'\n');
-                both.extend(read(key)?);
-            }
-            let identity = Identity::from_pem(&both);
-            let identity = identity.map_err(|cause| format!("{path}: {}", chain(cause)))?;
-            builder = builder.identity(identity);
-        }
         builder.build().map(Self).map_err(chain)
     }
 
@@ -119,12 +107,9 @@ pub(crate) fn failed(error: reqwest::Error) -> String {
     }
 }
 
-fn read(path: &str) -> Result<Vec<u8>, String> {
-    let path = match path.strip_prefix("~/") {
+fn expand_home(path: &str) -> PathBuf {
+    match path.strip_prefix("~/") {
         Some(rest) => std::env::home_dir().unwrap_or_default().join(rest),
-        None => Path::new(path).to_owned(),
-    };
-    let text = glimpse_text::read(&path);
-    text.map(String::into_bytes)
-        .map_err(|cause| format!("{}: {cause}", path.display()))
+        None => PathBuf::from(path),
+    }
 }

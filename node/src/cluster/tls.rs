@@ -128,8 +128,9 @@ fn signers(files: &ClusterTls) -> Result<RootCertStore, TlsError> {
         path: files.ca.clone(),
         what: "certificate",
     };
-    let signers = CertificateDer::pem_file_iter(&files.ca)
-        .and_then(Iterator::collect::<Result<Vec<_>, _>>)
+    let pem = crate::tls::read_pem(&files.ca).map_err(|_| not_pem())?;
+    let signers = CertificateDer::pem_slice_iter(&pem)
+        .collect::<Result<Vec<_>, _>>()
         .map_err(|_| not_pem())?;
     let mut roots = RootCertStore::empty();
     for signer in signers {

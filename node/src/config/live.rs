@@ -31,6 +31,8 @@ const KEYS: &[(&str, Take)] = {
         "api.public_endpoint" api.public_endpoint;
         "api.enable_proxy_headers_parsing" api.enable_proxy_headers_parsing;
         "api.healthcheck_disable_file" api.healthcheck_disable_file;
+        "api.gzip" api.gzip;
+        "api.name_match" api.name_match;
         "api.show_image_direct_url" api.show_image_direct_url;
         "api.show_multiple_locations" api.show_multiple_locations;
         "auth.policy_file" auth.policy_file;

@@ -42,7 +42,8 @@ impl Config {
     /// What is possible about a condition, and most likely not meant.
     fn doubt(&self, filter: &Filter) -> Option<String> {
         let unknown = |formats: &[String], known: &[String]| {
-            let format = formats.iter().find(|format| !known.contains(format))?;
+            let is_known = |format: &str| known.iter().any(|it| it.eq_ignore_ascii_case(format));
+            let format = formats.iter().find(|format| !is_known(format))?;
             Some(format!(
                 "{format:?} is none of the formats in [image_format]"
             ))

@@ -159,10 +159,24 @@ impl Keystone {
         token: &HeaderValue,
         allow_expired: bool,
     ) -> Result<Option<Token>, Error> {
+        let found = self.validate_for_policy(token, allow_expired).await?;
+        Ok(found.map(|(token, _)| token))
+    }
+
+    /// Like [`Self::validate`], and also returns the token's `is_admin_project`.
+    pub(crate) async fn validate_for_policy(
+        &self,
+        token: &HeaderValue,
+        allow_expired: bool,
+    ) -> Result<Option<(Token, bool)>, Error> {
         self.noted(self.ask(token, allow_expired).await)
     }
 
-    async fn ask(&self, token: &HeaderValue, allow_expired: bool) -> Result<Option<Token>, Error> {
+    async fn ask(
+        &self,
+        token: &HeaderValue,
+        allow_expired: bool,
+    ) -> Result<Option<(Token, bool)>, Error> {
         let path = match allow_expired {
             false => "/auth/tokens?nocatalog",
             true => "/auth/tokens?nocatalog&allow_expired=1",
@@ -176,7 +190,7 @@ impl Keystone {
             StatusCode::OK => {
                 let token = Token::parse(&answer.body).map_err(Error::Answer)?;
                 let holds = allow_expired || token.expires_at > SystemTime::now();
-                Ok(Some(token).filter(|_| holds))
+                Ok(holds.then(|| (token, self::token::is_admin_project(&answer.body))))
             }
             StatusCode::NOT_FOUND => Ok(None),
             status => Err(Error::Answer(format!("a token's validation with {status}"))),

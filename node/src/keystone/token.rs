@@ -142,6 +142,12 @@ impl Token {
     }
 }
 
+/// Returns `is_admin_project` of a token's body. Keystone leaves it out if it has no admin project, which means true.
+pub(super) fn is_admin_project(body: &[u8]) -> bool {
+    let body: Value = serde_json::from_slice(body).unwrap_or_default();
+    body["token"]["is_admin_project"].as_bool().unwrap_or(true)
+}
+
 fn domain(named: Option<RawId>) -> Option<String> {
     named?.id.filter(|id| !id.is_empty())
 }

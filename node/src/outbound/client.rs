@@ -8,8 +8,9 @@ use std::{
     time::Duration,
 };
 
+use glimpse_tls::Trust;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
-use reqwest::{Certificate, Client, Proxy, Response, Url, redirect::Policy};
+use reqwest::{Client, Proxy, Response, Url, redirect::Policy};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::{
@@ -285,37 +286,19 @@ impl Outbound {
     }
 
     fn build(&self, proxy: &Secret) -> Result<Client, String> {
-        // The process has one; whoever comes first installs the same.
-        crate::tls::use_ring();
-        let trusted = match &self.tls.ca_file {
-            None => None,
-            Some(path) => {
-                let pem =
-                    std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
-                Some(Certificate::from_pem_bundle(&pem).map_err(chain)?)
-            }
-        };
-        let built = self.builder(trusted, proxy)?.build();
-        match built {
+        let trust = Trust::new(self.tls.ca_file.as_deref(), self.tls.insecure);
+        let tls = match glimpse_tls::client_config(trust, None) {
             // No certificates on this system: all that is plain goes on.
-            Err(error) if self.tls.ca_file.is_none() => {
+            Err(error) if matches!(trust, Trust::System) => {
                 tracing::warn!(
-                    error = chain(error),
+                    %error,
                     "no certificates are trusted: nothing is fetched over https"
                 );
-                self.builder(Some(Vec::new()), proxy)?
-                    .build()
-                    .map_err(chain)
+                glimpse_tls::client_config(Trust::Nothing, None)
             }
-            built => built.map_err(chain),
-        }
-    }
-
-    fn builder(
-        &self,
-        trusted: Option<Vec<Certificate>>,
-        proxy: &Secret,
-    ) -> Result<reqwest::ClientBuilder, String> {
+            tls => tls,
+        };
+        let tls = tls.map_err(|error| error.to_string())?;
         let builder = Client::builder().no_proxy();
         // A client with a proxy connects to nothing else.
         let builder = match proxy.reveal() {
@@ -325,7 +308,7 @@ impl Outbound {
             }),
             proxy => builder.proxy(Proxy::all(proxy).map_err(|_| "the proxy is no URL")?),
         };
-        let mut builder = builder
+        builder
             .redirect(Policy::none())
             .retry(reqwest::retry::never())
             .referer(false)
@@ -338,11 +321,9 @@ impl Outbound {
             .connect_timeout(self.bounds.connect_timeout)
             .pool_max_idle_per_host(IDLE_PER_HOST)
             .pool_idle_timeout(Duration::from_secs(30))
-            .tls_danger_accept_invalid_certs(self.tls.insecure);
-        if let Some(trusted) = trusted {
-            builder = builder.tls_certs_only(trusted);
-        }
-        Ok(builder)
+            .tls_backend_preconfigured(tls)
+            .build()
+            .map_err(chain)
     }
 }
 

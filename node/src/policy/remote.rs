@@ -6,14 +6,13 @@
 
 use std::{
     collections::HashMap,
-    io,
-    path::Path,
     time::{Duration, Instant},
 };
 
+use glimpse_tls::Trust;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
-use reqwest::{Certificate, Client, Identity, Url, header::CONTENT_TYPE};
+use reqwest::{Client, Url, header::CONTENT_TYPE};
 use serde_json::{Map, Value, json};
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
@@ -190,44 +189,24 @@ fn target(question: &Question<'_>) -> Value {
 }
 
 fn client(config: &RemoteConfig) -> Result<Client, String> {
-    let mut builder = Client::builder()
+    let insecure = !config.ssl_verify_server_crt;
+    let trust = Trust::new(config.ssl_ca_crt_file.as_deref(), insecure);
+    let certificate = config.ssl_client_crt_file.as_deref();
+    let identity = certificate.zip(config.ssl_client_key_file.as_deref());
+    let tls = glimpse_tls::client_config_or_plain(trust, identity).map_err(|cause| {
+        let key = match cause {
+            glimpse_tls::Error::Trust(_) => "ssl_ca_crt_file",
+            glimpse_tls::Error::Certificate(_) => "ssl_client_crt_file",
+            glimpse_tls::Error::Key(_) => "ssl_client_key_file",
+        };
+        format!("auth.remote.{key}: {cause}")
+    })?;
+    Client::builder()
         .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
         // What it says of who calls is for the server that the operator named.
         .redirect(reqwest::redirect::Policy::none())
-        .no_proxy();
-    let said = |key: &str, cause: &dyn std::fmt::Display| format!("auth.remote.{key}: {cause}");
-    let read = |key: &str, path: &Path| -> Result<Vec<u8>, String> {
-        let failed = |cause: io::Error| said(key, &format!("{}: {cause}", path.display()));
-        glimpse_text::read(path)
-            .map(String::into_bytes)
-            .map_err(failed)
-    };
-    if let Some(path) = &config.ssl_ca_crt_file {
-        let key = "ssl_ca_crt_file";
-        let trusted = Certificate::from_pem_bundle(&read(key, path)?);
-        builder = builder.tls_certs_only(trusted.map_err(|cause| said(key, &cause))?);
-    }
-    if let (Some(certificate), Some(key)) =
-        (&config.ssl_client_crt_file, &config.ssl_client_key_file)
-    {
-        let mut both = read("ssl_client_key_file", key)?;
-        both.push(b'\n');
-        both.extend(read("ssl_client_crt_file", certificate)?);
-        let identity = Identity::from_pem(&both);
-        builder = builder.identity(identity.map_err(|cause| said("ssl_client_crt_file", &cause))?);
-    }
-    if !config.ssl_verify_server_crt {
-        builder = builder.tls_danger_accept_invalid_certs(true);
-    }
-    match builder.build() {
-        // A system that trusts nobody: `http:` goes on.
-        Err(_) if config.ssl_ca_crt_file.is_none() => {
-            let plain = Client::builder().redirect(reqwest::redirect::Policy::none());
-            let plain = plain.no_proxy().tls_certs_only([]);
-            plain
-                .build()
-                .map_err(|cause| said("ssl_ca_crt_file", &cause))
-        }
-        built => built.map_err(|cause| said("ssl_ca_crt_file", &cause)),
-    }
+        .no_proxy()
+        .tls_backend_preconfigured(tls)
+        .build()
+        .map_err(|cause| format!("auth.remote: {cause}"))
 }

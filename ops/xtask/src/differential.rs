@@ -49,6 +49,11 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
         replicate.env("GLIMPSE_IMAGES", "500");
     }
     command::run_tests(&mut replicate, 1, &[])?;
+    let mut libraries = rust_tests::black_box(workspace);
+    libraries
+        .args(["--test", "libraries", "--", "--include-ignored"])
+        .env("GLIMPSE_REFERENCE", &venv);
+    command::run_tests(&mut libraries, 3, &[])?;
     workspace.build_harness()?;
     let mut load = Command::new("python3");
     load.arg(workspace.path("tests/differential/load.py"))

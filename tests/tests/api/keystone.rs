@@ -302,6 +302,56 @@ async fn more_unknown_tokens_than_may_wait_are_503_at_once() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn policy_rules_see_whether_a_token_is_of_the_admin_project() {
+    let (liar, folder) = (Liar::start().await, tempfile::tempdir().unwrap());
+    let policy = folder.path().join("policy.yaml");
+    std::fs::write(&policy, "get_images: is_admin_project:True").unwrap();
+    let setup = liar.setup();
+    let setup = setup.set("auth.policy_file", policy.to_str().unwrap());
+    let node = setup.start().await;
+    for (fields, status) in [
+        (json!({}), 200),
+        (json!({"is_admin_project": true}), 200),
+        (json!({"is_admin_project": false}), 403),
+    ] {
+        liar.says("200 OK", &token(fields).to_string());
+        stranger(&node).list("").await.expect(status);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unified_limits_with_their_own_account_work_without_keystone_mode() {
+    let liar = Liar::start().await;
+    let limit = |count: i64, region: &str| json!({"resource_name": "image_count_total", "default_limit": count, "region_id": region});
+    let answer = json!({
+        "services": [{"id": "s", "type": "image"}],
+        "endpoint": {"service_id": "s", "region_id": "North"},
+        "registered_limits": [limit(1, "North"), limit(9, "South")],
+        "limits": [],
+    });
+    liar.says("200 OK", &answer.to_string());
+    let url = format!("http://{}", liar.address);
+    for (key, value) in [
+        ("limits.keystone.region_name", "North"),
+        ("limits.keystone.endpoint_id", "e"),
+    ] {
+        let node = Setup::trusted()
+            .set("limits.unified", true)
+            .set("limits.keystone.auth_url", url.as_str())
+            .set("limits.keystone.password", "secret")
+            .set(key, value)
+            .start()
+            .await;
+        let client = node.client_of(&glimpse_tests::Persona::member("alpha"));
+        client.created(json!({})).await;
+        client.create(json!({})).await.expect(413);
+        let shown = client.get("/v2/info/usage").await.expect(200).json();
+        let count = &shown["usage"]["image_count_total"];
+        assert_eq!(*count, json!({"usage": 1, "limit": 1}), "{key}");
+    }
+}
+
 /// A token of a member of project `p`, and in the same answer all that is read of its limits.
 fn limited(limits: &[(&str, i64)]) -> String {
     let mut answer = token(json!({"roles": [{"name": "member"}, {"name": "reader"}]}));

@@ -71,6 +71,7 @@ mod stores;
 mod storms;
 mod tags;
 mod tasks;
+mod text_files;
 mod tls;
 mod unconfigured;
 mod upgrade;

@@ -165,7 +165,7 @@ impl Inner {
     async fn validate(&self, key: Key, token: &HeaderValue, allow_expired: bool) -> Verdict {
         // From the question on, not from the answer: a revocation between the two may be in neither.
         let begun = Instant::now();
-        let said = self.keystone.validate(token, allow_expired).await;
+        let said = self.keystone.validate_for_policy(token, allow_expired).await;
         let took = begun.elapsed();
         self.metrics
             .auth_validation_duration
@@ -176,14 +176,14 @@ impl Inner {
             Err(_) => "failed",
         };
         self.metrics.count_validation(outcome);
-        let Some(token) =
-            said?.filter(|token| !self.config.enforce_token_bind.refuses(&token.binds))
+        let Some((token, is_admin_project)) =
+            said?.filter(|(token, _)| !self.config.enforce_token_bind.refuses(&token.binds))
         else {
             self.invalid
                 .put(key, begun + self.config.invalid_token_cache_time, ());
             return Ok(None);
         };
-        let known = Arc::new(self.understood(token));
+        let known = Arc::new(self.understood(token, is_admin_project));
         self.valid.put(
             key,
             begun + self.config.token_cache_time,
@@ -193,7 +193,7 @@ impl Inner {
     }
 
     /// What a token entitles to here.
-    fn understood(&self, token: Token) -> Known {
+    fn understood(&self, token: Token, is_admin_project: bool) -> Known {
         let roles: Vec<String> = token.roles.iter().map(|role| role.to_lowercase()).collect();
         let is_service = |role: &String| {
             let of_service = &self.config.service_token_roles;
@@ -220,6 +220,7 @@ impl Inner {
                 .and_then(|project| project.domain_id.clone()),
             project_id: project.map(|project| project.id),
             foreign_scope,
+            outside_admin_project: !is_admin_project,
             ..Context::default()
         };
         let admin = Context {

@@ -66,6 +66,9 @@ pub(super) async fn import(scene: &Scene, args: &ImportArgs) -> Result<Said> {
     if args.dry_run {
         let scratch = Scratch::new(&scene.config)?;
         let (copy, mut flaws) = looks::read(&from, &scratch).await?;
+        if let Err(cause) = glimpse_sql::require_trigger_privilege(&from).await {
+            flaws.push(Finding::new("triggers", cause.to_string()));
+        }
         flaws.extend(import::unreached(&scene.config, &copy.view())?);
         let next = "nothing was changed; run this without --dry-run";
         return Ok(Said::Thing(

@@ -56,7 +56,8 @@ fn members(app: &App, view: &View) -> Result<Vec<ImageId>, glimpse_registry::Err
     let mut members = Vec::new();
     let sets = app.config.workers.prefetcher.pinned_sets.iter();
     // A configuration with one that is wrong is refused.
-    for query in sets.filter_map(|set| list_query::of_set(set, &app.config.limits).ok()) {
+    for mut query in sets.filter_map(|set| list_query::of_set(set, &app.config.limits).ok()) {
+        list_query::apply_name_match(&mut query, app.config.api.name_match);
         for image in view.list(&query)? {
             let is_kept = Locations::of(&image, &app.stores, &[]).keep() != Keep::Memory;
             if is_kept && !members.contains(&image.id) {
