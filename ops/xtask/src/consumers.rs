@@ -1,0 +1,109 @@
+//! Stage `consumers`: real programs do their image work against nodes behind a real HAProxy and Keystone.
+//!
+//! This module installs the programs. `tests/consumers` starts the servers and has the tests.
+
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use crate::{
+    command,
+    stage::{Budget, Outcome, PROXYSQL},
+    stores, tools,
+    workspace::Workspace,
+};
+
+/// The services whose code the tests call, and what the tests themselves import.
+const SERVICES: &[&str] = &[
+    "nova==34.0.0",
+    "cinder==29.0.0",
+    "ironic==39.0.0",
+    "horizon==27.0.0",
+    "python-glanceclient==4.14.0",
+    "openstacksdk==4.27.0",
+    "pytest==9.2.0",
+    "pymysql==1.2.4",
+    "python-subunit==1.4.6",
+];
+
+/// Operators' tools. They need Python 3.12, whereas [`SERVICES`] need the Python of Debian's Ceph bindings.
+const AUTOMATION: &[&str] = &[
+    "ansible==14.5.0",
+    "ansible-core==2.21.5",
+    "openstack-image-manager==0.20261007.0",
+];
+
+/// Packages of conda-forge, for programs that Debian does not have.
+const CONDA: &[&str] = &[
+    "mysql-server=8.4.2",
+    "opentofu=1.11.5",
+    "terraform-provider-openstack=1.31.0",
+    "python=3.12.15",
+];
+
+/// Runs every program with the registry in MySQL; with `--full`, also with the replicated registry.
+pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
+    if !command::succeeds(Command::new("micromamba").arg("--version")) {
+        return Ok(Outcome::gap("consumers", "micromamba is not on the PATH"));
+    }
+    workspace.build()?;
+    tools::program("qemu-img", "qemu-utils")?;
+    tools::program("haproxy", "haproxy")?;
+    let conda = install_conda_packages(workspace)?;
+    let python = conda.join("bin/python3");
+    let automation = tools::venv_from(workspace, &python, "venv-automation", AUTOMATION)?;
+    let services = tools::venv_from(workspace, Path::new("python3"), "venv-consumers", SERVICES)?;
+    let keystone = tools::keystone(workspace)?;
+    let registries: &[&str] = match budget {
+        Budget::Usual => &["mysql"],
+        Budget::Full => &["mysql", "replicated"],
+    };
+    for &registry in registries {
+        let mut script = Command::new(services.join("bin/python"));
+        script
+            .arg(workspace.path("tests/consumers/main.py"))
+            .arg("--node")
+            .arg(workspace.binary())
+            .arg("--keystone")
+            .arg(&keystone)
+            .arg("--conda")
+            .arg(&conda)
+            .arg("--automation")
+            .arg(&automation)
+            .arg("--work")
+            .arg(workspace.folder("consumers")?)
+            .args(["--registry", registry])
+            .envs(stores::variables(workspace)?);
+        command::run(&mut script)?;
+    }
+    Ok(Outcome::gap(
+        PROXYSQL,
+        "neither Debian nor conda-forge has it; all other programs passed",
+    ))
+}
+
+/// Installs [`CONDA`] below the target directory unless it is there, and returns the prefix.
+fn install_conda_packages(workspace: &Workspace) -> Result<PathBuf, String> {
+    let _lock = workspace.lock("conda-consumers")?;
+    let prefix = workspace.target.join("conda-consumers");
+    let (installed, wanted) = (prefix.join("installed"), CONDA.join("\n"));
+    if std::fs::read_to_string(&installed).is_ok_and(|there| there == wanted) {
+        return Ok(prefix);
+    }
+    // micromamba refuses a directory that an interrupted installation has left.
+    std::fs::remove_dir_all(&prefix).ok();
+    let mut create = Command::new("micromamba");
+    create
+        .args(["create", "--yes", "--quiet"])
+        .args(["--override-channels", "--channel", "conda-forge"])
+        .arg("--root-prefix")
+        .arg(workspace.folder("tools/mamba")?)
+        .arg("--prefix")
+        .arg(&prefix)
+        .args(CONDA);
+    command::run(&mut create)?;
+    std::fs::write(&installed, wanted)
+        .map_err(|error| format!("{}: {error}", installed.display()))?;
+    Ok(prefix)
+}
