@@ -4,6 +4,7 @@
 mod ci;
 mod clients;
 mod command;
+mod consumers;
 mod database;
 mod differential;
 mod edge;
@@ -102,8 +103,8 @@ struct Test {
     /// Lift the budgets: many more kill rounds, power-cut points, seeds and fuzz cases
     #[arg(long)]
     full: bool,
-    /// Do not fail if this part cannot run: qemu, browser, full-disk, chaos, site, boot, database or history (can be
-    /// repeated)
+    /// Do not fail if this part cannot run: qemu, browser, full-disk, chaos, site, boot, database, consumers or history
+    /// (can be repeated)
     #[arg(long, value_name = "NAME")]
     allow_gap: Vec<String>,
     /// Print the stages and stop

@@ -8,7 +8,7 @@ use crate::{
     git,
     history::History,
     leaks,
-    stage::{ADVISORIES, Budget, Kind, Outcome, Stage},
+    stage::{ALWAYS_ALLOWED, Budget, Kind, Outcome, Stage},
     workspace::Workspace,
 };
 
@@ -67,10 +67,9 @@ impl<'a> Runner<'a> {
             (Ok(_), Err(leaks)) => Err(leaks),
             (Err(error), Err(leaks)) => Err(format!("{error}\n{leaks}")),
         };
-        // A stage with a part that did not run stays due, unless that part is the advisory check: some machines can never
-        // reach its database.
+        // A stage with a part that did not run stays due, unless some machines can never run that part.
         let is_complete = match &outcome {
-            Ok(Outcome::Gaps(gaps)) => gaps.iter().all(|(name, _)| *name == ADVISORIES),
+            Ok(Outcome::Gaps(gaps)) => gaps.iter().all(|(name, _)| ALWAYS_ALLOWED.contains(name)),
             Ok(Outcome::Passed) | Err(_) => true,
         };
         let (took, (verdict, text)) = (start.elapsed(), judge(outcome, self.allowed_gaps));
@@ -133,7 +132,8 @@ fn judge(outcome: Result<Outcome, String>, allowed_gaps: &[String]) -> (Verdict,
         Ok(Outcome::Gaps(gaps)) => gaps,
         Err(error) => return (Verdict::Failed, format!("FAILED: {error}")),
     };
-    let is_allowed = |name: &str| name == ADVISORIES || allowed_gaps.iter().any(|gap| gap == name);
+    let is_allowed =
+        |name: &str| ALWAYS_ALLOWED.contains(&name) || allowed_gaps.iter().any(|gap| gap == name);
     let parts: Vec<String> = (gaps.iter())
         .map(|(name, reason)| match is_allowed(name) {
             true => format!("{name} ({reason})"),
@@ -172,6 +172,6 @@ mod tests {
         assert_eq!(verdict(both(), &["qemu"]), Failed);
         assert_eq!(verdict(both(), &["browser"]), Failed);
         assert_eq!(verdict(both(), &["browser", "qemu"]), Incomplete);
-        assert_eq!(verdict(gaps(&[ADVISORIES]), &[]), Incomplete);
+        assert_eq!(verdict(gaps(&ALWAYS_ALLOWED), &[]), Incomplete);
     }
 }

@@ -37,8 +37,14 @@ impl Outcome {
     }
 }
 
-/// The gap that is always allowed: cargo-deny's advisory database is not reachable from every machine.
+/// A gap that is always allowed: cargo-deny's advisory database is not reachable from every machine.
 pub(crate) const ADVISORIES: &str = "advisories";
+
+/// A gap that is always allowed: no package source of the tests has ProxySQL.
+pub(crate) const PROXYSQL: &str = "proxysql";
+
+/// The gaps that need no `--allow-gap`.
+pub(crate) const ALWAYS_ALLOWED: [&str; 2] = [ADVISORIES, PROXYSQL];
 
 /// What a stage needs, and so which commands run it.
 #[derive(Clone, Copy, PartialEq, Eq)]

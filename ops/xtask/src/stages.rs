@@ -1,8 +1,8 @@
 //! The list of test stages: what each one runs, when it runs, and which paths it covers.
 
 use crate::{
-    clients, database, differential, edge, install, lint, openapi, released, rust_tests, servers,
-    simulation,
+    clients, consumers, database, differential, edge, install, lint, openapi, released, rust_tests,
+    servers, simulation,
     stage::{Kind, Stage},
     stores, tempest, upgrade,
 };
@@ -464,6 +464,22 @@ pub(crate) const STAGES: &[Stage] = &[
             "ops/xtask/src/tempest.rs",
         ],
         run: tempest::formats,
+    },
+    Stage {
+        name: "consumers",
+        description: "Nova, Cinder, Ironic, Horizon, Ansible, the image manager, OpenTofu, HAProxy, MySQL",
+        kind: Kind::Stores,
+        seconds: 260,
+        setup_seconds: 540,
+        paths: &[
+            "node/src/api/",
+            "node/src/policy/",
+            "node/store/src/rbd",
+            "registry/sql/",
+            "tests/consumers/",
+            "ops/xtask/src/consumers.rs",
+        ],
+        run: consumers::run,
     },
 ];
 

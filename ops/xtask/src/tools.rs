@@ -109,6 +109,16 @@ pub(crate) fn tempest(workspace: &Workspace) -> Result<PathBuf, String> {
 
 /// A Python environment with these packages below the target directory, made once.
 fn venv(workspace: &Workspace, name: &str, packages: &[&str]) -> Result<PathBuf, String> {
+    venv_from(workspace, Path::new("python3"), name, packages)
+}
+
+/// Creates an environment of the interpreter `python` with these packages below the target directory, unless it is there.
+pub(crate) fn venv_from(
+    workspace: &Workspace,
+    python: &Path,
+    name: &str,
+    packages: &[&str],
+) -> Result<PathBuf, String> {
     let _alone = workspace.lock(name)?;
     let folder = workspace.target.join(name);
     let installed = folder.join("installed");
@@ -116,10 +126,10 @@ fn venv(workspace: &Workspace, name: &str, packages: &[&str]) -> Result<PathBuf,
     if std::fs::read_to_string(&installed).is_ok_and(|there| there == wanted) {
         return Ok(folder);
     }
-    if !command::succeeds(Command::new("python3").args(["-c", "import ensurepip, venv"])) {
+    if !command::succeeds(Command::new(python).args(["-c", "import ensurepip, venv"])) {
         apt(&["python3-venv"])?;
     }
-    command::run(Command::new("python3").args(["-m", "venv"]).arg(&folder))?;
+    command::run(Command::new(python).args(["-m", "venv"]).arg(&folder))?;
     command::run(
         Command::new(folder.join("bin").join("pip"))
             .args(["install", "--quiet", "--disable-pip-version-check"])

@@ -1,12 +1,11 @@
 //! One connection, made when it is needed and dropped when it is in doubt. No statement waits for ever.
 
-use std::{io::ErrorKind, sync::Once, time::Duration};
+use std::time::Duration;
 
 use glimpse_registry::image::Timestamp;
 use sqlx::{
     AssertSqlSafe, ColumnIndex, ConnectOptions as _, Decode, MySqlConnection, SqliteConnection,
     TypeInfo as _, ValueRef as _,
-    mysql::{MySqlConnectOptions, MySqlSslMode},
     sqlite::{SqliteConnectOptions, SqliteSynchronous},
 };
 
@@ -152,7 +151,7 @@ impl Connection {
                 }
                 Place::Server(options) => {
                     let options = options.clone().disable_statement_logging();
-                    Open::MySql(connect_to_server(options).await?)
+                    Open::MySql(options.connect().await?)
                 }
             })
         };
@@ -375,29 +374,6 @@ impl Connection {
     /// The next use connects anew.
     pub(crate) fn hang_up(&mut self) {
         self.open = None;
-    }
-}
-
-/// Connects to MySQL. Where the URL only prefers TLS and the handshake fails, for example on an X.509 version 1 certificate,
-/// the connection is unencrypted, as it is to a server without TLS.
-async fn connect_to_server(options: MySqlConnectOptions) -> sqlx::Result<MySqlConnection> {
-    static WARNING: Once = Once::new();
-    let connected = options.connect().await;
-    match connected {
-        Err(sqlx::Error::Io(cause))
-            if cause.kind() == ErrorKind::InvalidData
-                && matches!(options.get_ssl_mode(), MySqlSslMode::Preferred) =>
-        {
-            WARNING.call_once(|| {
-                tracing::warn!(
-                    %cause,
-                    "TLS with the database has failed, so the connection is not encrypted: ssl_mode=required forbids that"
-                );
-            });
-            let plain = options.ssl_mode(MySqlSslMode::Disabled);
-            plain.connect().await
-        }
-        connected => connected,
     }
 }
 

@@ -291,7 +291,7 @@ async fn a_missing_privilege_for_triggers_is_found_before_anything_is_changed() 
 
 #[tokio::test]
 #[ignore = "needs MariaDB and openssl: cargo xtask test --servers --stage database"]
-async fn a_version_1_certificate_stops_only_a_node_that_requires_tls() {
+async fn a_version_1_certificate_is_refused_with_a_way_out_that_works() {
     let folder = tempfile::tempdir().unwrap();
     // `openssl x509 -req` makes version 3 since OpenSSL 3.2, which has this option instead.
     let script = "openssl req -newkey rsa:2048 -nodes -subj /CN=db -keyout key.pem -out request.pem && \
@@ -305,10 +305,11 @@ async fn a_version_1_certificate_stops_only_a_node_that_requires_tls() {
         "ssl-cert = {path}/cert.pem\nssl-key = {path}/key.pem"
     ));
 
-    let (node, database) = started(server.database()).await;
-    node.logs("the connection is not encrypted").await;
-    let url = format!("{}?ssl_mode=required", database.url());
-    let strict = Setup::new().on(&database).set("registry.url", url);
-    let output = strict.refused().await.output;
-    assert!(output.contains("X.509 version 1"), "{output}");
+    let database = server.database();
+    let output = Setup::new().on(&database).refused().await.output;
+    let names_both = output.contains("X.509 version 1") && output.contains("ssl_mode=disabled");
+    assert!(names_both, "{output}");
+    let url = format!("{}?ssl_mode=disabled", database.url());
+    let setup = Setup::new().on(&database).set("registry.url", url);
+    setup.start().await.client().created(json!({})).await;
 }
