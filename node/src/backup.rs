@@ -8,7 +8,10 @@ use std::{
     ffi::OsStr,
     fs::{self, File, OpenOptions},
     io::{self, BufRead as _, BufReader, BufWriter, Read, Write as _},
-    os::unix::{ffi::OsStrExt as _, fs::OpenOptionsExt as _},
+    os::unix::{
+        ffi::OsStrExt as _,
+        fs::{DirBuilderExt as _, OpenOptionsExt as _},
+    },
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -384,26 +387,48 @@ async fn fill<T>(
 /// Writes a backup of what a node has that does not run, its whole log included: for a cluster of which most nodes
 /// are lost. Its data directory stays as it is. Blocks.
 pub fn salvage(config: &Config, path: &Path, now: Duration) -> Result<u64, BackupError> {
+    let open = |dir: &Path, scratch: &Path| {
+        let salvaged = snapshot::salvage(dir, &scratch.join(glimpse_registry::TABLES))?;
+        Ok((salvaged, ()))
+    };
+    salvage_with(config, path, now, open).map(|(size, ())| size)
+}
+
+/// Like [`salvage`], but leaves out the damaged rows of the tables, and returns what it left out. Blocks.
+pub fn salvage_damaged(
+    config: &Config,
+    path: &Path,
+    now: Duration,
+) -> Result<snapshot::LeftOut, BackupError> {
+    salvage_with(config, path, now, snapshot::salvage_damaged).map(|(_, left_out)| left_out)
+}
+
+/// `open` gets the registry's directory and an empty private directory beside `path`.
+fn salvage_with<T>(
+    config: &Config,
+    path: &Path,
+    now: Duration,
+    open: impl FnOnce(&Path, &Path) -> Result<(snapshot::Salvaged, T), glimpse_registry::OpenError>,
+) -> Result<(u64, T), BackupError> {
     let root = &config.node.data_dir;
     if DataDir::look(root)?.is_none() {
         let cause = io::Error::other("there is no data directory");
         return Err(at(root)(cause));
     }
     let data_dir = DataDir::open(root, now)?;
-    let mut copy = path.as_os_str().to_owned();
-    copy.push(format!(".{:016x}", rand::random::<u64>()));
-    let copy = PathBuf::from(copy);
-    let view = snapshot::salvage(&data_dir.registry(), &copy);
-    let written = view.map_err(BackupError::from).and_then(|view| {
-        let stores = data_dir.store_roots()?;
-        write(
-            path,
-            &data_dir.identity().cluster_id,
-            &config.node.name,
-            stores,
-            &view,
-        )
+    let mut scratch = path.as_os_str().to_owned();
+    scratch.push(format!(".{:016x}", rand::random::<u64>()));
+    let scratch = PathBuf::from(scratch);
+    let made = fs::DirBuilder::new().mode(0o700).create(&scratch);
+    made.map_err(at(&scratch))?;
+    let opened = open(&data_dir.registry(), &scratch).map_err(BackupError::from);
+    let written = opened.and_then(|(view, more)| {
+        let (cluster, stores) = (&data_dir.identity().cluster_id, data_dir.store_roots()?);
+        Ok((
+            write(path, cluster, &config.node.name, stores, &view)?,
+            more,
+        ))
     });
-    drop(fs::remove_file(&copy));
+    drop(fs::remove_dir_all(&scratch));
     written
 }

@@ -18,7 +18,7 @@
 //! SNAPSHOT      the last backup of the registry that was asked for, until somebody takes it
 //! ```
 //!
-//! The TOML files begin with a checksum ([`checksum`]).
+//! The TOML files begin with a checksum (module `checksum`).
 
 mod checksum;
 
@@ -37,8 +37,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 pub const FORMAT_VERSION: u32 = 1;
 
 /// What an operator does about a data directory that is damaged beyond repair.
-pub(crate) const RECOVERY: &str = "replace the node if it is one of a cluster (`glimpse cluster join --replace`), and otherwise \
-     put a backup in its place (README.md, \"Damaged files\")";
+pub(crate) const RECOVERY: &str = "replace the node if it is one of a cluster (`glimpse cluster join --replace NAME@HOST:PORT`), and \
+     otherwise restore a backup. README.md, \"Damaged files\", has the steps, also for a node without a backup";
 
 /// There once a registry was begun.
 const REGISTRY_MARK: &str = "REGISTRY";

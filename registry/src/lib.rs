@@ -42,6 +42,7 @@ pub mod record;
 mod recount;
 mod registry;
 mod replicated;
+mod rescue;
 pub mod snapshot;
 mod state;
 pub mod status;

@@ -35,7 +35,6 @@ use crate::{
     status::Status,
     store::{Reader, Remember, Store},
     task::{NewTask, Step, Task, TaskCommand, TaskId},
-    verified::Checksums,
     view::View,
 };
 
@@ -88,29 +87,13 @@ impl Registry {
         clock: Arc<dyn Clock>,
         transport: Box<dyn Transport>,
     ) -> Result<Self, OpenError> {
-        Self::open_files(config, clock, transport, Checksums::Verify)
-    }
-
-    /// Like [`Registry::open`], but accepts damaged tables, so that an operator can rescue the records that are intact. A
-    /// damaged record is an error when it is read; a damaged key can make a record look absent.
-    pub fn open_unverified(config: Config, clock: Arc<dyn Clock>) -> Result<Self, OpenError> {
-        Self::open_files(config, clock, Box::new(NoPeers), Checksums::Skip)
-    }
-
-    fn open_files(
-        config: Config,
-        clock: Arc<dyn Clock>,
-        transport: Box<dyn Transport>,
-        checksums: Checksums,
-    ) -> Result<Self, OpenError> {
         let log = config.dir.join("log");
         let disk = RealDisk::new(&log).map_err(|error| OpenError::Io { path: log, error })?;
         let syncs = disk.syncs();
-        let store = Store::open_file(
+        let store = Store::open(
             &config.dir.join(crate::TABLES),
             config.table_cache_bytes,
             Remember::STANDARD,
-            checksums,
         )?;
         let seams = Seams {
             clock,

@@ -16,6 +16,7 @@ use glimpse_replication::{
 };
 use redb::{ReadableTable as _, WriteTransaction};
 
+pub use crate::rescue::LeftOut;
 use crate::{
     OpenError,
     cluster::Cluster,
@@ -24,6 +25,7 @@ use crate::{
     mirror::FLAW,
     moving::CLOSED,
     query::Direction,
+    rescue,
     state::State,
     store::{Remember, Store},
     tables::{
@@ -420,20 +422,39 @@ fn each_location(view: &View, seen: &mut dyn FnMut(&Location)) -> Result<(), cra
 /// tell whether the last of that was acknowledged. `copy` is where its tables are copied to, of which the view is;
 /// the registry itself is only read. Blocks.
 pub fn salvage(dir: &Path, copy: &Path) -> Result<Salvaged, OpenError> {
-    let failed = |error| OpenError::Io {
-        path: copy.to_owned(),
-        error,
+    copy_tables(dir, copy)?;
+    replay(dir, Store::open(copy, CACHE, Remember::STANDARD)?)
+}
+
+/// Like [`salvage`], but accepts damaged tables and leaves out the rows that are not intact. `scratch` is an empty private
+/// directory for two copies of the tables. Blocks.
+pub fn salvage_damaged(dir: &Path, scratch: &Path) -> Result<(Salvaged, LeftOut), OpenError> {
+    let damaged = scratch.join("damaged");
+    copy_tables(dir, &damaged)?;
+    let mut store = Store::open(&scratch.join(crate::TABLES), CACHE, Remember::STANDARD)?;
+    let left_out = rescue::rescue(&damaged, &mut store)
+        .map_err(|fault| OpenError::Tables(fault.to_string()))?;
+    Ok((replay(dir, store)?, left_out))
+}
+
+fn copy_tables(dir: &Path, copy: &Path) -> Result<(), OpenError> {
+    let failed = |path: &Path| {
+        let path = path.to_owned();
+        move |error| OpenError::Io { path, error }
     };
+    let path = dir.join(crate::TABLES);
+    let mut tables = std::fs::File::open(&path).map_err(failed(&path))?;
     let mut options = std::fs::OpenOptions::new();
     // Locations may hold secrets.
     let made = options.write(true).create_new(true).mode(0o600).open(copy);
-    let copied = made.and_then(|mut made| {
-        let mut tables = std::fs::File::open(dir.join(crate::TABLES))?;
-        io::copy(&mut tables, &mut made)
-    });
-    copied.map_err(failed)?;
-    let mut store = Store::open(copy, CACHE, Remember::STANDARD)?;
-    let log = RealDisk::new(dir.join("log")).map_err(failed)?;
+    let copied = made.and_then(|mut made| io::copy(&mut tables, &mut made));
+    copied.map(drop).map_err(failed(copy))
+}
+
+/// Applies to `store` the entries of the log in `dir` that it lacks.
+fn replay(dir: &Path, mut store: Store) -> Result<Salvaged, OpenError> {
+    let path = dir.join("log");
+    let log = RealDisk::new(&path).map_err(|error| OpenError::Io { path, error })?;
     glimpse_replication::salvage(&log, &mut store)?;
     store
         .checkpoint()

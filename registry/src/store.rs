@@ -41,7 +41,7 @@ use crate::{
     snapshot,
     state::State,
     tables::{self, FORMAT_KEY, IDS, META, META_KEY, Meta, RECORDS, TABLE_FORMAT},
-    verified::{Checksums, Damage, Verified},
+    verified::{Damage, Verified},
     view::View,
     writer::{self, Present},
 };
@@ -182,15 +182,6 @@ impl Store {
     /// New tables get their name only once they are whole and durable, so that a cut while they are
     /// made leaves nothing that a later start would trip over.
     pub fn open(path: &Path, memory_bytes: usize, remember: Remember) -> Result<Self, OpenError> {
-        Self::open_file(path, memory_bytes, remember, Checksums::Verify)
-    }
-
-    pub(crate) fn open_file(
-        path: &Path,
-        memory_bytes: usize,
-        remember: Remember,
-        checksums: Checksums,
-    ) -> Result<Self, OpenError> {
         let failed = |error| OpenError::Io {
             path: path.to_owned(),
             error,
@@ -216,7 +207,7 @@ impl Store {
         let again = options.open(path).map_err(failed)?;
         let hurry = Arc::new(AtomicBool::new(true));
         let backend = InPieces::new(backend, again, Arc::clone(&hurry));
-        let mut store = Self::open_backend(backend, memory_bytes, remember, false, checksums)?;
+        let mut store = Self::open_with(backend, memory_bytes, remember, false)?;
         store.path = Some(path.to_owned());
         store.hurry = hurry;
         Ok(store)
@@ -259,21 +250,11 @@ impl Store {
         remember: Remember,
         waits: bool,
     ) -> Result<Self, OpenError> {
-        Self::open_backend(backend, memory_bytes, remember, waits, Checksums::Verify)
-    }
-
-    fn open_backend(
-        backend: impl StorageBackend,
-        memory_bytes: usize,
-        remember: Remember,
-        waits: bool,
-        checksums: Checksums,
-    ) -> Result<Self, OpenError> {
         // The rest is for changes, and for some that come while those are written.
         let mut builder = Database::builder();
         builder.set_cache_size(memory_bytes / 2);
         // Values have checksums of their own, but a damaged key or branch would make a record look absent.
-        builder.set_check_integrity_on_open(checksums == Checksums::Verify);
+        builder.set_check_integrity_on_open(true);
         let damage = Damage::default();
         let backend = Verified::new(backend, Arc::clone(&damage));
         let database = builder.create_with_backend(backend).map_err(unopened)?;

@@ -15,5 +15,6 @@ mod listing;
 mod lost_answer;
 mod metadefs;
 mod model;
+mod rescue;
 mod rules;
 mod simulation;

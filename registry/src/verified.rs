@@ -16,13 +16,6 @@ use redb::{BackendError, StorageBackend};
 /// The page size of redb. Only the file header is read or written in smaller pieces.
 const PAGE_BYTES: usize = 4 << 10;
 
-/// Whether the checksums of all pages are verified when the tables are opened.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Checksums {
-    Verify,
-    Skip,
-}
-
 /// Describes the first damage that was found in the tables.
 pub(crate) type Damage = Arc<OnceLock<Arc<str>>>;
 

@@ -8,7 +8,7 @@ use std::{
 };
 
 use clap::Subcommand;
-use glimpse_registry::image::Timestamp;
+use glimpse_registry::{image::Timestamp, snapshot::LeftOut};
 use glimpse_replication::Clock as _;
 use serde_json::json;
 
@@ -38,6 +38,9 @@ pub(super) enum SnapshotCommand {
         /// What only this node had may be in it, acknowledged or not
         #[arg(long)]
         salvage: bool,
+        /// With --salvage, leave out the damaged rows of the tables and list them: for a single node without a backup
+        #[arg(long, requires = "salvage")]
+        skip_damaged: bool,
         #[command(flatten)]
         config: ConfigFile,
     },
@@ -67,9 +70,21 @@ pub(super) fn run(command: &SnapshotCommand) -> ExitCode {
         SnapshotCommand::Save {
             file,
             salvage,
+            skip_damaged,
             config,
         } => match config.load() {
             Err(error) => return fail(USAGE, &error),
+            Ok(config) if *skip_damaged => {
+                // redb may panic on a damaged page. The rescue goes on without that page.
+                std::panic::set_hook(Box::new(|panic| {
+                    let cause = panic.payload_as_str().unwrap_or_default();
+                    eprintln!("glimpse: a page of the tables cannot be read: {cause}");
+                }));
+                return match backup::salvage_damaged(&config, file, now) {
+                    Ok(left_out) => print(describe(&left_out).as_bytes(), 0),
+                    Err(error) => fail(1, &error),
+                };
+            }
             Ok(config) if *salvage => {
                 let saved = backup::salvage(&config, file, now);
                 saved.map(drop).map_err(|error| error.to_string())
@@ -93,6 +108,22 @@ pub(super) fn run(command: &SnapshotCommand) -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(cause) => fail(1, &cause),
+    }
+}
+
+fn describe(left_out: &LeftOut) -> String {
+    let tables = left_out.tables.iter().map(|(name, rows)| match rows {
+        Some(rows) => format!("left out: {rows} of the rows of table {name}\n"),
+        None => format!("left out: all of table {name}\n"),
+    });
+    let images = left_out.images.iter();
+    let images = images.map(|id| format!("left out: image {id}\n"));
+    let lines: String = tables.chain(images).collect();
+    match lines.is_empty() {
+        true => "no row was left out\n".to_owned(),
+        false => {
+            lines + "After the restore, `glimpse doctor orphans` lists the data of lost images.\n"
+        }
     }
 }
 

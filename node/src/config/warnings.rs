@@ -83,15 +83,6 @@ impl Config {
                 found.push(Problem::new(format!("stores[{index}].cache"), message));
             }
         }
-        if !self.registry.verify_tables {
-            found.push(Problem::new(
-                "registry.verify_tables",
-                match self.cluster.listen.is_empty() {
-                    true => "false: the node starts with damaged tables, and may then miss images",
-                    false => "has no effect in a cluster: replace a node whose tables are damaged",
-                },
-            ));
-        }
         if self.api.show_multiple_locations || self.api.show_image_direct_url {
             found.push(Problem::new(
                 "api",

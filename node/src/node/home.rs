@@ -101,8 +101,7 @@ impl Home {
         }
         let registry = match cluster {
             Some(cluster) => Registry::open_among(settings, clock, cluster.transport()),
-            None if config.registry.verify_tables => Registry::open(settings, clock),
-            None => Registry::open_unverified(settings, clock),
+            None => Registry::open(settings, clock),
         };
         let registry = registry.map_err(|cause| StartError::Registry {
             dir: data_dir.registry(),
@@ -146,7 +145,6 @@ pub(super) fn settings(
         keep_size,
         segment_size,
         table_cache,
-        verify_tables: _,
     } = config.registry;
     glimpse_registry::Config {
         dir: data_dir.registry(),

@@ -154,13 +154,27 @@ async fn a_byte_flipped_in_the_tables_is_never_served_as_a_record() {
     node.spawn();
     assert_eq!(node.wait_for_exit().await.code(), Some(1));
     assert!(node.log().contains("tables.redb"), "{}", node.log());
-    node.configure("registry.verify_tables", false);
+
+    let file = node.folder().join("rescued").display().to_string();
+    let save = ["cluster", "snapshot", "save", &file, "--salvage"];
+    assert_eq!(node.command(&save).await.code, Some(1));
+    let saved = node
+        .command(&[&save[..], &["--skip-damaged"]].concat())
+        .await;
+    let names_the_loss = saved.stdout.contains(&format!("left out: image {id}"));
+    assert!(saved.code == Some(0) && names_the_loss, "{saved:?}");
+    std::fs::rename(node.data(), node.folder().join("damaged")).unwrap();
+    let restored = node
+        .command(&["cluster", "snapshot", "restore", &file])
+        .await;
+    assert_eq!(restored.code, Some(0), "{restored:?}");
     node.restart().await;
-    node.logs("may then miss images").await;
-    client.get(&format!("/v2/images/{id}")).await.expect(500);
-    client.get("/v2/images").await.expect(500);
-    // What is whole is served.
-    assert_eq!(client.show(&other).await.json()["id"], json!(other));
+    client.show(&id).await.expect(404);
+    assert_eq!(client.list("status=active").await.ids("images"), [&*other]);
+    assert!(client.download(&other).await.expect(200).body == random_bytes(1000, 6));
+    assert_eq!(node.command(&["doctor", "registry"]).await.code, Some(0));
+    let orphans = node.command(&["doctor", "orphans"]).await.stdout;
+    assert!(orphans.contains(&format!("--id {id}")), "{orphans}");
 }
 
 #[tokio::test]

@@ -77,8 +77,6 @@ pub struct RegistryConfig {
     /// Bytes of memory for the tables: half for pages, half for what is not written yet.
     #[serde(with = "values::size")]
     pub table_cache: usize,
-    /// Whether a single node refuses to start with damaged tables. A member of a cluster always does.
-    pub verify_tables: bool,
 }
 
 impl Default for RegistryConfig {
@@ -110,7 +108,6 @@ impl Default for RegistryConfig {
             keep_size: 16 << 20,
             segment_size: 16 << 20,
             table_cache: 160 << 20,
-            verify_tables: true,
         }
     }
 }

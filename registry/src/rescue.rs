@@ -1,0 +1,203 @@
+//! Copies the intact rows of damaged tables into new tables, for a node that has neither peers nor a backup.
+//!
+//! A value is intact if its own checksum matches. Keys have no checksum, so a key is computed from its value where the value
+//! holds it. The indexes and the usage of projects are not read but built again from the copied rows.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    panic::{AssertUnwindSafe, catch_unwind},
+    path::Path,
+};
+
+use glimpse_replication::Fault;
+use redb::{Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMetadata as _};
+
+use crate::{
+    changes::ALL,
+    encoding::{decode, encode, fault, unsealed},
+    image::{Image, ImageId, Member, PendingDelete},
+    mend,
+    postings::Posting,
+    query::Direction,
+    recount,
+    state::State,
+    store::Store,
+    tables::{
+        self, DELETES_BY_IMAGE, Definition, FORMAT_KEY, IDS, MEMBERS, META, META_KEY,
+        PENDING_DELETES, POSTINGS, RECORDS, TASK_INDEX, TASKS, TOMBSTONES, UPLOADS, USAGE,
+        UploadState,
+    },
+    task::Task,
+};
+
+const WHAT: &str = "copying the intact rows";
+
+/// The tables that are built again from the others.
+const DERIVED: [Definition; 5] = [IDS, POSTINGS, USAGE, TASK_INDEX, DELETES_BY_IMAGE];
+
+type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// What a rescue could not copy.
+#[derive(Debug, Default)]
+pub struct LeftOut {
+    /// The images that the index of ids names but that have no intact record.
+    pub images: Vec<ImageId>,
+    /// The tables that lost rows, each with their number. `None` means that the table could not be opened.
+    pub tables: Vec<(&'static str, Option<u64>)>,
+}
+
+/// Fills the empty `store` from the tables at `damaged`. Opening that file may change it, so it must be a copy. Blocks, and
+/// holds one table at a time in memory.
+pub(crate) fn rescue(damaged: &Path, store: &mut Store) -> Result<LeftOut, Fault> {
+    let open = || {
+        Database::builder()
+            .set_check_integrity_on_open(false)
+            .open(damaged)
+    };
+    let database = unwinding(open)
+        .ok_or_else(|| fault(WHAT)("the file cannot be opened"))?
+        .map_err(fault(WHAT))?;
+    let mut left_out = LeftOut::default();
+    let copied = store.replace(|transaction| {
+        let mut rows_by_id = BTreeMap::new();
+        for table in tables::ALL.into_iter().filter(|it| !DERIVED.contains(it)) {
+            let (rows, expected) = read(&database, table);
+            if table == META && !rows.contains_key(META_KEY) {
+                return Err(fault(WHAT)("the position in the log is damaged too"));
+            }
+            let mut stored = transaction
+                .open_table(table.stored())
+                .map_err(fault(WHAT))?;
+            for (key, value) in rows {
+                if let Some(key) = true_key(table, key, &value, &mut rows_by_id) {
+                    stored.insert(&*key, &*value).map_err(fault(WHAT))?;
+                }
+            }
+            let found = stored.len().map_err(fault(WHAT))?;
+            let lost = expected.map(|expected| expected.saturating_sub(found));
+            left_out
+                .tables
+                .extend((lost != Some(0)).then_some((table.name(), lost)));
+        }
+        let (ids, _) = read(&database, IDS);
+        let copied = BTreeSet::from_iter(rows_by_id.into_values());
+        let is_lost = |row: &[u8]| tables::row_in(row).is_ok_and(|row| !copied.contains(&row));
+        let lost = ids.into_iter().filter(|(_, row)| is_lost(row));
+        left_out.images =
+            Vec::from_iter(lost.filter_map(|(id, _)| id.try_into().ok().map(ImageId)));
+        Ok(())
+    });
+    unwinding(|| drop(database));
+    copied?;
+    let view = store.reader().view();
+    let mut rebuilt = view.state().clone();
+    build_derived(view.state(), &mut rebuilt)?;
+    drop(view);
+    store.take_over(rebuilt);
+    Ok(left_out)
+}
+
+/// redb may panic on a damaged page that it has not verified.
+fn unwinding<T>(call: impl FnOnce() -> T) -> Option<T> {
+    catch_unwind(AssertUnwindSafe(call)).ok()
+}
+
+/// Returns the rows with an intact value, and how many rows the table should have. A damaged page ends an iteration, so the
+/// table is then read from its other end as well.
+fn read(database: &Database, table: Definition) -> (Rows, Option<u64>) {
+    let (mut rows, mut expected) = (Rows::new(), None);
+    for is_backwards in [false, true] {
+        let pass = || -> Result<(), redb::Error> {
+            let stored = database.begin_read()?.open_table(table.stored())?;
+            let count = *expected.insert(stored.len()?);
+            let mut entries = stored.iter()?;
+            for _ in 0..count {
+                let entry = match is_backwards {
+                    true => entries.next_back(),
+                    false => entries.next(),
+                };
+                let Some((key, value)) = entry.transpose()? else {
+                    break;
+                };
+                let (key, value) = (key.value(), value.value());
+                // A tombstone has no checksum, and the new tables have their format already.
+                let is_format = table == META && key == FORMAT_KEY;
+                if table == TOMBSTONES || (!is_format && unsealed(WHAT, value).is_ok()) {
+                    rows.insert(key.to_vec(), value.to_vec());
+                }
+            }
+            Ok(())
+        };
+        drop(unwinding(pass));
+        if expected == Some(rows.len() as u64) {
+            break;
+        }
+    }
+    (rows, expected)
+}
+
+/// Returns the key that `value` belongs under, or `None` if it does not decode or belongs to a lost image.
+fn true_key(
+    table: Definition,
+    key: Vec<u8>,
+    value: &[u8],
+    rows_by_id: &mut BTreeMap<ImageId, u32>,
+) -> Option<Vec<u8>> {
+    Some(match table {
+        RECORDS => {
+            let image: Image = decode(WHAT, value).ok()?;
+            rows_by_id.insert(image.id, image.row);
+            tables::row_key(image.row).into()
+        }
+        MEMBERS => {
+            let member: Member = decode(WHAT, value).ok()?;
+            tables::member_key(*rows_by_id.get(&member.image_id)?, &member.member_id)
+        }
+        PENDING_DELETES => {
+            let pending: PendingDelete = decode(WHAT, value).ok()?;
+            pending.sequence.to_be_bytes().into()
+        }
+        TASKS => {
+            let task: Task = decode(WHAT, value).ok()?;
+            task.sequence.to_be_bytes().into()
+        }
+        _ => key,
+    })
+}
+
+/// Adds the [`DERIVED`] tables of `copied` to `state`, and corrects its counters.
+fn build_derived(copied: &State, state: &mut State) -> Result<(), Fault> {
+    let mut owners = BTreeSet::new();
+    for table in [RECORDS, MEMBERS, UPLOADS, PENDING_DELETES, TASKS] {
+        for entry in copied.rows(table, ALL, Direction::Ascending)? {
+            let (key, value) = entry?;
+            for (index, key, value) in mend::lacking(state, table, &key, &value)? {
+                state.put(index, &key, Some(value));
+            }
+            match table {
+                RECORDS => {
+                    let image: Image = decode(WHAT, &value)?;
+                    state.changes_mut().index(None, Some(&image));
+                    owners.insert(image.attributes.owner);
+                }
+                MEMBERS => {
+                    let member: Member = decode(WHAT, &value)?;
+                    let set = Posting::member(&member.member_id, member.status);
+                    let row = tables::member_row(&key)?;
+                    state.changes_mut().post(&set, row, true);
+                }
+                UPLOADS => drop(owners.insert(decode::<UploadState>(WHAT, &value)?.owner)),
+                TASKS => drop(owners.insert(decode::<Task>(WHAT, &value)?.run.owner)),
+                _ => {}
+            }
+        }
+    }
+    for owner in owners {
+        let usage = recount::usage(state, owner.as_deref(), u64::MAX)?;
+        let usage = usage.filter(|usage| *usage != tables::Usage::default());
+        let value = usage.map(|usage| encode(&usage)).transpose()?;
+        state.put(USAGE, &tables::owner_key(owner.as_deref()), value);
+    }
+    state.meta_mut().counters = recount::totals(state)?;
+    Ok(())
+}

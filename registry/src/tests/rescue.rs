@@ -1,0 +1,86 @@
+//! The rescue of damaged tables keeps the intact records and builds consistent indexes for them.
+
+use std::{fs, path::Path};
+
+use glimpse_replication::StateMachine as _;
+
+use super::fixture::{Node, assert_same_state, attributes, image_id, state};
+use crate::{
+    command::Command,
+    rescue::{LeftOut, rescue},
+    store::{Remember, Store},
+};
+
+const IMAGES: u128 = 200;
+const PAGE_BYTES: usize = 4096;
+
+fn open(path: &Path) -> Store {
+    Store::open(path, 8 << 20, Remember::STANDARD).unwrap()
+}
+
+/// Returns the snapshot and the file of tables with images, members, an upload and a pending delete.
+fn filled() -> (Vec<u8>, Vec<u8>) {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("tables");
+    let mut node = Node::with(open(&path));
+    for id in 0..=IMAGES {
+        node.create_active(id, attributes(), 100);
+        node.run(Command::AddMember {
+            id: image_id(id),
+            member: "member".to_owned(),
+            quota: None,
+        });
+    }
+    let (id, expected) = (image_id(IMAGES), None);
+    node.run(Command::DeleteImage { id, expected });
+    node.create(1000, attributes());
+    node.begin(1000, 1000, 50);
+    node.store.checkpoint().unwrap();
+    let snapshot = state(&mut node.store);
+    drop(node);
+    (snapshot, fs::read(path).unwrap())
+}
+
+fn rescued(file: &[u8]) -> Option<(Node, LeftOut)> {
+    let folder = tempfile::tempdir().unwrap();
+    let damaged = folder.path().join("damaged");
+    fs::write(&damaged, file).unwrap();
+    let mut store = open(&folder.path().join("new"));
+    let left_out = rescue(&damaged, &mut store).ok()?;
+    Some((Node::with(store), left_out))
+}
+
+#[test]
+fn intact_tables_are_copied_unchanged() {
+    let (snapshot, file) = filled();
+    let (mut node, left_out) = rescued(&file).unwrap();
+    assert!(
+        left_out.images.is_empty() && left_out.tables.is_empty(),
+        "{left_out:?}"
+    );
+    assert_same_state(&state(&mut node.store), &snapshot);
+}
+
+#[test]
+fn an_overwritten_page_loses_only_records_that_are_reported() {
+    let (_, file) = filled();
+    let is_used = |at: &usize| file[*at..*at + PAGE_BYTES].iter().any(|byte| *byte != 0);
+    let mut partial = 0;
+    for at in (0..file.len()).step_by(PAGE_BYTES).filter(is_used) {
+        let mut damaged = file.clone();
+        damaged[at..at + PAGE_BYTES].fill(0xa5);
+        let Some((node, left_out)) = rescued(&damaged) else {
+            continue;
+        };
+        let view = node.view();
+        let is_lost = |id: &_| view.image(*id).unwrap().is_none();
+        let lost = Vec::from_iter((0..IMAGES).map(image_id).filter(is_lost));
+        let is_reported = |id| left_out.images.contains(id);
+        assert!(lost.iter().all(is_reported), "byte {at}: {left_out:?}");
+        if (1..IMAGES as usize).contains(&lost.len()) && !is_lost(&image_id(1000)) {
+            assert_eq!(node.flaws(), [], "byte {at}");
+            partial += 1;
+        }
+    }
+    assert!(partial > 1, "{partial}");
+}
