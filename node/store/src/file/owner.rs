@@ -93,6 +93,9 @@ impl Owner {
             {
                 return Err(NotOurs::Unmarked { dir: dir() });
             }
+            Err(cause) if cause.kind() == ErrorKind::InvalidData => {
+                return Err(NotOurs::Unknown { path });
+            }
             Err(cause) => return Err(NotOurs::Io { path, cause }),
         };
         if text.is_empty() {
@@ -289,6 +292,14 @@ mod tests {
             Err(NotOurs::Io { .. })
         ));
         assert!(!temp.path().join("not").exists());
+    }
+
+    #[test]
+    fn a_marker_that_is_not_text_is_reported_as_damaged() {
+        let temp = tempfile::tempdir().unwrap();
+        fs::write(temp.path().join(MARKER), b"version = 1\xff").unwrap();
+        let refused = owner("a").claim(temp.path(), true).unwrap_err();
+        assert!(matches!(refused, NotOurs::Unknown { .. }), "{refused}");
     }
 
     #[test]
