@@ -79,7 +79,9 @@ async fn after_a_restore_no_earlier_cluster_can_write_or_delete() {
                 .await,
         );
     }
-    let file = old.folder().join("backup").display().to_string();
+    // The file outlives the first node and its directory.
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("backup").display().to_string();
     assert_eq!(
         old.command(&["cluster", "snapshot", "save", &file])
             .await

@@ -97,6 +97,8 @@ async fn copies_in_every_store_are_made_and_healed_while_nodes_are_killed() {
             .set("limits.upload_lease", "15s")
             .set("workers.duty_lease", "4s")
             .set("workers.quarantine", "1s")
+            // A node that is killed in a delete leaves that delete without an answer.
+            .set("workers.reaper.late_delete_window", "5s")
             .set("workers.reaper.sweep_interval", "2s")
             .set("workers.reaper.orphan_grace", "1s")
             .set("workers.replicator.poll", "100ms")
