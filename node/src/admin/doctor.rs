@@ -124,7 +124,7 @@ async fn node(admin: &Admin) -> Examined {
     ));
     found.extend(told(
         admin.app.torn_write_warnings(),
-        "check the latest changes and `glimpse doctor orphans`, then remove that file",
+        "check the latest changes, and `glimpse doctor orphans` once no image is `saving`; then remove that file",
     ));
     found.extend(told(
         admin.app.outages(),

@@ -118,8 +118,8 @@ pub(crate) async fn join(config: &Config, through: &str, replaces: bool) -> Resu
     // One of a node on a database follows its registry, with its cache and all.
     if there.is_some() && !DataDir::is_database_at(root) {
         return Err(format!(
-            "{} is a data directory already, and only a new node can join: if it has joined, start it; if a start of before \
-             made it and it has no images, remove it",
+            "{} is a data directory already, and only a new node can join: if this node has joined, start it. Otherwise \
+             move the directory away, and put back any store directory that is inside it",
             root.display()
         ));
     }

@@ -78,8 +78,8 @@ pub(super) struct Census {
     foreign: Tally,
     /// [`Object::Unrecorded`]
     unrecorded: Tally,
-    /// The keys and URLs of the objects counted in `foreign`, `max_suspects` at most.
-    pub(super) unknown_images: Vec<(String, String)>,
+    /// The keys and URLs of the objects counted in `foreign`, [`Report::MOST_FINDINGS`] at most.
+    unknown_images: Vec<(String, String)>,
     /// The quarantined objects, `max_suspects` at most. No other field counts them.
     pub(super) quarantined: Vec<Listed>,
     /// The orphans, `max_suspects` at most.
@@ -170,7 +170,7 @@ impl Census {
                 if thing.key().parse::<ImageId>().is_ok() {
                     self.foreign.add(thing.key());
                     if let Thing::Object { key, url } = thing
-                        && self.unknown_images.len() < config.max_suspects
+                        && self.unknown_images.len() < Report::MOST_FINDINGS
                     {
                         self.unknown_images.push((key, url));
                     }
@@ -236,7 +236,7 @@ impl Census {
 
     pub(super) fn findings(&self, store: &str, config: &ReaperConfig) -> Vec<Finding> {
         let (mut findings, subject) = (Vec::new(), format!("store {store}"));
-        let mut remedy = "after workers.reaper.orphan_grace the reaper removes it, or quarantines it if it is complete and its image exists. If the log says that it cannot be quarantined, save it with `glimpse store get` and delete it";
+        let mut remedy = "after workers.reaper.orphan_grace the reaper removes it. If it is complete and its image exists, the reaper quarantines it or leaves it in place";
         if self.is_too_much(config) {
             findings.push(Finding::new(
                 &subject,
@@ -260,10 +260,22 @@ impl Census {
                 "they stay: unless another service shares the store, it is the wrong one, or newer than the registry",
             ));
         }
+        findings.extend(self.unknown_images.iter().map(|(key, url)| {
+            Finding::new(
+                format!("object {key} in store {store}"),
+                "the registry has no image of that id",
+                format!("it is never deleted. Unless it is another service's, recover it: `glimpse store get {url} FILE`, move the object out of the store, then `openstack image create --id {key} --file FILE NAME`"),
+            )
+        }));
         let orphan = |thing: &Thing| {
-            let what = match thing {
-                Thing::Object { .. } => "object",
-                Thing::Attempt(_) => "unfinished upload",
+            let (what, remedy) = match thing {
+                Thing::Object { key, url } => (
+                    "object",
+                    format!(
+                        "{remedy}. To recover it: `glimpse store get {url} FILE`, move the object out of the store, then `glimpse image upload FILE --image {key}`"
+                    ),
+                ),
+                Thing::Attempt(_) => ("unfinished upload", remedy.to_owned()),
             };
             Finding::new(
                 format!("{what} {} in store {store}", thing.key()),

@@ -12,13 +12,6 @@ use crate::{
     workers::{Finding, StepError},
 };
 
-/// Tells the operator how to make an object the data of an image again.
-pub(super) fn recovery(url: &str, image: &str) -> String {
-    format!(
-        "to recover it: `glimpse store get {url} FILE`, then `glimpse image upload FILE --image {image}`"
-    )
-}
-
 pub(super) fn finding(store: &str, object: &Listed, config: &ReaperConfig) -> Option<Finding> {
     let quarantined = Quarantined::from_key(&object.key)?;
     let (image, expiry) = (
@@ -32,7 +25,10 @@ pub(super) fn finding(store: &str, object: &Listed, config: &ReaperConfig) -> Op
             timestamp::text(expiry),
             object.size
         ),
-        recovery(&object.url, &image),
+        format!(
+            "to recover it: `glimpse store get {} FILE`, then `glimpse image upload FILE --image {image}`",
+            object.url
+        ),
     ))
 }
 

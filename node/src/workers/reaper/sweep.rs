@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use glimpse_registry::image::ImageId;
-use glimpse_store::{Listed, Stat};
+use glimpse_store::Listed;
 use tokio::time::Instant;
 
 use super::{
@@ -17,9 +17,6 @@ use crate::{
     data::{objects, references::References, staging},
     workers::{Finding, StepError, holdings::Holdings},
 };
-
-/// How many objects with unknown ids the doctor asks a store about. A store that Glance shares may have thousands.
-const MAX_UNKNOWN_LOOKUPS: usize = 1000;
 
 /// Which stores one node searches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -231,18 +228,6 @@ pub(crate) async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
         if named.store.capabilities().writable && named.health.check().is_ok() {
             let census = Census::take(&holdings, named, None, config).await?;
             findings.extend(census.findings(name, config));
-            for (key, url) in census.unknown_images.iter().take(MAX_UNKNOWN_LOOKUPS) {
-                if let Ok(Stat { foreign: false, .. }) = named.own().stat(url).await {
-                    findings.push(Finding::new(
-                        format!("object {key} in store {name}"),
-                        "it seems to be this cluster's, but the registry has no image of that id",
-                        format!(
-                            "it is never deleted. Create the image again with that id; {}",
-                            quarantined::recovery(url, key)
-                        ),
-                    ));
-                }
-            }
         }
     }
     for collector in Collector::all(&holdings) {
