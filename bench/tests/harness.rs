@@ -405,6 +405,13 @@ async fn a_rolling_restart_stops_one_node_after_the_other_and_fails_no_request()
             let exists = async || Path::new(&wanted).exists().then_some(());
             eventually("the wish for a start", exists).await;
             assert!(node.wait_for_exit().await.success(), "{}", node.log());
+            if number == 1 {
+                // A restart can fit between two requests. This node stays down until one has failed on its port.
+                let port = tokio::net::TcpListener::bind(node.address()).await.unwrap();
+                let request =
+                    tokio::time::timeout(std::time::Duration::from_secs(60), port.accept());
+                drop(request.await.expect("a request to the stopped node"));
+            }
             node.restart().await;
             std::fs::write(format!("{started}{number}"), "").expect("a file");
         }
