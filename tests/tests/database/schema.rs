@@ -311,5 +311,8 @@ async fn a_version_1_certificate_is_refused_with_a_way_out_that_works() {
     assert!(names_both, "{output}");
     let url = format!("{}?ssl_mode=disabled", database.url());
     let setup = Setup::new().on(&database).set("registry.url", url);
-    setup.start().await.client().created(json!({})).await;
+    let mut node = setup.prepare();
+    registry(&node, &["migrate"]).await;
+    node.restart().await;
+    node.client().created(json!({})).await;
 }
