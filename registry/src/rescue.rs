@@ -14,7 +14,7 @@ use redb::{Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMet
 
 use crate::{
     changes::ALL,
-    encoding::{decode, encode, fault, unsealed},
+    encoding::{decode, encode, fault, sealed, unsealed},
     image::{Image, ImageId, Member, PendingDelete},
     mend,
     postings::Posting,
@@ -35,7 +35,8 @@ const WHAT: &str = "copying the intact rows";
 /// The tables that are built again from the others.
 const DERIVED: [Definition; 5] = [IDS, POSTINGS, USAGE, TASK_INDEX, DELETES_BY_IMAGE];
 
-type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
+/// Not a map, because a damaged key may equal another key.
+type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// What a rescue could not copy.
 #[derive(Debug, Default)]
@@ -48,6 +49,9 @@ pub struct LeftOut {
 
 /// Fills the empty `store` from the tables at `damaged`. Opening that file may change it, so it must be a copy. Blocks, and
 /// holds one table at a time in memory.
+///
+/// The ids of lost images stay taken until [`release_ids`]. Otherwise a replay of the log would carry out a create or delete of
+/// such an id that was refused at the time.
 pub(crate) fn rescue(damaged: &Path, store: &mut Store) -> Result<LeftOut, Fault> {
     let open = || {
         Database::builder()
@@ -62,7 +66,7 @@ pub(crate) fn rescue(damaged: &Path, store: &mut Store) -> Result<LeftOut, Fault
         let mut rows_by_id = BTreeMap::new();
         for table in tables::ALL.into_iter().filter(|it| !DERIVED.contains(it)) {
             let (rows, expected) = read(&database, table);
-            if table == META && !rows.contains_key(META_KEY) {
+            if table == META && !rows.iter().any(|(key, _)| key == META_KEY) {
                 return Err(fault(WHAT)("the position in the log is damaged too"));
             }
             let mut stored = transaction
@@ -93,8 +97,20 @@ pub(crate) fn rescue(damaged: &Path, store: &mut Store) -> Result<LeftOut, Fault
     let mut rebuilt = view.state().clone();
     build_derived(view.state(), &mut rebuilt)?;
     drop(view);
+    for id in &left_out.images {
+        rebuilt.put(TOMBSTONES, &id.0, Some(u64::MAX.to_be_bytes().into()));
+    }
     store.take_over(rebuilt);
     Ok(left_out)
+}
+
+/// Frees the ids of the lost images, so that the operator can create them again and the reaper leaves their objects alone.
+pub(crate) fn release_ids(store: &mut Store, left_out: &LeftOut) {
+    let mut state = store.reader().view().state().clone();
+    for id in &left_out.images {
+        state.put(TOMBSTONES, &id.0, None);
+    }
+    store.take_over(state);
 }
 
 /// redb may panic on a damaged page that it has not verified.
@@ -107,7 +123,7 @@ fn unwinding<T>(call: impl FnOnce() -> T) -> Option<T> {
 fn read(database: &Database, table: Definition) -> (Rows, Option<u64>) {
     let (mut rows, mut expected) = (Rows::new(), None);
     for is_backwards in [false, true] {
-        let pass = || -> Result<(), redb::Error> {
+        let pass = || -> Result<bool, redb::Error> {
             let stored = database.begin_read()?.open_table(table.stored())?;
             let count = *expected.insert(stored.len()?);
             let mut entries = stored.iter()?;
@@ -117,19 +133,18 @@ fn read(database: &Database, table: Definition) -> (Rows, Option<u64>) {
                     false => entries.next(),
                 };
                 let Some((key, value)) = entry.transpose()? else {
-                    break;
+                    return Ok(false);
                 };
                 let (key, value) = (key.value(), value.value());
                 // A tombstone has no checksum, and the new tables have their format already.
                 let is_format = table == META && key == FORMAT_KEY;
                 if table == TOMBSTONES || (!is_format && unsealed(WHAT, value).is_ok()) {
-                    rows.insert(key.to_vec(), value.to_vec());
+                    rows.push((key.to_vec(), value.to_vec()));
                 }
             }
-            Ok(())
+            Ok(true)
         };
-        drop(unwinding(pass));
-        if expected == Some(rows.len() as u64) {
+        if matches!(unwinding(pass), Some(Ok(true))) {
             break;
         }
     }
@@ -177,6 +192,9 @@ fn build_derived(copied: &State, state: &mut State) -> Result<(), Fault> {
             match table {
                 RECORDS => {
                     let image: Image = decode(WHAT, &value)?;
+                    state.put(IDS, &image.id.0, Some(sealed(key.to_vec())));
+                    // An intact record outweighs a tombstone, which has no checksum.
+                    state.put(TOMBSTONES, &image.id.0, None);
                     state.changes_mut().index(None, Some(&image));
                     owners.insert(image.attributes.owner);
                 }

@@ -423,7 +423,9 @@ fn each_location(view: &View, seen: &mut dyn FnMut(&Location)) -> Result<(), cra
 /// the registry itself is only read. Blocks.
 pub fn salvage(dir: &Path, copy: &Path) -> Result<Salvaged, OpenError> {
     copy_tables(dir, copy)?;
-    replay(dir, Store::open(copy, CACHE, Remember::STANDARD)?)
+    let mut store = Store::open(copy, CACHE, Remember::STANDARD)?;
+    replay(dir, &mut store)?;
+    Salvaged::new(store)
 }
 
 /// Like [`salvage`], but accepts damaged tables and leaves out the rows that are not intact. `scratch` is an empty private
@@ -434,7 +436,9 @@ pub fn salvage_damaged(dir: &Path, scratch: &Path) -> Result<(Salvaged, LeftOut)
     let mut store = Store::open(&scratch.join(crate::TABLES), CACHE, Remember::STANDARD)?;
     let left_out = rescue::rescue(&damaged, &mut store)
         .map_err(|fault| OpenError::Tables(fault.to_string()))?;
-    Ok((replay(dir, store)?, left_out))
+    replay(dir, &mut store)?;
+    rescue::release_ids(&mut store, &left_out);
+    Ok((Salvaged::new(store)?, left_out))
 }
 
 fn copy_tables(dir: &Path, copy: &Path) -> Result<(), OpenError> {
@@ -452,17 +456,18 @@ fn copy_tables(dir: &Path, copy: &Path) -> Result<(), OpenError> {
 }
 
 /// Applies to `store` the entries of the log in `dir` that it lacks.
-fn replay(dir: &Path, mut store: Store) -> Result<Salvaged, OpenError> {
+fn replay(dir: &Path, store: &mut Store) -> Result<(), OpenError> {
     let path = dir.join("log");
     let log = RealDisk::new(&path).map_err(|error| OpenError::Io { path, error })?;
-    glimpse_replication::salvage(&log, &mut store)?;
-    store
-        .checkpoint()
-        .map_err(glimpse_replication::StartError::from)?;
-    Ok(Salvaged {
-        view: store.reader().view(),
-        _store: store,
-    })
+    glimpse_replication::salvage(&log, store)?;
+    checkpoint(store)
+}
+
+fn checkpoint(store: &mut Store) -> Result<(), OpenError> {
+    let written = store.checkpoint();
+    Ok(written
+        .map(drop)
+        .map_err(glimpse_replication::StartError::from)?)
 }
 
 /// The registry of a node that does not run.
@@ -470,6 +475,16 @@ pub struct Salvaged {
     view: View,
     /// Its tables, for as long as they are read.
     _store: Store,
+}
+
+impl Salvaged {
+    fn new(mut store: Store) -> Result<Self, OpenError> {
+        checkpoint(&mut store)?;
+        Ok(Self {
+            view: store.reader().view(),
+            _store: store,
+        })
+    }
 }
 
 impl Snapshot for Salvaged {

@@ -201,16 +201,30 @@ impl Store {
                 .and_then(|directory| directory.sync_all())
                 .map_err(failed)?;
         }
-        let mut options = fs::OpenOptions::new();
-        let file = options.read(true).write(true).open(path).map_err(failed)?;
-        let backend = FileBackend::new(file).map_err(unopened)?;
-        let again = options.open(path).map_err(failed)?;
-        let hurry = Arc::new(AtomicBool::new(true));
-        let backend = InPieces::new(backend, again, Arc::clone(&hurry));
-        let mut store = Self::open_with(backend, memory_bytes, remember, false)?;
-        store.path = Some(path.to_owned());
-        store.hurry = hurry;
-        Ok(store)
+        let open = || {
+            let mut options = fs::OpenOptions::new();
+            let file = options.read(true).write(true).open(path).map_err(failed)?;
+            let backend = FileBackend::new(file).map_err(unopened)?;
+            let again = options.open(path).map_err(failed)?;
+            let hurry = Arc::new(AtomicBool::new(true));
+            let backend = InPieces::new(backend, again, Arc::clone(&hurry));
+            let mut store = Self::open_with(backend, memory_bytes, remember, false)?;
+            store.path = Some(path.to_owned());
+            store.hurry = hurry;
+            Ok(store)
+        };
+        // The integrity check invalidates redb's allocator state. Without that state redb opens only a file that is intact,
+        // so `rescue` needs this commit.
+        let store = open()?;
+        if checkpoint::begin(&store.shared.database)
+            .and_then(checkpoint::commit)
+            .is_ok()
+        {
+            return Ok(store);
+        }
+        // A node must start on a full disk, and redb refuses all work after a failed commit.
+        drop(store);
+        open()
     }
 
     /// The same on a simulated disk, that of the log.

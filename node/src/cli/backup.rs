@@ -82,7 +82,12 @@ pub(super) fn run(command: &SnapshotCommand) -> ExitCode {
                 }));
                 return match backup::salvage_damaged(&config, file, now) {
                     Ok(left_out) => print(describe(&left_out).as_bytes(), 0),
-                    Err(error) => fail(1, &error),
+                    Err(error) => fail(
+                        1,
+                        &format!(
+                            "{error}. Nothing was saved. The stores still have the data of each image under its id"
+                        ),
+                    ),
                 };
             }
             Ok(config) if *salvage => {
@@ -122,7 +127,8 @@ fn describe(left_out: &LeftOut) -> String {
     match lines.is_empty() {
         true => "no row was left out\n".to_owned(),
         false => {
-            lines + "After the restore, `glimpse doctor orphans` lists the data of lost images.\n"
+            lines
+                + "This list lacks images whose id was lost too. After the restore, `glimpse doctor orphans` lists the data of all lost images.\n"
         }
     }
 }

@@ -7,7 +7,8 @@ use glimpse_replication::StateMachine as _;
 use super::fixture::{Node, assert_same_state, attributes, image_id, state};
 use crate::{
     command::Command,
-    rescue::{LeftOut, rescue},
+    recount,
+    rescue::{LeftOut, release_ids, rescue},
     store::{Remember, Store},
 };
 
@@ -47,6 +48,7 @@ fn rescued(file: &[u8]) -> Option<(Node, LeftOut)> {
     fs::write(&damaged, file).unwrap();
     let mut store = open(&folder.path().join("new"));
     let left_out = rescue(&damaged, &mut store).ok()?;
+    release_ids(&mut store, &left_out);
     Some((Node::with(store), left_out))
 }
 
@@ -59,6 +61,32 @@ fn intact_tables_are_copied_unchanged() {
         "{left_out:?}"
     );
     assert_same_state(&state(&mut node.store), &snapshot);
+}
+
+#[test]
+fn a_damaged_key_hides_no_intact_record() {
+    let (_, file) = filled();
+    let last_rows = [198_u32, 199].map(u32::to_be_bytes).concat();
+    let tombstone = image_id(IMAGES).0;
+    let mut hits = 0;
+    // One change makes two row numbers equal, the other gives the tombstone the id of a live image.
+    for (key, wrong) in [(&last_rows[..], 198), (&tombstone[..], 199)] {
+        let mut damaged = file.clone();
+        for at in (0..file.len()).filter(|at| file[*at..].starts_with(key)) {
+            damaged[at + key.len() - 1] = wrong;
+            hits += 1;
+        }
+        let (node, left_out) = rescued(&damaged).unwrap();
+        assert_eq!(left_out.images, []);
+        for id in [198, 199] {
+            assert_eq!(node.image(id).id, image_id(id));
+            assert_eq!(
+                recount::deleted_at(node.view().state(), image_id(id)).unwrap(),
+                None
+            );
+        }
+    }
+    assert!(hits >= 2, "{hits}");
 }
 
 #[test]

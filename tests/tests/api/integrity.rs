@@ -141,8 +141,14 @@ async fn a_byte_flipped_in_the_tables_is_never_served_as_a_record() {
     let other = client.active(json!({}), random_bytes(1000, 6)).await;
     let hash = client.show(&id).await.json()["os_hash_value"].clone();
     let hash = hash.as_str().unwrap().to_owned();
+    let protect = json!([{"op": "replace", "path": "/protected", "value": true}]);
+    client.patch(&id, protect).await.expect(200);
     node.stop().await;
-    // The stop has made a checkpoint: the log does not write the record anew.
+    // The stop has made a checkpoint: the log does not write the record anew. It gets only commands that are refused.
+    node.restart().await;
+    client.create(json!({"id": id})).await.expect(409);
+    client.remove(&id).await.expect(403);
+    node.kill();
     let tables = node.data().join("registry");
     let (log, aside) = (tables.join("log"), node.folder().join("log"));
     std::fs::rename(&log, &aside).unwrap();
@@ -175,6 +181,7 @@ async fn a_byte_flipped_in_the_tables_is_never_served_as_a_record() {
     assert_eq!(node.command(&["doctor", "registry"]).await.code, Some(0));
     let orphans = node.command(&["doctor", "orphans"]).await.stdout;
     assert!(orphans.contains(&format!("--id {id}")), "{orphans}");
+    client.create(json!({"id": id})).await.expect(201);
 }
 
 #[tokio::test]

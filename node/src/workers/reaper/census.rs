@@ -264,7 +264,7 @@ impl Census {
             Finding::new(
                 format!("object {key} in store {store}"),
                 "the registry has no image of that id",
-                format!("it is never deleted. Unless it is another service's, recover it: `glimpse store get {url} FILE`, move the object out of the store, then `openstack image create --id {key} --file FILE NAME`"),
+                format!("it is never deleted. Unless it is another service's, recover it: `glimpse store get {url} FILE`, move the object out of the store, then `openstack image create --id {key} --file FILE NAME` with the image's former formats, project and visibility"),
             )
         }));
         let orphan = |thing: &Thing| {
