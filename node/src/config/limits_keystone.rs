@@ -148,7 +148,8 @@ impl Config {
             let message = "has no effect without auth_url";
             found.push(Problem::new(SECTION, message));
         } else if own.insecure {
-            let message = "anyone between this node and Keystone can read the password and change the limits";
+            let message =
+                "anyone between this node and Keystone can read the password and change the limits";
             found.push(Problem::new("limits.keystone.insecure", message));
         }
     }

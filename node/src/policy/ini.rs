@@ -2,7 +2,12 @@
 //! (`key = value` or `key: value`, `#` and `;` for comments, indented lines continue a value,
 //! `[DEFAULT]` speaks for all sections). Values are taken as they are: no `%` interpolation.
 
-use super::file::Malformed;
+/// What is wrong with a file, and in which line.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Malformed {
+    pub(super) line: usize,
+    pub(super) message: String,
+}
 
 /// A section with its keys.
 #[derive(Debug, Clone, PartialEq, Eq)]

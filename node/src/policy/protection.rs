@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use super::{
     PolicyError, Target,
     draft::Draft,
-    file::Malformed,
-    ini, language,
+    ini::{self, Malformed},
+    language,
     remote::Remote,
     rules::Rules,
     sources::{self, Sources},

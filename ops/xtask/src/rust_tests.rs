@@ -102,7 +102,14 @@ pub(crate) fn with_tools(workspace: &Workspace, _budget: Budget) -> Result<Outco
 /// Installs the programs that the API tests in `with_tools` modules run, and runs those tests with `api`, a `cargo test`
 /// command that already has its `--`.
 pub(crate) fn run_with_tools(api: &mut Command) -> Result<(), String> {
-    for (name, package) in [("curl", "curl"), ("zip", "zip"), ("xz", "xz-utils"), ("zstd", "zstd"), ("bzip2", "bzip2"), ("qemu-img", "qemu-utils")] {
+    for (name, package) in [
+        ("curl", "curl"),
+        ("zip", "zip"),
+        ("xz", "xz-utils"),
+        ("zstd", "zstd"),
+        ("bzip2", "bzip2"),
+        ("qemu-img", "qemu-utils"),
+    ] {
         tools::program(name, package)?;
     }
     command::run_tests(api.args(["--ignored", "with_tools::"]), 4, &[])

@@ -165,7 +165,10 @@ impl Inner {
     async fn validate(&self, key: Key, token: &HeaderValue, allow_expired: bool) -> Verdict {
         // From the question on, not from the answer: a revocation between the two may be in neither.
         let begun = Instant::now();
-        let said = self.keystone.validate_for_policy(token, allow_expired).await;
+        let said = self
+            .keystone
+            .validate_for_policy(token, allow_expired)
+            .await;
         let took = begun.elapsed();
         self.metrics
             .auth_validation_duration
