@@ -1,8 +1,8 @@
-//! Opens the configured stores: one arm for each driver.
+//! Opens the configured stores, each with its driver.
 //!
-//! A store that was there before and whose place is gone is opened closed: the node starts, serves
-//! what it has cached, and is not ready. What would mix up data (a place that is another store's) or
-//! is a first start on the wrong place keeps the node from starting.
+//! If the directory of a previously used store is missing, the store starts in a closed state: the node runs and serves
+//! cached data, but does not report ready. Startup fails if data could get mixed up because a directory belongs to
+//! another store, or if a new store points at an unusable directory.
 
 pub(crate) mod elsewhere;
 pub(crate) mod fence;
@@ -40,18 +40,18 @@ pub use health::Health;
 use late_deletes::{LateDeletes, RegistrySlot};
 pub use shares::Shares;
 
-/// Why a store keeps the node from starting.
+/// A store error that prevents the node from starting.
 #[derive(Debug, thiserror::Error)]
 #[error("store {name:?}: {cause}")]
 pub struct StoreRefused {
-    /// Its configured name.
+    /// The store's configured name.
     pub name: String,
-    /// Why.
+    /// What is wrong with the store.
     pub cause: String,
 }
 
-/// Opens the configured stores; with the directories that each one has had, this one included:
-/// locations outlive a move. `cluster`: whose nodes may have a part of them. Blocks.
+/// Opens the configured stores. Also returns every directory that each store has ever used, because locations outlive a
+/// move. If `cluster` is given, objects may also be on its other nodes. Blocks.
 pub(crate) fn open(
     config: &Config,
     known: &StoreRoots,
@@ -138,7 +138,7 @@ pub(crate) fn open(
     Ok((stores, roots))
 }
 
-/// What keeps a store's `metadata_file` from being used, if it has one.
+/// Returns why a store's `metadata_file` is unusable, or `None` if it is valid or not configured.
 pub fn metadata_problem(store: &StoreConfig) -> Option<String> {
     read_shares(store).err()
 }
@@ -151,8 +151,8 @@ fn read_shares(store: &StoreConfig) -> Result<Shares, String> {
         .map_err(|cause| format!("{}: {cause}", file.display()))
 }
 
-/// File systems of other machines (`f_type` of statfs(2)): NFS, SMB and CIFS, CephFS, those in user space,
-/// Lustre, GPFS, AFS, 9p, BeeGFS, OrangeFS.
+/// The statfs(2) `f_type` values of network file systems: NFS, SMB and CIFS, CephFS, FUSE, Lustre, GPFS, AFS, 9p,
+/// BeeGFS and OrangeFS.
 const FAR: [i64; 13] = [
     0x6969,
     0x517B,
@@ -169,10 +169,10 @@ const FAR: [i64; 13] = [
     0x2003_0528,
 ];
 
-/// What of a store goes to which tier of the cache.
+/// Decides which cache tiers keep data read from a store.
 fn keep(store: &StoreConfig, is_remote: bool) -> Keep {
     let near = |(path, _): (&Path, i64)| {
-        // What is not mounted yet may come from anywhere.
+        // A directory that is not mounted yet could turn out to be remote.
         let is_there = path.join(file::MARKER).exists();
         let found = rustix::fs::statfs(path);
         is_there && found.is_ok_and(|found| !FAR.contains(&found.f_type))
@@ -185,7 +185,8 @@ fn keep(store: &StoreConfig, is_remote: bool) -> Keep {
     }
 }
 
-/// Refuses a new or renamed store whose directory is missing although another store has had it: its disk may not be mounted.
+/// Rejects a new or renamed store whose directory is missing although another store has used it, since its disk may not
+/// be mounted.
 fn refuse_lost_directory(store: &StoreConfig, known: &StoreRoots) -> Result<(), String> {
     let is_lost = |path: &&Path| {
         let was_used = |path: PathBuf| known.values().flatten().any(|root| *root == path);
@@ -200,7 +201,8 @@ fn refuse_lost_directory(store: &StoreConfig, known: &StoreRoots) -> Result<(), 
     }
 }
 
-/// Opens a store of files. `roots` are the directories that it has had; none: it is new.
+/// Opens a file store and adds its directories to `roots`, the list of those it has ever used. An empty list means a
+/// new store.
 fn open_files(
     config: &Config,
     store: &StoreConfig,
@@ -225,7 +227,7 @@ fn open_files(
     Ok(Arc::new(only.1))
 }
 
-/// Opens one directory of a store of files. `roots`: those that the store had before this start.
+/// Opens one directory of a file store. `roots` lists the directories that the store used before this start.
 fn open_directory(
     config: &Config,
     store: &StoreConfig,
@@ -261,7 +263,7 @@ fn open_directory(
     .map_err(|cause| cause.to_string())
 }
 
-/// The settings of that directory, but for whose it is.
+/// Returns the driver settings for one directory of a file store, without the owner.
 pub(crate) fn file_config(
     config: &Config,
     store: &StoreConfig,
@@ -273,7 +275,7 @@ pub(crate) fn file_config(
         true => config.node.keep_free,
         false => 0,
     };
-    // What lies in another of its directories is that one's.
+    // The store's other current directories serve their own files, so they are not earlier roots of this one.
     let others = store.places().filter(|(other, _)| *other != path);
     let others: Vec<PathBuf> = others
         .flat_map(|(other, _)| [absolute(other), other.canonicalize()])
@@ -292,8 +294,8 @@ pub(crate) fn file_config(
     }
 }
 
-/// Why [`open`] would refuse a store of files for one of its directories or open that closed, but only
-/// looked at. `cluster`: where there is one yet.
+/// Returns why [`open`] would reject a file store's directory or open it in the closed state, without changing
+/// anything. `cluster` is the cluster ID, if there is one yet.
 pub(crate) fn problem(
     config: &Config,
     store: &StoreConfig,
@@ -311,14 +313,14 @@ pub(crate) fn problem(
     }
 }
 
-/// Whether a directory that another store took is this one's all the same: that store is of this
-/// cluster and is no longer configured.
+/// Returns whether a directory claimed by `other` indicates a renamed store, which is the case if `other` belongs to
+/// this cluster and is no longer configured.
 fn is_renamed(config: &Config, owner: &Owner, other: &Owner) -> bool {
     let configured = |name: &String| config.stores.iter().any(|store| store.name == *name);
     other.cluster == owner.cluster && !configured(&other.store)
 }
 
-/// Tells of stores that are no longer configured: nothing of theirs can be read or removed.
+/// Warns about stores that are no longer configured, whose objects can be neither read nor deleted.
 fn warn_of_missing(config: &Config, known: &StoreRoots) {
     for (name, roots) in known {
         if !config.stores.iter().any(|store| store.name == *name) {
@@ -332,16 +334,16 @@ fn warn_of_missing(config: &Config, known: &StoreRoots) {
     }
 }
 
-/// Whether two directories, made or not yet, lie on one file system.
+/// Returns whether two directories, which need not exist yet, are on the same file system.
 pub(crate) fn same_file_system(a: &Path, b: &Path) -> bool {
     use std::os::unix::fs::MetadataExt as _;
     let device = |path: &Path| {
         let path = absolute(path).ok()?;
-        // One that is not there yet will be on that of the directory above.
+        // A missing directory will be created on the file system of its nearest existing ancestor.
         let mut levels = path.ancestors();
         levels.find_map(|level| level.metadata().ok().map(|found| found.dev()))
     };
-    // Of what cannot be told the worse is assumed.
+    // If neither device can be determined, assume the worse case: that they are the same.
     device(a) == device(b)
 }
 

@@ -1,63 +1,64 @@
-//! How far to read ahead of one reader: so far that chunks are there when he comes for them, and no further.
+//! Sizes the read-ahead window of one reader, so that chunks arrive just in time and no more are fetched than needed.
 //!
-//! Each time that he has to wait there are twice as many. What is needed is how long a chunk takes to come, in times that he
-//! takes for one; where he was given more ahead than twice that, there is one less for each chunk that he takes.
+//! The window doubles each time the reader has to wait. The size it needs is the time to fetch a chunk divided by the
+//! time the reader takes to consume one. While the window is more than twice that size, it shrinks by one for each
+//! chunk consumed.
 
 use std::time::{Duration, Instant};
 
 use glimpse_cache::CHUNK_SIZE;
 
-/// The last one counts for so much of what is usual.
+/// Each new sample has a weight of one over this value in the moving averages.
 const NEWS: u32 = 4;
 
-/// Who comes for another range after so long was away: that says nothing of how fast he reads.
+/// A gap of this length between two range requests counts as idle time and is left out of the reader's measured speed.
 const AWAY: Duration = Duration::from_secs(1);
 
-/// See the module. What nobody had to wait for yet is not read ahead.
+/// The read-ahead window of one reader. It stays at zero until the reader first has to wait.
 #[derive(Debug, Default)]
 pub(super) struct Ahead {
     chunks: usize,
-    /// How long a chunk usually takes to come.
+    /// Moving average of the time to fetch a chunk.
     comes: Option<Duration>,
-    /// How long the reader usually takes for as many bytes.
+    /// Moving average of the time the reader takes to consume a chunk's worth of bytes.
     takes: Option<Duration>,
-    /// Bytes that he has taken since that was looked at, and the time that he took for them.
+    /// Bytes consumed since the last speed sample, and the time the reader took for them.
     taken: (u64, Duration),
-    /// When he was given the last of them, until he comes for more.
+    /// When the reader last received data. Cleared when it asks for more.
     given: Option<Instant>,
 }
 
 impl Ahead {
-    /// Chunks to fetch beyond the one that he takes.
+    /// Returns how many chunks to fetch beyond the one being read.
     pub(super) fn chunks(&self) -> usize {
         self.chunks
     }
 
-    /// He has to wait. No more than `most` are ever fetched.
+    /// Doubles the window, up to `most` chunks, because the reader has to wait.
     pub(super) fn wait(&mut self, most: usize) {
         self.chunks = (2 * self.chunks).max(1).min(most);
     }
 
-    /// A chunk came, after so long.
+    /// Records how long a chunk took to fetch.
     pub(super) fn come(&mut self, after: Duration) {
         self.comes = Some(usual(self.comes, after));
     }
 
-    /// He comes for another range.
+    /// Records that the reader has requested another range.
     pub(super) fn begin(&mut self, now: Instant) {
         let is_back = |given: &Instant| now.saturating_duration_since(*given) < AWAY;
         self.given = self.given.filter(is_back);
         self.ask(now);
     }
 
-    /// He comes for more.
+    /// Records that the reader is ready for more data.
     pub(super) fn ask(&mut self, now: Instant) {
         if let Some(given) = self.given.take() {
             self.taken.1 += now.saturating_duration_since(given);
         }
     }
 
-    /// He is given so many bytes.
+    /// Records that `bytes` were handed to the reader, and shrinks the window if it is larger than needed.
     pub(super) fn give(&mut self, bytes: usize, now: Instant) {
         self.given = Some(now);
         self.taken.0 += bytes as u64;
@@ -87,7 +88,7 @@ mod tests {
 
     const MOST: usize = 8;
 
-    /// A reader takes chunks, each in so many milliseconds, while they take others to come.
+    /// Simulates a reader that consumes each chunk in `takes` ms while each fetch needs `comes` ms.
     fn read(ahead: &mut Ahead, chunks: usize, takes: u64, comes: u64) {
         let mut now = Instant::now();
         for _ in 0..chunks {
@@ -107,15 +108,15 @@ mod tests {
             ahead.wait(MOST);
             assert_eq!(ahead.chunks(), expected);
         }
-        // He is as fast as ever, and the store becomes slow, so that he has to wait again.
+        // The store slows down while the reader keeps its speed, so the reader has to wait again.
         read(&mut ahead, 100, 10, 100);
         ahead.wait(MOST);
         read(&mut ahead, 100, 10, 100);
         assert_eq!(ahead.chunks(), MOST);
-        // The store is faster.
+        // The store speeds up.
         read(&mut ahead, 100, 10, 20);
         assert_eq!(ahead.chunks(), 5);
-        // He is slower than it.
+        // The reader becomes slower than the store.
         read(&mut ahead, 100, 100, 20);
         assert_eq!(ahead.chunks(), 1);
         ahead.wait(MOST);
@@ -130,12 +131,12 @@ mod tests {
         ahead.wait(MOST);
         ahead.wait(MOST);
         ahead.come(Duration::from_millis(10));
-        // 16 of them take 160 ms.
+        // The 16 ranges that make up a chunk take 160 ms.
         for _ in 0..16 * 10 {
             ahead.give(CHUNK_SIZE as usize / 16, now);
             now += Duration::from_millis(10);
             ahead.ask(now);
-            // Polled again.
+            // A repeated poll must not add to the measured time.
             ahead.ask(now + Duration::from_secs(1));
         }
         assert_eq!(ahead.chunks(), 1);

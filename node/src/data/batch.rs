@@ -1,4 +1,5 @@
-//! Chunks on their way to an edge (`GET .../glimpse/v1/chunks?at=3,4,9`): a frame for each, in the order asked.
+//! The wire format for sending a batch of chunks to an edge (`GET .../glimpse/v1/chunks?at=3,4,9`). The response has
+//! one frame per chunk, in the order requested.
 //!
 //! ```text
 //! index u32   coding u8 (0 plain, 1 zstd, 2 zeros)   length u32   bytes      numbers are little-endian
@@ -10,29 +11,31 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use glimpse_cache::Cache;
 use tokio::{sync::Semaphore, task::JoinError};
 
-/// Chunks that one request asks for at most.
+/// Maximum number of chunks in one request.
 pub(crate) const MOST: usize = 64;
 
-/// Bytes of a frame before its chunk.
+/// Size of a frame header in bytes.
 pub(crate) const HEAD: usize = 9;
 
 const PLAIN: u8 = 0;
 const ZSTD: u8 = 1;
 const ZEROS: u8 = 2;
 
-/// Faster than a link of 1 Gbit/s on one core.
+/// The zstd level. At this level one core compresses faster than a 1 Gbit/s link can send.
 const LEVEL: i32 = 1;
 
-/// Whether compression pays is decided by so many samples of so many bytes, spread over the chunk.
+/// Number of samples, spread over a chunk, that are compressed first to decide whether compressing the chunk is
+/// worthwhile.
 const SAMPLES: usize = 8;
 const SAMPLE: usize = 2 << 10;
 
-/// The frame is not one of that chunk.
+/// The frame is malformed or does not contain the requested chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the answer is not the chunk that was asked for")]
 pub(crate) struct BadFrame;
 
-/// The indexes that a query asks for, if all are below `count`.
+/// Parses the chunk indexes in a query string. Returns `None` if they are malformed, too many, or not all below
+/// `count`.
 pub(crate) fn indexes(query: Option<&str>, count: u32) -> Option<Vec<u32>> {
     let mut pairs = query?.split('&');
     let list = pairs.find_map(|pair| pair.strip_prefix("at="))?;
@@ -42,7 +45,8 @@ pub(crate) fn indexes(query: Option<&str>, count: u32) -> Option<Vec<u32>> {
     (all.len() <= MOST && all.iter().all(|index| *index < count)).then_some(all)
 }
 
-/// Makes frames off the threads that serve, one for each processor at once: those that may block are needed for disks too.
+/// Encodes frames on the blocking pool. At most one frame per CPU is encoded at a time, because disk I/O needs that
+/// pool too.
 pub(crate) struct Encoder(Arc<Semaphore>);
 
 impl Default for Encoder {
@@ -54,7 +58,7 @@ impl Default for Encoder {
 }
 
 impl Encoder {
-    /// Head and bytes of the frame of a chunk.
+    /// Encodes a chunk and returns the header and payload of its frame.
     pub(crate) async fn frame(&self, index: u32, chunk: Bytes) -> Result<[Bytes; 2], JoinError> {
         let place = Arc::clone(&self.0).acquire_owned().await;
         let frame = tokio::task::spawn_blocking(move || {
@@ -65,7 +69,7 @@ impl Encoder {
     }
 }
 
-/// Head and bytes of the frame of a chunk, compressed where that saves a tenth. Takes milliseconds.
+/// Returns the header and payload of a chunk's frame, compressed if that saves a tenth of the size. Takes milliseconds.
 fn encode(index: u32, chunk: Bytes) -> [Bytes; 2] {
     let (coding, bytes) = if chunk == Cache::zeros(chunk.len()) {
         (ZEROS, Bytes::new())
@@ -89,7 +93,8 @@ fn compressed(chunk: &[u8]) -> Option<Vec<u8>> {
     shrunk(&samples.concat()).and_then(|_| shrunk(chunk))
 }
 
-/// The `len` bytes of the chunk at `index`, of exactly one frame. They are still to be compared with their name.
+/// Decodes exactly one frame, which must hold the `len` bytes of the chunk at `index`. The caller must still verify the
+/// digest.
 pub(crate) fn decode(frame: &Bytes, index: u32, len: u32) -> Result<Bytes, BadFrame> {
     let (head, rest) = frame.split_first_chunk::<HEAD>().ok_or(BadFrame)?;
     if head[..4] != index.to_le_bytes() || head[5..] != (rest.len() as u32).to_le_bytes() {

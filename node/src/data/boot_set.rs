@@ -1,23 +1,25 @@
-//! Which chunks of an image its first minutes read: the last few boots, and what they come to.
+//! Tracks which chunks of an image are read in the first minutes of a boot. It keeps the last few boots and derives
+//! from them the chunks to prefetch.
 
 use std::collections::{HashMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 
-/// Who reads more chunks than this copies the image.
+/// Maximum number of chunks in a boot. A client that reads more is copying the image, not booting from it.
 pub(crate) const MOST_CHUNKS: usize = 1024;
 
-/// Boots that are kept.
+/// Number of boots kept per image.
 const BOOTS: usize = 4;
 
-/// The last boots of an image, oldest first; each has the indexes of its chunks in the order of their first reads.
+/// The most recent boots of an image, oldest first. Each lists its chunk indexes in the order they were first read.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BootSet {
     pub(crate) boots: Vec<Vec<u32>>,
 }
 
 impl BootSet {
-    /// Adds a boot of an image of `count` chunks, and says whether it is one.
+    /// Adds a boot of an image that has `count` chunks. Returns `false` if it is empty, too long or has an index out of
+    /// range.
     pub(crate) fn add(&mut self, mut boot: Vec<u32>, count: u32) -> bool {
         let mut seen = HashSet::new();
         boot.retain(|index| seen.insert(*index));
@@ -30,7 +32,7 @@ impl BootSet {
         is_boot
     }
 
-    /// The chunks that at least half of the boots have read, the earliest first.
+    /// Returns the chunks that at least half of the boots read, ordered by how early they were read.
     pub(crate) fn chunks(&self) -> Vec<u32> {
         let mut reads = HashMap::new();
         for (place, index) in self.boots.iter().flat_map(|boot| boot.iter().enumerate()) {

@@ -1,4 +1,4 @@
-//! A manifest that this node lacks and another one has: reading it there spares reading the image.
+//! Fetches a missing manifest from a peer, which avoids reading the whole image to rebuild it.
 
 use std::sync::Arc;
 
@@ -10,10 +10,11 @@ use tokio::time::timeout;
 
 use crate::{app::App, cluster::Purpose};
 
-/// Bytes beside the names of chunks.
+/// Allowance in bytes for the part of an encoded manifest that is not chunk digests.
 const OVERHEAD: u64 = 64 << 10;
 
-/// Asks the others, first the one that has the data. What it gives proves itself, and is kept here.
+/// Asks the peers for a manifest, starting with the node that stores the image's data. The result is verified against
+/// its digest and saved locally.
 pub(super) async fn from_others(
     app: &App,
     image: &Image,

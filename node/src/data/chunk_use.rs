@@ -1,5 +1,5 @@
-//! How the chunks of a download came: whether they were at hand, why not, and who gave them. For the log, and for
-//! `glimpse cache explain`.
+//! Records how each chunk of a download was obtained: whether it was a cache hit, why it missed, and which store or
+//! peer supplied it. The log and `glimpse cache explain` report this.
 
 use std::{
     fmt::Display,
@@ -12,55 +12,56 @@ use http::HeaderValue;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-/// Runs of chunks that are remembered of each download, of those that were at hand and of the others. Further ones
-/// are only counted.
+/// Maximum number of runs recorded per download, separately for hits and for misses. Further chunks are only counted.
 const MOST_RUNS: usize = 64;
 
-/// Fetches of one download end in about their order: a run goes on that is among the last so many.
+/// How many of the latest runs a new chunk may extend. Concurrent fetches finish only roughly in order.
 const AT_ONCE: usize = 8;
 
-/// How the chunks of one download came.
+/// The cache hits and misses of one download.
 #[derive(Debug, Default)]
 pub struct ChunkUse {
-    /// The request's id, if it is known.
+    /// The request ID, if known.
     request: Option<HeaderValue>,
     asked: AtomicBool,
     missed: AtomicU32,
-    /// Of [`CAUSES`].
+    /// The worst outcome so far, as an index into [`CAUSES`].
     worst: AtomicU8,
-    /// Nobody waits for it: it is the download's own.
+    /// Per-chunk details. The lock is uncontended because only this download uses it.
     ways: Mutex<Ways>,
 }
 
 #[derive(Debug, Default)]
 struct Ways {
-    /// How many were at hand.
+    /// Number of cache hits.
     held: u32,
     at_hand: Runs,
     others: Runs,
     failure: Option<String>,
 }
 
-/// A small part of an image is one run: it takes no memory of its own.
+/// A list of runs. The first is stored inline, so a small range request does not allocate.
 #[derive(Debug, Default)]
 struct Runs(SmallVec<[Run; 1]>);
 
-/// Chunks that follow each other and came in the same way.
+/// Consecutive chunks that were obtained in the same way.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Run {
-    /// The first of them.
+    /// Index of the first chunk.
     pub first: u32,
-    /// How many.
+    /// Number of chunks.
     pub count: u32,
-    /// Where they were at hand, `memory`, `disk` (the tier; its pages were in memory) or `zero` (which lies nowhere), or
-    /// why they were not: one of `CAUSES`, or `trusted` where the cache was not asked.
+    /// For a hit, `memory`, `disk` (the disk tier, with its pages in memory) or `zero` (all zeros, never stored). For a
+    /// miss, one of `CAUSES`. `trusted` if the cache was bypassed.
     pub way: &'static str,
-    /// Who gave them; `None`: they came otherwise, from the disk tier or by another's fill.
+    /// The store or peer that supplied the chunks. `None` if they came from the disk tier or from another reader's
+    /// fill.
     pub from: Option<String>,
 }
 
-/// `hit`: all were; `pending`: the answer ended before they came; then in the order of [`Cause`];
-/// `failed`: one that was due could not be had.
+/// The outcomes of a download, from best to worst. `hit` means that every chunk was a hit, and `pending` that the
+/// response ended before a missing chunk arrived. The miss reasons follow in the order of [`Cause`]. `failed` means
+/// that a needed chunk could not be fetched.
 const CAUSES: [&str; 9] = [
     "hit", "pending", "check", "shared", "absent", "evicted", "stale", "damaged", "failed",
 ];
@@ -68,7 +69,7 @@ const CAUSES: [&str; 9] = [
 const FAILED: u8 = CAUSES.len() as u8 - 1;
 
 impl ChunkUse {
-    /// Of the download that this request asks for.
+    /// Creates an empty record for the download with this request ID.
     pub fn new(request: HeaderValue) -> Self {
         Self {
             request: Some(request),
@@ -76,12 +77,12 @@ impl ChunkUse {
         }
     }
 
-    /// Chunks are asked for.
+    /// Records that the download needs at least one chunk.
     pub(crate) fn ask(&self) {
         self.asked.store(true, Ordering::Relaxed);
     }
 
-    /// A chunk was at hand in this tier, or has only zeros.
+    /// Records a hit in `tier`, or an all-zero chunk if `tier` is `None`.
     pub(crate) fn hold(&self, chunk: u32, tier: Option<Whereabouts>) {
         let way = match tier {
             None => "zero",
@@ -93,7 +94,7 @@ impl ChunkUse {
         ways.at_hand.add(chunk, way, None);
     }
 
-    /// All of these come from a store that is trusted, past the cache.
+    /// Records that `chunks` are served directly from a trusted store, bypassing the cache.
     pub(crate) fn trust(&self, chunks: Range<u32>, store: &str) {
         self.ways.lock().others.0.push(Run {
             first: chunks.start,
@@ -103,40 +104,39 @@ impl ChunkUse {
         });
     }
 
-    /// A chunk was not at hand.
+    /// Counts a cache miss.
     pub(crate) fn miss(&self) {
         self.missed.fetch_add(1, Ordering::Relaxed);
         self.worst.fetch_max(1, Ordering::Relaxed);
     }
 
-    /// Which it was, why, and who gave it.
+    /// Records why a chunk missed and which store or peer supplied it.
     pub(crate) fn because(&self, chunk: u32, cause: Cause, from: Option<String>) {
-        // Another's fill ended in between.
+        // A hit after a miss means that another reader's fill finished in between.
         let shared = cause == Cause::Hit;
         let cause = if shared { Cause::Shared } else { cause } as u8 + 1;
         self.worst.fetch_max(cause, Ordering::Relaxed);
         self.ways.lock().others.add(chunk, name(cause), from);
     }
 
-    /// One that was due could not be had.
+    /// Records that a needed chunk could not be fetched.
     pub(crate) fn fail(&self, error: &impl Display) {
         self.worst.store(FAILED, Ordering::Relaxed);
         self.ways.lock().failure = Some(error.to_string());
     }
 
-    /// Whether a chunk had to be waited for.
+    /// Returns whether the download had to wait for any chunk.
     pub(super) fn waited(&self) -> bool {
         self.worst.load(Ordering::Relaxed) > 0
     }
 
-    /// Whether nothing of the answer had to come from a store.
+    /// Returns whether the download was served without reading from a store.
     pub(crate) fn is_hit(&self) -> bool {
-        // Held, and verified first at most.
+        // A cached chunk that only had to be verified still counts as a hit.
         self.worst.load(Ordering::Relaxed) <= Cause::Check as u8 + 1
     }
 
-    /// The worst cause, one of `CAUSES`, and how many chunks were not at hand. None if none was
-    /// asked for.
+    /// Returns the worst outcome (one of `CAUSES`) and the number of misses, or `None` if no chunk was requested.
     pub fn seen(&self) -> Option<(&'static str, u32)> {
         if !self.asked.load(Ordering::Relaxed) {
             return None;
@@ -145,18 +145,18 @@ impl ChunkUse {
         Some((name(self.worst.load(Ordering::Relaxed)), missed))
     }
 
-    /// Whether it is that of a request with this id.
+    /// Returns whether the download has this request ID.
     pub(super) fn is_of(&self, request: &str) -> bool {
         let id = self.request.as_ref();
         id.is_some_and(|id| id.as_bytes() == request.as_bytes())
     }
 
-    /// How many chunks were at hand.
+    /// Returns the number of cache hits.
     pub fn held(&self) -> u32 {
         self.ways.lock().held
     }
 
-    /// How its chunks came, in their order, as far as that is remembered.
+    /// Returns the recorded runs in chunk order, with adjacent equal runs merged.
     pub fn runs(&self) -> Vec<Run> {
         let ways = self.ways.lock();
         let mut runs = [&ways.at_hand.0[..], &ways.others.0].concat();
@@ -170,7 +170,7 @@ impl ChunkUse {
         runs
     }
 
-    /// Why it broke off, if it did.
+    /// Returns the error that ended the download, if any.
     pub fn failure(&self) -> Option<String> {
         self.ways.lock().failure.clone()
     }

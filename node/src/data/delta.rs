@@ -1,4 +1,5 @@
-//! Image data for who has some of its chunks already: one entry for each chunk, in order. Numbers are little-endian.
+//! The delta format, which sends image data to a receiver that already has some of the chunks. There is one entry per
+//! chunk, in order. Numbers are little-endian.
 //!
 //! ```text
 //! 0                                        zeros
@@ -7,27 +8,27 @@
 //! 3  length u64  so many bytes             bare: the rest of a chunk, or data whose names are not known
 //! ```
 //!
-//! The size of the image is told beside it, and says how many entries there are and how long each chunk is.
+//! The image size is sent separately. It determines the number of entries and the length of each chunk.
 
 use bytes::Bytes;
 use glimpse_cache::ChunkName;
 use glimpse_registry::image::ImageId;
 
-/// That of a part of an upload that is a delta of the data from its offset on.
+/// Media type of an upload part that carries a delta of the data from the part's offset onward.
 pub(crate) const MEDIA_TYPE: &str = "application/vnd.glimpse.delta";
 
-/// Where a chunk comes from.
+/// One entry of a delta, which says where the receiver gets the data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Entry {
     Zeros,
-    /// Its bytes follow.
+    /// The chunk's bytes follow the entry.
     Sent(ChunkName),
     Held(ChunkName, Holder),
-    /// So many bytes follow, whatever chunks they are of.
+    /// This many raw bytes follow, regardless of chunk boundaries.
     Bare(u64),
 }
 
-/// A chunk of an image.
+/// Identifies a chunk by an image that contains it and its index there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Holder {
     pub(crate) image: ImageId,
@@ -35,7 +36,7 @@ pub(crate) struct Holder {
 }
 
 impl Entry {
-    /// Without the bytes of the chunk.
+    /// Encodes the entry, without any data that follows it.
     pub(crate) fn encode(self) -> Bytes {
         match self {
             Self::Zeros => vec![0],
@@ -48,12 +49,12 @@ impl Entry {
         .into()
     }
 
-    /// How many bytes follow the first one; `None`: no entry begins so.
+    /// Returns how many bytes of an entry follow its tag byte `first`, or `None` for an unknown tag.
     pub(crate) fn rest(first: u8) -> Option<usize> {
         [0, 32, 52, 8].get(usize::from(first)).copied()
     }
 
-    /// Of those bytes.
+    /// Decodes an entry from its tag byte and its remaining bytes.
     pub(crate) fn decode(first: u8, rest: &[u8]) -> Option<Self> {
         if first == 0 {
             return Some(Self::Zeros);

@@ -1,5 +1,7 @@
-//! Reads all of an image's data for what its record lacks: hashes, a manifest. It goes slice by slice and past the cache,
-//! since nobody has asked for the image, and believes the data on the terms of a `pass`.
+//! Reads a whole image in the background to compute the hashes or manifest that its record lacks.
+//!
+//! The data is read in slices and bypasses the cache, since no client has asked for it. It must pass the same checks as
+//! in the `pass` module before anything is recorded.
 
 use std::sync::Arc;
 
@@ -22,7 +24,7 @@ use super::{
 };
 use crate::{app::App, format::Inspector};
 
-/// Why nothing is recorded.
+/// Why the hashes and manifest could not be recorded.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error(transparent)]
@@ -31,7 +33,7 @@ pub(crate) enum Error {
     Registry(#[from] glimpse_registry::Error),
     #[error("its record has changed meanwhile")]
     Changed,
-    /// To read it again would show the same.
+    /// The data was rejected, and reading it again would not change that.
     #[error("its data is {0}")]
     Refused(&'static str),
 }
@@ -39,19 +41,19 @@ pub(crate) enum Error {
 const DIFFERS: Error = Error::Refused("not what its record says");
 const UNSAFE: Error = Error::Refused("unsafe");
 
-/// A read that is under way.
+/// A background read of one image that is in progress.
 pub(crate) struct Describing {
     pub(crate) image: Arc<Image>,
     place: Place,
     pieces: BoxStream<'static, Result<Bytes, StoreError>>,
     algorithm: Algorithm,
     hashers: Hashers,
-    /// What has a manifest was judged.
+    /// Checks the format for safety. `None` if the image has a manifest, which means that it was already inspected.
     inspector: Option<Inspector>,
 }
 
 impl Describing {
-    /// Begins at the first location that has data of the image's size.
+    /// Starts reading from the first location whose object has the image's size.
     pub(crate) async fn begin(app: &App, image: Arc<Image>) -> Result<Self, Error> {
         let mut failure = Error::Changed;
         let locations = Locations::of(&image, &app.stores, &[]);
@@ -83,7 +85,8 @@ impl Describing {
         Err(failure)
     }
 
-    /// Reads about so many bytes more, after all who wait for that store. Says how many: fewer at the end.
+    /// Reads about `slice` more bytes, at a lower priority than the store's clients. Returns the number read, which is
+    /// smaller at the end of the data.
     pub(crate) async fn read(&mut self, app: &App, slice: u64) -> Result<u64, Error> {
         let _place = match app.stores.get(&self.place.name) {
             Some(named) => Some(named.turn_after_clients().await),
@@ -103,7 +106,8 @@ impl Describing {
         Ok(bytes)
     }
 
-    /// All is read: adds to the record what it lacks, if the data agrees with all that it has.
+    /// Adds the missing hashes and manifest to the record, provided that the data matches every value already there.
+    /// Call it after all data has been read.
     pub(crate) async fn record(self, app: &App) -> Result<(), Error> {
         if self.inspector.is_some_and(|it| it.finish().is_err()) {
             return Err(UNSAFE);

@@ -1,8 +1,8 @@
-//! Image data on its way out: the chunks of a range as one body.
+//! Streams a byte range of an image as an HTTP response body, chunk by chunk.
 //!
-//! Bytes are slices of the cache's mapping and are never copied here. While one chunk goes to the
-//! socket the next ones are fetched, within a bound. A chunk that cannot be had or proved ends the
-//! body with an error: the connection breaks, and the client sees a broken transfer.
+//! The bytes are slices of the cache's memory map and are never copied here. While one chunk is written to the socket,
+//! a bounded number of later chunks are prefetched. If a chunk cannot be fetched or verified, the body ends with an
+//! error, which aborts the connection so that the client sees a failed transfer.
 
 use std::{
     collections::VecDeque,
@@ -25,7 +25,7 @@ use super::{
 };
 use crate::app::App;
 
-/// Bytes that a client which had to wait is sent at first.
+/// Size of the first write after a cache miss. It is small so that every client waiting for the chunk gets data early.
 const GREETING: usize = 64 << 10;
 
 type Fetch = Pin<Box<dyn Future<Output = Result<Found, Error>> + Send>>;
@@ -33,45 +33,47 @@ type Fetch = Pin<Box<dyn Future<Output = Result<Found, Error>> + Send>>;
 enum Chunk {
     Fetching(Fetch, Turn),
     Ready(Bytes),
-    /// Failed before its turn. It is asked for again when its turn comes: what fails ahead (every
-    /// slot of the cache in use, say) may go well then.
+    /// The prefetch failed. The chunk is requested again when it is needed, because the cause (such as a cache with no
+    /// free slot) may be gone by then.
     Failed,
 }
 
-/// A range of an image as a body. It holds its download slot for as long as it lives.
+/// A response body for a byte range of an image. It holds its download slot until it is dropped.
 pub struct ChunkBody {
     app: Arc<App>,
     names: Names,
     locations: Arc<Locations>,
     chunks: Arc<ChunkUse>,
-    /// What is still to be sent.
+    /// The bytes still to be sent.
     range: Range<u64>,
-    /// The chunk after the last of `queue`.
+    /// Index of the next chunk to add to `queue`.
     next: u32,
-    /// The chunk after the last of the range.
+    /// Index one past the last chunk of the range.
     end: u32,
-    /// The chunks from the start of `range` on, as far as they were asked for.
+    /// The chunks requested so far, beginning with the one at the start of `range`.
     queue: VecDeque<Chunk>,
-    /// How many are fetched beyond the first of them. There is none before the client has waited for one.
+    /// The read-ahead state, which decides how many chunks to prefetch. It is created lazily, so a download without
+    /// misses needs none.
     trail: OnceLock<Arc<Trail>>,
-    /// The client goes through the image range by range: more is fetched than it has asked for.
+    /// Whether the client is reading consecutive ranges, in which case prefetching continues past the end of this
+    /// range.
     goes_on: bool,
-    /// The chunk that it waited for last.
+    /// Index of the last chunk that the client had to wait for.
     waited_for: Option<u32>,
-    /// There was no slot for the last chunk that came: nothing is fetched ahead.
+    /// Whether the cache had no slot for the last fetched chunk. Prefetching is suspended while this is set.
     cramped: bool,
-    /// The first chunk was there: an answer with a body has begun.
+    /// Whether the first chunk has arrived and the response has started.
     begun: bool,
-    /// Bytes were sent.
+    /// Whether any bytes have been sent.
     greeted: bool,
-    /// Others go first, once.
+    /// Whether the next poll yields once to let other tasks run.
     yields: bool,
     failed: bool,
     _slot: Slot,
 }
 
 impl ChunkBody {
-    /// A body for `range`, which must lie within the image. Nothing is fetched yet.
+    /// Creates a body for `range`, which must be within the image. Nothing is fetched yet.
     pub fn new(
         app: Arc<App>,
         names: Names,
@@ -102,7 +104,7 @@ impl ChunkBody {
         }
     }
 
-    /// The same for a part of the image, after which its client may want the next one.
+    /// Marks this body as a range request, so that read-ahead carries over between a client's consecutive ranges.
     pub fn of_part(mut self) -> Self {
         if self.app.config.cache.read_ahead > 0 && !self.locations.are_near() {
             let client = self.locations.reader().client;
@@ -113,7 +115,7 @@ impl ChunkBody {
         self
     }
 
-    /// Goes on with another range of the image, once all of the last one was given.
+    /// Continues with another range of the image. The previous range must have been sent completely.
     pub fn go_to(&mut self, range: Range<u64>) {
         Range {
             start: self.next,
@@ -122,7 +124,7 @@ impl ChunkBody {
         (self.range, self.goes_on) = (range, false);
     }
 
-    /// Waits until the first chunk is there, so that what fails at once still gets a status.
+    /// Waits for the first chunk, so that an immediate failure can still be reported with an HTTP status.
     pub async fn first(&mut self) -> Result<(), Error> {
         if !self.range.is_empty() {
             self.chunks.ask();
@@ -138,8 +140,8 @@ impl ChunkBody {
         Ok(())
     }
 
-    /// Brings the chunk at the start of the range to the front of the queue, ready, and meanwhile
-    /// fetches ahead.
+    /// Polls until the chunk at the start of the range is ready at the front of the queue, and drives the prefetches
+    /// meanwhile.
     fn poll_front(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
         match self.queue.front() {
             Some(Chunk::Fetching(..) | Chunk::Ready(_)) => {}
@@ -152,7 +154,7 @@ impl ChunkBody {
         }
         let ahead = matches!(self.queue.front(), Some(Chunk::Fetching(_, Turn::Ahead)));
         let mut result = self.poll_due(cx);
-        // It was fetched ahead, and its turn came before its failure.
+        // This fetch began as a prefetch and failed only after the chunk became needed, so it also gets a retry.
         if ahead && matches!(result, Poll::Ready(Err(_))) {
             self.front_again();
             result = self.poll_due(cx);
@@ -166,7 +168,7 @@ impl ChunkBody {
             self.trail().wait(self.app.config.cache.read_ahead);
         }
         let ahead = self.trail.get().map_or(0, |trail| trail.ahead());
-        // The first bytes come sooner while nothing else is fetched for this client.
+        // Do not prefetch until the first chunk has arrived, so that the first bytes reach the client sooner.
         while self.begun && !self.cramped && self.next < self.end && self.queue.len() <= ahead {
             let mut chunk = self.chunk(self.next, Turn::Ahead);
             self.next += 1;
@@ -179,7 +181,7 @@ impl ChunkBody {
         result
     }
 
-    /// Fetches what comes after the range, as far as the rest of it leaves something of what is fetched ahead.
+    /// Uses what is left of the read-ahead window to prefetch chunks after the end of the range.
     fn go_beyond(&self, ahead: usize) {
         let left = (ahead + 1).saturating_sub(self.queue.len());
         let left = u32::try_from(left).unwrap_or(u32::MAX);
@@ -195,7 +197,7 @@ impl ChunkBody {
         self.trail.get_or_init(Arc::default)
     }
 
-    /// Asks once more for the chunk at the front.
+    /// Retries the chunk at the front of the queue.
     fn front_again(&mut self) {
         let again = self.chunk(chunk_index(self.range.start), Turn::Due);
         self.queue.pop_front();
@@ -217,7 +219,7 @@ impl ChunkBody {
                     self.chunks.hold(index, None);
                     return Chunk::Ready(zeros(len));
                 }
-                // The warm case: no source, no future.
+                // Fast path: a cache hit needs neither a source nor a future.
                 ChunkRef::Data(name) => {
                     if let Some((bytes, tier)) = self.app.cache.get_from(name) {
                         self.chunks.hold(index, Some(tier));
@@ -263,8 +265,9 @@ impl ChunkBody {
         Chunk::Fetching(fetch, turn)
     }
 
-    /// The offset up to which this node has to read every chunk after this one, as far as the client is quick enough for a
-    /// run. `None`: it is not known, or its store has nothing of runs.
+    /// Returns the byte offset up to which this node must read every chunk after `index` from the store, so that one
+    /// request can cover them. The length is limited by how fast the client reads. Returns `None` if no such chunks are
+    /// known or the store does not benefit from long ranges.
     fn run_end(&self, index: u32) -> Option<u64> {
         let first = self.locations.iter().next()?;
         let (Names::Known(known), true) = (&self.names, first.store.capabilities().long_ranges)
@@ -294,7 +297,7 @@ impl ChunkBody {
         Some(u64::from(last) * u64::from(CHUNK_SIZE) + u64::from(self.names.chunk_len(last)))
     }
 
-    /// Takes the front chunk, which is ready, and gives the part of it that lies in the range.
+    /// Removes the front chunk, which must be ready, and returns the part of it that is within the range.
     fn take(&mut self) -> Result<Bytes, Error> {
         let Some(Chunk::Ready(chunk)) = self.queue.pop_front() else {
             return Err(Error::BadManifest);
@@ -305,7 +308,8 @@ impl ChunkBody {
             return Err(Error::Damaged);
         }
         if !self.greeted && self.waited_for.is_some() && part.len() > GREETING {
-            // Many may have waited for the same chunk: each gets its first bytes before one gets more.
+            // Many clients may be waiting for this chunk. Send a small piece and yield, so that each gets its first
+            // bytes early.
             part.end = part.start + GREETING;
             self.queue.push_front(Chunk::Ready(chunk.clone()));
             self.yields = true;
@@ -340,8 +344,8 @@ impl ChunkBody {
     }
 }
 
-/// Lets a fetch go on while nobody polls it: whatever memory it has must not wait for a client that
-/// takes nothing. It ends with its handle.
+/// Spawns a prefetch as its own task, so that it finishes and frees its memory even if the client stops reading.
+/// Dropping the returned future aborts the task.
 fn by_itself(
     fetch: impl Future<Output = Result<Found, Error>> + Send + 'static,
 ) -> impl Future<Output = Result<Found, Error>> + Send {
@@ -352,7 +356,7 @@ fn by_itself(
     }
 }
 
-/// Moves a chunk on that is not needed yet. Without a slot for it nothing more is fetched ahead.
+/// Polls a prefetch, and suspends further prefetching if it fails because the cache has no room.
 fn poll_ahead(chunk: &mut Chunk, cx: &mut Context<'_>, cramped: &mut bool) {
     let mut outside = false;
     if let Poll::Ready(Err(Error::NoRoom)) = poll_chunk(chunk, cx, &mut outside) {
@@ -360,8 +364,8 @@ fn poll_ahead(chunk: &mut Chunk, cx: &mut Context<'_>, cramped: &mut bool) {
     }
 }
 
-/// Moves a chunk on; a failed one stays failed until it is replaced. One that has come now says
-/// whether the pool had no slot for it.
+/// Polls a chunk's fetch. A failed chunk stays failed until it is replaced. When a fetch succeeds, `outside` is set to
+/// whether the cache had no slot for it.
 fn poll_chunk(
     chunk: &mut Chunk,
     cx: &mut Context<'_>,
@@ -387,7 +391,7 @@ fn zeros(len: u32) -> Bytes {
     Cache::zeros(usize::try_from(len).unwrap_or(usize::MAX))
 }
 
-/// The chunks that these bytes lie in.
+/// Returns the indexes of the chunks that overlap a byte range.
 pub(super) fn chunks_of(range: &Range<u64>) -> Range<u32> {
     match range.is_empty() {
         true => 0..0,
@@ -395,12 +399,12 @@ pub(super) fn chunks_of(range: &Range<u64>) -> Range<u32> {
     }
 }
 
-/// The chunk that holds the byte at `offset`.
+/// Returns the index of the chunk that contains the byte at `offset`.
 fn chunk_index(offset: u64) -> u32 {
     u32::try_from(offset / u64::from(CHUNK_SIZE)).unwrap_or(u32::MAX)
 }
 
-/// The bytes of a chunk of `len` bytes that `range`, which starts in that chunk, wants of it.
+/// Returns the part of a `len`-byte chunk that `range` covers. The range must start in that chunk.
 fn within_chunk(range: &Range<u64>, len: usize) -> Range<usize> {
     let start = usize::try_from(range.start % u64::from(CHUNK_SIZE)).unwrap_or(usize::MAX);
     let wanted = usize::try_from(range.end.saturating_sub(range.start)).unwrap_or(usize::MAX);

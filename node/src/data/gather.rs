@@ -1,27 +1,29 @@
-//! Pieces of a chunk as they come from a store, kept without a copy but for tiny ones, whose bookkeeping would
-//! take more than their bytes: a source chooses how small its pieces are.
+//! Collects the pieces of a chunk as they arrive from a store.
+//!
+//! Pieces are kept without copying, except that tiny ones are merged. The source decides the piece size, and the
+//! bookkeeping for tiny pieces would use more memory than their data.
 
 use bytes::{Bytes, BytesMut};
 
-/// Pieces below this are put together.
+/// Pieces shorter than this many bytes are merged.
 const TINY: usize = 4 << 10;
 
-/// The pieces of one chunk so far.
+/// The pieces of one chunk received so far.
 #[derive(Default)]
 pub(super) struct Gather {
     pieces: Vec<Bytes>,
-    /// Tiny ones that came last.
+    /// The trailing tiny pieces, merged into one buffer.
     tail: BytesMut,
     len: usize,
 }
 
 impl Gather {
-    /// Bytes so far.
+    /// Returns the number of bytes received so far.
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
-    /// Takes the next piece.
+    /// Appends a piece.
     pub(super) fn push(&mut self, piece: Bytes) {
         self.len += piece.len();
         if piece.len() < TINY {
@@ -32,7 +34,7 @@ impl Gather {
         }
     }
 
-    /// All of them in their order.
+    /// Returns all pieces in order.
     pub(super) fn into_pieces(mut self) -> Vec<Bytes> {
         self.end_tail();
         self.pieces

@@ -1,4 +1,5 @@
-//! The boots that edges have reported of an image, as a note in the registry: all nodes have them.
+//! Stores the boots that edges have reported for an image. They are kept in an internal key-value record of the
+//! registry, so every node sees them.
 
 use std::cmp::Reverse;
 
@@ -7,13 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use super::boot_set::BootSet;
 
-/// Oldest first, and as many as a [`BootSet`] has.
+/// The reported boots of one image, oldest first. It holds no more than a [`BootSet`] does.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeptBoots(Vec<Boot>);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Boot {
-    /// Who reported it.
+    /// The project that reported the boot.
     project: Option<String>,
     chunks: Vec<u32>,
 }
@@ -23,14 +24,14 @@ fn key(image: ImageId) -> String {
 }
 
 impl KeptBoots {
-    /// Those of an image; none if the note cannot be read, since they are only hints.
+    /// Loads an image's boots. An unparsable record counts as empty, since boots are only hints.
     pub(crate) fn of(view: &View, image: ImageId) -> Result<Self> {
         let note = view.note(&key(image))?;
         let kept = note.and_then(|note| serde_json::from_str(&note).ok());
         Ok(kept.unwrap_or_default())
     }
 
-    /// What callers are shown of an image of `count` chunks: not who reported.
+    /// Returns the boots of an image with `count` chunks as callers see them, without the reporting projects.
     pub(crate) fn set(&self, count: u32) -> BootSet {
         let mut set = BootSet::default();
         for boot in &self.0 {
@@ -39,8 +40,8 @@ impl KeptBoots {
         set
     }
 
-    /// Adds a boot, and says whether it is one. Where there is no room, the oldest of the project with the most goes: so
-    /// none pushes out what all others have seen.
+    /// Adds a boot and returns whether it was valid. If the list is full, the oldest boot of the project with the most
+    /// boots is dropped, so that one project cannot displace all the others.
     pub(crate) fn add(&mut self, project: Option<&str>, chunks: Vec<u32>, count: u32) -> bool {
         let mut alone = BootSet::default();
         alone.add(chunks, count);
@@ -62,16 +63,16 @@ impl KeptBoots {
         true
     }
 
-    /// Replaces the note.
+    /// Saves the boots, replacing the image's previous record.
     pub(crate) async fn keep(&self, registry: &Registry, image: ImageId) -> Result<()> {
         let note = serde_json::to_string(self).ok();
         registry.put_note(&key(image), note).await?;
-        // The reaper may have been here in between.
+        // The image may have been deleted, and the reaper may have run, before this write.
         forget_if_gone(registry, image).await
     }
 }
 
-/// Removes the note of an image that has no data any more.
+/// Deletes the stored boots of an image if it no longer has data.
 pub(crate) async fn forget_if_gone(registry: &Registry, image: ImageId) -> Result<()> {
     if !registry.has_note(&key(image))? {
         return Ok(());
@@ -86,7 +87,7 @@ pub(crate) async fn forget_if_gone(registry: &Registry, image: ImageId) -> Resul
 mod tests {
     use super::*;
 
-    /// The places of the reports that are left, when projects of one letter report in this order.
+    /// Reports one boot per letter, each letter naming a project, and returns the positions of the reports that remain.
     fn left(projects: &str) -> Vec<u32> {
         let mut kept = KeptBoots::default();
         for (place, project) in (0..).zip(projects.chars()) {

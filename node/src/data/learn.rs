@@ -1,8 +1,8 @@
-//! What is learned of data that others hold (an `http` location): its size before it is taken, and what
-//! its first whole read tells, recorded: its manifest, which from then on proves every chunk, so that an
-//! origin whose data changes later is found out (OSSN-0065, OSSN-0090).
+//! Discovers and records the properties of externally hosted data, such as an `http` location.
 //!
-//! Where a task added the location (`jobs/locate.rs`), the hashes are recorded as well.
+//! The size is checked before the location is accepted, and the manifest is recorded after the first full read. From
+//! then on every chunk is verified against the manifest, so a later change at the origin is detected (OSSN-0065,
+//! OSSN-0090). If a task added the location (`jobs/locate.rs`), the hashes are recorded as well.
 
 use glimpse_cache::CHUNK_SIZE;
 use glimpse_registry::{
@@ -22,10 +22,11 @@ use crate::{
     outbound::{Refused, shown},
 };
 
-/// How often a change starts over because the image was changed by others.
+/// Maximum number of attempts to update a record that is being changed concurrently.
 const ATTEMPTS: usize = 16;
 
-/// Whether a location may be fetched. That of a configured server leads nowhere else.
+/// Checks `url` against the outbound filter. Stores bound to one configured server are exempt, because their URLs
+/// cannot lead anywhere else.
 pub async fn filter(app: &App, store: &NamedStore, url: &str) -> Result<(), Refused> {
     match store.store.capabilities().one_server {
         true => Ok(()),
@@ -33,8 +34,8 @@ pub async fn filter(app: &App, store: &NamedStore, url: &str) -> Result<(), Refu
     }
 }
 
-/// Bytes of what is at a URL that users may name; never 0. `None`: it cannot be had, which has one
-/// answer, whatever the cause (OSSN-0078).
+/// Returns the size in bytes, never 0, of the object at a user-supplied URL. Every failure returns `None`, so that the
+/// response does not reveal the cause (OSSN-0078).
 pub async fn size_at(app: &App, store: &NamedStore, url: &str) -> Option<u64> {
     let cause = match filter(app, store, url).await {
         Err(refusal) => refusal.0.to_owned(),
@@ -55,7 +56,8 @@ pub async fn size_at(app: &App, store: &NamedStore, url: &str) -> Option<u64> {
     None
 }
 
-/// Records what the data at `url` was found to be, if the image is still the one that was read.
+/// Records the manifest computed from `url`, and the hashes if a task is adding that location. Fails if the image's
+/// data has changed since `read` was loaded.
 pub(super) async fn record(
     app: &App,
     read: &Image,
@@ -91,7 +93,7 @@ pub(super) async fn record(
         data.manifest = Some(reference);
         if app.config.locations.do_secure_hash && is_being_added(&view, &now).map_err(failed)? {
             if digests.md5.is_empty() {
-                // Begun before the task, when nobody needed hashes.
+                // The read began before the task did, so it computed no hashes.
                 return Err(ManifestError::Busy);
             }
             data.checksum = Some(digests.md5.clone());
@@ -114,7 +116,7 @@ pub(super) async fn record(
     Err(ManifestError::Busy)
 }
 
-/// Whether a task holds the image that adds a location to it.
+/// Returns whether the image is locked by a task that is adding a location to it.
 fn is_being_added(view: &View, image: &Image) -> Result<bool, RegistryError> {
     let Some(holder) = image.import.as_ref().and_then(|import| import.task) else {
         return Ok(false);

@@ -1,5 +1,7 @@
-//! Where an image lies: its locations in the order in which they are asked, the preferred stores first, then by weight;
-//! those of stores that are away or were just late come last, but for copies that are known to be defective.
+//! Orders an image's locations for reading.
+//!
+//! Preferred stores come first, then the rest by weight. Stores that are down or were recently slow come after those,
+//! and copies known to be corrupt come last.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -14,40 +16,41 @@ use crate::{
     stores::Health,
 };
 
-/// One of them.
+/// One location of an image, with the store that serves it.
 #[derive(Clone)]
 pub struct Place {
     /// The name of the store.
     pub name: String,
-    /// The store, or the part of it that is asked.
+    /// The store, or the part of it that serves this location.
     pub store: Arc<dyn Store>,
-    /// The location.
+    /// The URL of the object.
     pub url: String,
-    /// Which tiers of the cache get what is there.
+    /// Which cache tiers keep data read from this location.
     pub keep: Keep,
-    /// Of the store.
+    /// The health of the store.
     pub health: Arc<Health>,
-    /// What is there goes out as it is.
+    /// Whether data from this location is served without verification.
     trusted: bool,
 }
 
-/// The locations of one image in the order in which they are asked.
+/// The locations of one image, in the order they are tried.
 #[derive(Clone)]
 pub struct Locations {
     pub(super) image: ImageId,
-    /// Of the record that names them.
+    /// Version of the image record that the locations came from.
     pub(super) version: Version,
     pub(super) list: Vec<Place>,
-    /// Of the store that is asked first, for chunks that this node reads, and that another one reads for it.
+    /// The read limiters of the first store: one for chunks that this node reads, and one for chunks that a peer reads
+    /// for it.
     pub(super) places: Option<(Arc<Places>, Arc<Places>)>,
-    /// Who wants it.
+    /// The client on whose behalf the data is read.
     pub(super) reader: Reader,
-    /// It lies in a store where others put data: its owner among the nodes may have read all of it.
+    /// Whether a location is externally hosted. If so, the node that owns the image may have read and cached all of it.
     pub(super) was_learned: bool,
 }
 
 impl Locations {
-    /// Orders them; locations in stores that are not configured here are left out.
+    /// Orders the image's locations, leaving out those in stores that are not configured on this node.
     pub fn of(image: &Image, stores: &Stores, prefer: &[String]) -> Self {
         let copies = match image.locations.iter().all(Location::is_one_copy) {
             true => Cow::Borrowed(image.locations.as_slice()),
@@ -57,7 +60,7 @@ impl Locations {
             .iter()
             .filter_map(|location| Some((location, stores.get(&location.store)?)))
             .collect();
-        // Stable: equal ones stay in the order of the record.
+        // The sort is stable, so ties keep the order of the record.
         list.sort_by_cached_key(|(location, store)| {
             let preferred = prefer.iter().position(|name| *name == location.store);
             (
@@ -82,13 +85,14 @@ impl Locations {
                 health: Arc::clone(&named.health),
                 trusted: named.trusted && keep == named.keep,
             };
-            // Where this node has something of that name that is not it.
+            // Fall back to the other nodes, in case the local object of that name is not the right one.
             let away = named.away(location);
             let away = away.map(|store| place(store, Keep::Both));
             let first = place(named.of(location), named.keep_of(location));
             std::iter::once(first).chain(away)
         };
-        // Last whoever has it at that URL: the record may be older than the disks, as after a restore.
+        // As a last resort, try any node that has an object at the URL. The record may be older than the disks, for
+        // example after a restore.
         let several = image.locations.iter().filter(|at| !at.is_one_copy());
         let anywhere = several.filter_map(|at| Some((at, stores.get(&at.store)?)));
         let list = list.into_iter().chain(anywhere).flat_map(place).collect();
@@ -102,27 +106,27 @@ impl Locations {
         }
     }
 
-    /// The same for this reader.
+    /// Sets the client on whose behalf the data is read.
     pub fn wanted_by(self, reader: Reader) -> Self {
         Self { reader, ..self }
     }
 
-    /// Who wants it.
+    /// Returns the client on whose behalf the data is read.
     pub fn reader(&self) -> &Reader {
         &self.reader
     }
 
-    /// The image.
+    /// Returns the image's ID.
     pub fn image(&self) -> ImageId {
         self.image
     }
 
-    /// Each one.
+    /// Iterates over the locations in the order they should be tried.
     pub fn iter(&self) -> impl Iterator<Item = &Place> {
         self.list.iter()
     }
 
-    /// Which tiers of the cache get what is at the first.
+    /// Returns which cache tiers keep data read from the first location.
     pub fn keep(&self) -> Keep {
         self.list
             .first()
@@ -130,40 +134,40 @@ impl Locations {
             .unwrap_or_default()
     }
 
-    /// Whether the first is a store on a disk of this node, which is as good as the pool: nothing of it needs to be
-    /// fetched.
+    /// Returns whether the first location counts as local, meaning that its store is on a local disk or is trusted.
+    /// Such data is treated as being as fast as the disk cache and is not prefetched.
     pub fn are_near(&self) -> bool {
         self.near().is_some()
     }
 
-    /// The first, if it is such a store.
+    /// Returns the first location if its store is on a local disk or is trusted.
     pub fn near(&self) -> Option<&Place> {
         self.list.first().filter(|place| place.keep == Keep::Again)
     }
 
-    /// The first alone.
+    /// Drops all locations except the first.
     pub fn first(mut self) -> Self {
         self.list.truncate(1);
         self
     }
 
-    /// The first, if its data needs no proof.
+    /// Returns the first location if its data is served without verification.
     pub fn trusted(&self) -> Option<&Place> {
         self.list.first().filter(|place| place.trusted)
     }
 
-    /// Waits until this node may read a chunk of the first.
+    /// Waits for a permit to read one chunk from the first location's store.
     pub(super) async fn place(&self) -> Option<places::Place> {
         let (places, _) = self.places.as_ref()?;
         Some(places.take(&self.reader).await)
     }
 
-    /// Room for a chunk of the first that nobody has asked for yet; `None`: there is none now.
+    /// Returns a permit to prefetch an unrequested chunk from the first location's store, or `None` if none is free.
     pub(super) fn room_ahead(&self) -> Option<OwnedSemaphorePermit> {
         self.places.as_ref()?.0.room_ahead()
     }
 
-    /// Whether no store that is configured here has the data.
+    /// Returns true if no store configured on this node has the data.
     pub fn is_empty(&self) -> bool {
         self.list.is_empty()
     }

@@ -1,5 +1,5 @@
-//! Decoded manifests in memory, so that a ranged read does not read and prove the manifest of its
-//! image again: bounded in bytes (`[cache] manifest_memory`), the least recently used go first.
+//! An in-memory LRU cache of decoded manifests, so that a range request does not have to load and verify its image's
+//! manifest again. `[cache] manifest_memory` limits its size in bytes.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -11,48 +11,48 @@ use parking_lot::Mutex;
 use super::rebuild::Rebuilds;
 use crate::config::CacheConfig;
 
-/// About what a manifest takes beside the names of its chunks, bytes.
+/// Approximate size in bytes of a manifest, excluding its chunk digests.
 const OVERHEAD: u64 = 512;
 
-/// A manifest, ready for answers.
+/// A decoded manifest, ready for serving requests.
 #[derive(Debug)]
 pub struct Known {
-    /// Its name.
+    /// The digest of the manifest.
     pub name: ManifestName,
-    /// The chunk names.
+    /// The digests of the image's chunks.
     pub manifest: Manifest,
-    /// The strong entity tag of the data: the manifest's name.
+    /// The strong ETag of the image's data, which is the manifest's digest.
     pub etag: HeaderValue,
 }
 
-/// Why there is no manifest.
+/// Why a manifest is unavailable.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ManifestError {
-    /// No body is held under the name.
+    /// No manifest with this digest is stored on this node.
     #[error("the manifest of the image is not held here")]
     Missing,
-    /// The record and the body disagree.
+    /// The manifest does not match the image record.
     #[error("the manifest does not describe the image")]
     Mismatch,
-    /// Its body is not what its name says, or is nothing that can be read.
+    /// The stored manifest does not match its digest or cannot be decoded.
     #[error("the manifest of the image is damaged")]
     Damaged,
-    /// It cannot be computed from the data again: no store gives data that agrees with the record.
+    /// The manifest cannot be rebuilt, because no store returns data that matches the record.
     #[error("the manifest of the image is lost, and no store has the data that it is made from")]
     Lost,
-    /// Where the data is cannot be reached: nothing is known of it.
+    /// The store is unreachable, so the state of the data is unknown.
     #[error("the data of the image cannot be reached now")]
     Away,
-    /// Every store gives data, and none of it is what the record says.
+    /// Every location returned data, but none of it matches the record.
     #[error("the data at the image's locations is not the image's")]
     Differs,
-    /// Too many manifests are being computed from the data.
+    /// Too many manifests are being rebuilt.
     #[error("the manifest of the image is lost, and others are made anew first")]
     Busy,
-    /// It cannot be read.
+    /// Reading the stored manifest failed.
     #[error(transparent)]
     Cache(glimpse_cache::Error),
-    /// The task that read it died.
+    /// The task that was loading or computing the manifest failed.
     #[error("reading the manifest failed: {0}")]
     Task(String),
 }
@@ -66,7 +66,7 @@ impl From<glimpse_cache::Error> for ManifestError {
     }
 }
 
-/// The cache.
+/// Caches decoded manifests in memory and tracks the rebuilds of missing ones.
 pub struct ManifestCache {
     inner: Mutex<Inner>,
     pub(super) rebuilds: Rebuilds,
@@ -74,7 +74,7 @@ pub struct ManifestCache {
 
 struct Inner {
     entries: HashMap<[u8; 32], Entry>,
-    /// Bytes, about; one manifest that is larger by itself is held all the same.
+    /// Approximate size limit in bytes. A single manifest that exceeds it is still kept.
     bound: u64,
     bytes: u64,
     clock: u64,
@@ -86,7 +86,7 @@ struct Entry {
 }
 
 impl ManifestCache {
-    /// An empty one.
+    /// Creates an empty cache.
     pub fn new(config: &CacheConfig) -> Self {
         let inner = Inner {
             entries: HashMap::new(),
@@ -100,7 +100,7 @@ impl ManifestCache {
         }
     }
 
-    /// The manifest of the image, from memory or from its body, which is read off the async threads.
+    /// Returns a manifest from memory, or loads it from disk on the blocking pool.
     pub async fn get(
         &self,
         reference: &ManifestRef,
@@ -118,7 +118,7 @@ impl ManifestCache {
         check(self.insert(name, manifest), reference)
     }
 
-    /// The manifest of the image if it is in memory.
+    /// Returns a manifest if it is in memory.
     pub(super) fn in_memory(
         &self,
         reference: &ManifestRef,
@@ -127,7 +127,7 @@ impl ManifestCache {
         Some(check(known, reference))
     }
 
-    /// Keeps a manifest that was just made or read.
+    /// Caches a manifest that was just computed or loaded.
     pub fn insert(&self, name: ManifestName, manifest: Manifest) -> Arc<Known> {
         let known = Arc::new(Known {
             name,
@@ -139,7 +139,7 @@ impl ManifestCache {
     }
 }
 
-/// Never trusts one side alone: a body that proves its name but not the record is not served.
+/// Checks a manifest against the image record. Matching its own digest is not enough for it to be served.
 fn check(known: Arc<Known>, reference: &ManifestRef) -> Result<Arc<Known>, ManifestError> {
     if known.manifest.length() == reference.length && reference.chunk_size == CHUNK_SIZE {
         Ok(known)
@@ -148,7 +148,7 @@ fn check(known: Arc<Known>, reference: &ManifestRef) -> Result<Arc<Known>, Manif
     }
 }
 
-/// The strong entity tag of image data, quotes included.
+/// Returns the strong ETag for image data, including the quotes.
 pub(crate) fn etag(name: ManifestName) -> HeaderValue {
     let mut text = String::with_capacity(66);
     text.push('"');
@@ -181,7 +181,8 @@ impl Inner {
         if self.bytes <= self.bound {
             return;
         }
-        // Rare and over a bounded map: drop the older half by use, or as much as is needed.
+        // Evict the least recently used entries down to half the limit. Sorting is cheap enough, since this is rare
+        // and the map is bounded.
         let mut by_use: Vec<_> = self
             .entries
             .iter()
@@ -226,7 +227,7 @@ mod tests {
         }
         let held = cache.inner.lock().entries.len();
         assert!((3..=7).contains(&held), "{held}");
-        // One that is larger than the bound is alone.
+        // A manifest larger than the limit evicts all others.
         cache.insert(ManifestName([200; 32]), manifest(120));
         let inner = cache.inner.lock();
         let counted = OVERHEAD + 120 * 32;

@@ -1,22 +1,30 @@
-//! Image data in and out: the upload pipeline and the download stream.
+//! The image data path: uploads, downloads and the state they share.
 //!
-//! `upload` runs one upload from the first byte to the outcome and owns its clean-up; `pipeline`
-//! moves the bytes past inspector, hashes and store within a bounded window; `hashes` computes.
-//! `download` turns a manifest and a range into a body; `source` is where missing chunks come from, by the
-//! image's `locations`;
-//! `ahead` is how much of it is fetched before its time, also for who reads an image range by range (`trails`);
-//! `straight` is the body of what needs no proof; `slots` bounds both, and `places` the reads of each store and the checks
-//! of the cache; `staging` is where data waits for its import, and `parts` where it waits for its rest;
-//! `cached` knows which images the cache holds and which it is to fetch, `chunk_use` how chunks came, and `recents` that of
-//! the last downloads; `manifests` keeps decoded
-//! manifests in memory; `rebuild` has one made from the data, by a `pass` over it, by several `ranges` at once, whose chunks
-//! stay in the cache;
-//! `reading` lets others read along; `learn` records what was so learned of data that came without, and `describe`
-//! what nobody reads;
-//! `borrow` asks others for manifests, and `once` has one node read for all;
-//! `runs` has chunks in a row come from one request; `batch` is how chunks go to an edge, `boot_set` and `kept_boots` which
-//! it needs first;
-//! `outages` spares servers what failed lately; `gather` has the pieces of a chunk; `said` keeps the log of damage short.
+//! Uploads:
+//! - `upload` runs one upload from its first byte to its outcome, including cleanup.
+//! - `pipeline` feeds the bytes to the format inspector, the `hashes` and the store, with bounded buffering.
+//! - `staging` holds data awaiting import, and `parts` holds incomplete resumable uploads.
+//!
+//! Downloads:
+//! - `download` turns a manifest and a range into a response body; `straight` does so for trusted data that needs no
+//!   verification.
+//! - `source` fetches missing chunks from the image's `locations`. `runs` reads consecutive chunks with one request,
+//!   `gather` collects the pieces of a chunk, and `outages` backs off from servers that failed recently.
+//! - `ahead` sizes the read-ahead window, and `trails` carries it across a client's consecutive range requests.
+//! - `once` has one node read from a store on behalf of the whole cluster.
+//! - `batch` encodes chunks for an edge; `boot_set` and `kept_boots` track which chunks an edge needs first.
+//!
+//! Manifests:
+//! - `manifests` caches decoded manifests in memory, and `borrow` fetches missing ones from peers.
+//! - `rebuild` computes a manifest in one `pass` over the data, which reads several `ranges` at once and caches the
+//!   chunks. `reading` lets clients stream the data meanwhile.
+//! - `learn` records the result for data that had no manifest, and `describe` does so for images that no client reads.
+//!
+//! Limits and bookkeeping:
+//! - `slots` limits concurrent uploads and downloads, and `places` limits store reads and cache verifications.
+//! - `cached` tracks cached images and the prefetch queue.
+//! - `chunk_use` records the cache hits and misses of a download, and `recents` keeps them for the latest downloads.
+//! - `said` throttles log messages about corrupt data.
 
 mod ahead;
 pub(crate) mod batch;
@@ -74,50 +82,50 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{config::CacheConfig, workers::holdings::Tidings};
 
-/// Leftovers that wait for the reaper at most.
+/// Maximum number of leftover objects queued for the reaper.
 const MAX_LEFTOVERS: usize = 1024;
 
-/// What image data in motion shares in one node.
+/// State shared by all uploads and downloads on this node.
 pub struct DataState {
     /// Decoded manifests.
     pub manifests: manifests::ManifestCache,
-    /// The images in the cache.
+    /// Access statistics, pins and the prefetch queue of the cache.
     pub cached: cached::Cached,
-    /// Places for checks of what the cache holds.
+    /// Limits concurrent verifications of cached chunks.
     pub checks: Arc<places::Places>,
-    /// The last downloads.
+    /// The most recent downloads.
     pub recents: recents::Recents,
-    /// What other people's servers did not give lately.
+    /// Recent failures of external servers, for backoff.
     outages: outages::Outages,
-    /// Requests for several chunks.
+    /// Open store requests that span several chunks.
     runs: runs::Runs,
-    /// Who reads images range by range.
+    /// Read-ahead state of clients that read images range by range.
     pub trails: trails::Trails,
-    /// What other nodes have in theirs.
+    /// Which chunks the peers have in their caches.
     pub(crate) holders: once::holders::Holders,
-    /// Counters, for metrics.
+    /// Counters exported as metrics.
     pub counters: Counters,
-    /// What the log said of damaged data lately.
+    /// Throttles log messages about corrupt data.
     pub said: said::Said,
-    /// Wakes the reapers: something was deleted.
+    /// Wakes the reapers after a deletion.
     pub reaper_wake: watch::Sender<()>,
-    /// What the workers tell each other.
+    /// State shared between this node's workers.
     pub(crate) tidings: Arc<Tidings>,
-    /// Tasks that run here.
+    /// The tasks running on this node.
     pub jobs: crate::jobs::Jobs,
-    /// By store, the keys under which uploads met an object that should not be there.
+    /// The store and key of each leftover object that blocked an upload.
     leftovers: Mutex<BTreeSet<(String, ImageId)>>,
-    /// Uploads that a task of this process owns, to which image, and what tells the task that the
-    /// image is gone; the reaper leaves them alone.
+    /// The uploads running in this process, each with its image and a token that cancels it when the image is deleted.
+    /// The reaper skips these uploads.
     live: Mutex<HashMap<UploadId, (ImageId, CancellationToken)>>,
-    /// Held by whoever removes what a dead upload to an image left.
+    /// Per-image locks, held while cleaning up after a dead upload.
     resolving: Mutex<HashMap<ImageId, Weak<tokio::sync::Mutex<()>>>>,
-    /// The tasks of uploads: they finish their clean-up even when the client is gone.
+    /// The upload tasks, which finish their cleanup even if the client disconnects.
     tasks: TaskTracker,
 }
 
 impl DataState {
-    /// Nothing in motion yet; `dir` is the data directory. Blocks.
+    /// Creates the state and loads the cache statistics from the data directory `dir`. Blocks.
     pub fn new(config: &CacheConfig, dir: &std::path::Path) -> Self {
         Self {
             manifests: manifests::ManifestCache::new(config),
@@ -140,8 +148,8 @@ impl DataState {
         }
     }
 
-    /// Tells the reaper of an object that kept an upload out. Past `MAX_LEFTOVERS` they wait for
-    /// the next upload, or for the sweep.
+    /// Reports to the reaper an object that blocked an upload. If the queue is full, the object is left for the next
+    /// upload or the next sweep to find.
     pub fn report_leftover(&self, store: String, id: ImageId) {
         let mut leftovers = self.leftovers.lock();
         if leftovers.len() < MAX_LEFTOVERS {
@@ -150,7 +158,7 @@ impl DataState {
         }
     }
 
-    /// What was reported of these stores since the last call.
+    /// Removes and returns the reported leftovers of the stores for which `of` returns true.
     pub fn take_leftovers(&self, of: impl Fn(&str) -> bool) -> BTreeSet<(String, ImageId)> {
         self.leftovers
             .lock()
@@ -158,25 +166,24 @@ impl DataState {
             .collect()
     }
 
-    /// Puts back what could not be looked at, for the next try.
+    /// Puts back leftovers that could not be checked, so that they are retried.
     pub fn return_leftovers(&self, left: BTreeSet<(String, ImageId)>) {
         self.leftovers.lock().extend(left);
     }
 
-    /// Whether a task of this process still owns the upload.
+    /// Returns whether the upload is still running in this process.
     pub fn is_live(&self, upload: UploadId) -> bool {
         self.live.lock().contains_key(&upload)
     }
 
-    /// Breaks off the task of an upload; its data may stay, where it came in parts.
+    /// Cancels an upload's task. The data of a resumable upload may be kept.
     pub fn end_upload(&self, upload: UploadId) {
         if let Some((_, lost)) = self.live.lock().get(&upload) {
             lost.cancel();
         }
     }
 
-    /// Ends the uploads and imports to an image that was deleted, which might wait for their clients
-    /// else.
+    /// Cancels all uploads and imports to a deleted image, which might otherwise keep waiting for their clients.
     pub fn end_uploads(&self, id: ImageId) {
         self.jobs.end_image(id);
         for (image, lost) in self.live.lock().values() {
@@ -186,13 +193,13 @@ impl DataState {
         }
     }
 
-    /// Whether an upload has not come to its outcome.
+    /// Returns whether any upload task is still running.
     pub fn is_busy(&self) -> bool {
         !self.tasks.is_empty()
     }
 
-    /// Waits until every upload has come to its outcome or the deadline passes, for an orderly
-    /// stop (the server has closed the connections before). Says whether all are done.
+    /// Waits up to `deadline` for all uploads to end, and returns whether they did. Called during graceful shutdown,
+    /// after the server has closed its connections.
     pub async fn settle(&self, deadline: Duration) -> bool {
         self.tasks.close();
         tokio::time::timeout(deadline, self.tasks.wait())
@@ -201,47 +208,47 @@ impl DataState {
     }
 }
 
-/// Running totals. Relaxed: they are only ever shown.
+/// Counters for the data path. They use relaxed ordering because they are only reported.
 #[derive(Debug, Clone, Default)]
 pub struct Counters {
     /// Uploads that made an image active.
     pub uploads_finished: Counter,
-    /// Uploads whose head was in order and that failed all the same.
+    /// Uploads that failed after their request headers were accepted.
     pub uploads_failed: Counter,
-    /// Bytes of image data received whole.
+    /// Bytes of image data in completely received uploads.
     pub upload_bytes: Counter,
-    /// Downloads begun (answers with a body).
+    /// Downloads started, counting only responses with a body.
     pub downloads: Counter,
     /// Bytes of image data handed to connections.
     pub download_bytes: Counter,
-    /// Downloads broken off by this node: a chunk could not be had or proved.
+    /// Downloads that this node aborted because a chunk could not be fetched or verified.
     pub downloads_broken: Counter,
-    /// Downloads that the client left early.
+    /// Downloads that the client abandoned before the end.
     pub downloads_left: Counter,
-    /// Bytes of chunks that other nodes gave.
+    /// Bytes of chunks received from peers.
     pub bytes_from_nodes: Counter,
-    /// Bytes of chunks given to other nodes.
+    /// Bytes of chunks sent to peers.
     pub bytes_to_nodes: Counter,
     /// Objects that the reaper removed from stores.
     pub objects_reaped: Counter,
-    /// Uploads of dead processes that the reaper resolved.
+    /// Uploads of dead processes that the reaper cleaned up.
     pub uploads_reaped: Counter,
-    /// Orphans that the reaper removed from stores.
+    /// Orphaned objects that the reaper removed from stores.
     pub orphans_reaped: Counter,
-    /// Manifests without an image that the reaper removed.
+    /// Manifests that the reaper removed because no image uses them.
     pub manifests_reaped: Counter,
 }
 
-/// One running total; its clones count with it.
+/// A counter whose clones share the same total.
 #[derive(Debug, Clone, Default)]
 pub struct Counter(Arc<AtomicU64>);
 
 impl Counter {
-    /// Adds.
+    /// Adds `count` to the total.
     pub fn add(&self, count: u64) {
         self.0.fetch_add(count, Ordering::Relaxed);
     }
-    /// The total.
+    /// Returns the current total.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }

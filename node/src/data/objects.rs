@@ -1,5 +1,7 @@
-//! Objects of a store by the key they were put under. A key is an image id, and an image has at most
-//! one object in a store, so a key names what an upload may have left behind.
+//! Commits and removes the store objects of uploads, addressed by key.
+//!
+//! A key is an image ID, and an image has at most one object per store, so the key identifies whatever an upload may
+//! have left behind.
 
 use std::sync::Arc;
 
@@ -13,26 +15,25 @@ use glimpse_store::{Stat, Store, StoreError, Stored, Write};
 use super::pipeline::{Broken, Received};
 use crate::app::{App, NamedStore};
 
-/// Data could not be finished.
+/// A failure to commit uploaded data.
 pub struct Unfinished {
-    /// Why.
+    /// The cause of the failure.
     pub broken: Broken,
-    /// What may be in the store.
+    /// What the failure may have left in the store.
     pub left: Left,
 }
 
-/// What a failed finish leaves in the store.
+/// What a failed commit leaves in the store.
 pub enum Left {
-    /// Nothing of ours.
+    /// Nothing that this upload wrote.
     Nothing,
-    /// Perhaps an object under the key.
+    /// An object may or may not exist under the key.
     Perhaps,
-    /// This object.
+    /// The object at this URL.
     Object(String),
 }
 
-/// Makes the object and its manifest durable, side by side; from then on the object is visible in its
-/// store.
+/// Makes the object and its manifest durable, concurrently. Afterwards the object is visible in its store.
 pub async fn finish(
     app: &App,
     store: &NamedStore,
@@ -57,7 +58,7 @@ pub async fn finish(
         Err(error) => Err(Broken::Fault(format!("keeping the manifest: {error}"))),
     };
     let Stored { url, size: written } = stored.map_err(|error| Unfinished {
-        // Another's object; or one that may have become visible all the same.
+        // `Exists` means that the object is not ours. After any other error, ours may have become visible anyway.
         left: match matches!(error, StoreError::Exists) {
             true => Left::Nothing,
             false => Left::Perhaps,
@@ -79,7 +80,7 @@ pub async fn finish(
     };
     let data = UploadedData {
         size,
-        // Of empty data it stays null, as in the reference.
+        // Empty data has a null virtual size, as in Glance.
         virtual_size: verdict.virtual_size.filter(|bytes| *bytes > 0),
         checksum: digests.md5,
         os_hash_algo: app.config.api.hashing_algorithm.as_str().to_owned(),
@@ -94,15 +95,15 @@ pub async fn finish(
     Ok((data, manifest))
 }
 
-/// Removes what this node put under `key`; says whether there was something. Only for a key that nobody else
-/// writes or deletes meanwhile. What the store found there when it took its place, and what is no
-/// object at all, was not put and stays.
+/// Removes whatever this node wrote under `key` and returns whether an object existed. Nothing else may write or delete
+/// the key concurrently. Objects that predate the store's setup, and entries that are not objects, were not written by
+/// an upload and are kept.
 pub async fn remove_key(named: &NamedStore, key: &str) -> Result<bool, StoreError> {
     let store = named.own().as_ref();
-    // Nobody waits for a store that is known to be away.
+    // Fail fast if the store is known to be down.
     named.health.check()?;
     match glimpse_store::discard_attempts(store, key).await {
-        // They keep no upload out, and the right to list them may be missing for good.
+        // Unfinished parts do not block later uploads, and permission to list them may never be granted.
         Err(error @ StoreError::Denied(_)) => {
             tracing::warn!(store = named.name, key, %error, "parts of unfinished uploads may stay");
         }
@@ -111,7 +112,7 @@ pub async fn remove_key(named: &NamedStore, key: &str) -> Result<bool, StoreErro
     let mut removed = false;
     for url in store.urls(key)? {
         match remove_put(named, &url).await {
-            // There may never be a way into that account; if one comes, the search for orphans takes it.
+            // The project's account may never become accessible. If it does, the orphan scan removes the object.
             Err(error @ StoreError::Denied(_)) if store.projects().is_some() => {
                 tracing::warn!(store = named.name, key, %error, "an upload's object may stay");
             }
@@ -121,7 +122,7 @@ pub async fn remove_key(named: &NamedStore, key: &str) -> Result<bool, StoreErro
     Ok(removed)
 }
 
-/// The same of the object at one of the key's locations.
+/// Removes the object at `url` if an upload wrote it, and returns whether it was removed.
 pub async fn remove_put(named: &NamedStore, url: &str) -> Result<bool, StoreError> {
     let store = named.own().as_ref();
     named.health.check()?;
@@ -138,7 +139,7 @@ pub async fn remove_put(named: &NamedStore, url: &str) -> Result<bool, StoreErro
     Ok(false)
 }
 
-/// [`remove_key`] on every node that can be reached: what is left elsewhere is an orphan there.
+/// Runs [`remove_key`] on every reachable node. An object on an unreachable node becomes an orphan there.
 pub async fn remove_key_everywhere(named: &NamedStore, key: &str) -> Result<bool, StoreError> {
     let removed = remove_key(named, key).await?;
     if let Some(all) = &named.elsewhere {
@@ -147,8 +148,8 @@ pub async fn remove_key_everywhere(named: &NamedStore, key: &str) -> Result<bool
     Ok(removed)
 }
 
-/// `InUse` where machines or volumes are cloned from what is at one of the locations (image-api 7.3). A store that cannot
-/// say keeps nobody from deleting: it will refuse the reaper for as long as there are clones.
+/// Fails with `InUse` if instances or volumes are cloned from any of the locations. A store that cannot be queried does
+/// not block the deletion; it will reject the reaper's attempts for as long as clones exist.
 pub async fn refuse_cloned(app: &App, locations: &[Location]) -> Result<(), StoreError> {
     for location in locations {
         if let Some(named) = app.stores.get(&location.store)
@@ -162,7 +163,7 @@ pub async fn refuse_cloned(app: &App, locations: &[Location]) -> Result<(), Stor
     Ok(())
 }
 
-/// Removes one object; says whether there was one.
+/// Deletes an object and returns whether it existed.
 pub async fn remove(store: &dyn Store, url: &str) -> Result<bool, StoreError> {
     match store.delete(url).await {
         Ok(()) => Ok(true),
@@ -171,7 +172,7 @@ pub async fn remove(store: &dyn Store, url: &str) -> Result<bool, StoreError> {
     }
 }
 
-/// What a disk that refuses the manifest means to the client: the same as if it refused the data.
+/// Converts a failure to write the manifest into the error that the client would get if writing the data had failed.
 fn not_kept(error: glimpse_cache::Error) -> Broken {
     use glimpse_cache::Error;
     tracing::error!(%error, "a manifest could not be kept");

@@ -1,7 +1,8 @@
-//! What other people's servers do not give: a server that cannot be reached, an object that is gone or denied, a chunk whose
-//! bytes are not the image's. Each is left alone for half as long as that has lasted, within a bound
-//! (`[cache] outage_pause`), and who needs it hears at once why there is nothing. A short failure so costs little, and a
-//! long one is no storm.
+//! Backoff for failures of external servers: an unreachable server, a missing or forbidden object, or a corrupt chunk.
+//!
+//! After a failure, the target is not retried for half as long as it has been failing, up to `[cache] outage_pause`.
+//! Meanwhile callers get the last error immediately. A short outage therefore costs little, and a long one does not
+//! cause a retry storm.
 
 use std::{
     collections::HashMap,
@@ -13,38 +14,38 @@ use glimpse_registry::image::Version;
 use glimpse_store::StoreError;
 use parking_lot::Mutex;
 
-/// Failures that are remembered; users can name any server.
+/// Maximum number of failures remembered. A limit is needed because users can name any server.
 const MOST: usize = 4096;
 
-/// One that nobody has seen for so long, beyond the longest pause, is over.
+/// An outage is over once no failure has been seen for this long plus the maximum backoff.
 const OVER: Duration = Duration::from_secs(60);
 
-/// A chunk at one of its image's locations.
+/// Identifies a read of one chunk from one location.
 #[derive(Clone, Copy)]
 pub(super) struct Asked<'a> {
-    /// The location.
+    /// The location's URL.
     pub(super) url: &'a str,
-    /// Of the image's record: what was changed in it is asked for anew.
+    /// Version of the image record. A change to the record resets the backoff of its objects and chunks.
     pub(super) version: Version,
-    /// What is expected there.
+    /// The expected digest of the chunk.
     pub(super) chunk: ChunkName,
 }
 
-/// What failed when it was asked for last.
+/// The servers, objects and chunks whose last read failed.
 pub(super) struct Outages {
-    /// The longest pause.
+    /// The maximum backoff.
     most: Duration,
     table: Mutex<HashMap<Key, Outage>>,
 }
 
-/// Digests stand for URLs, which may hold passwords.
+/// Identifies what failed. URLs are hashed because they may contain passwords.
 type Key = (Part, [u8; 32]);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Part {
     Server,
     Object(Version),
-    /// Of the object at least one chunk is damaged.
+    /// The object has at least one corrupt chunk.
     Copy(Version),
     Chunk(Version, ChunkName),
 }
@@ -74,7 +75,7 @@ impl Asked<'_> {
 }
 
 impl Outages {
-    /// None yet. What fails is left alone for `most` at most.
+    /// Creates an empty table with a maximum backoff of `most`.
     pub(super) fn new(most: Duration) -> Self {
         Self {
             most,
@@ -82,7 +83,7 @@ impl Outages {
         }
     }
 
-    /// Why this is not asked for now.
+    /// Returns the last error if the server, object or chunk is in backoff, or `None` if the read may be tried.
     pub(super) fn rests(&self, asked: &Asked) -> Option<String> {
         let table = self.table.lock();
         if table.is_empty() {
@@ -93,14 +94,15 @@ impl Outages {
         Some(format!("{} (it is not asked again yet)", outage.cause))
     }
 
-    /// Whether other copies are better asked first: damage was found in this one lately.
+    /// Returns whether corruption was recently found in this copy, in which case other copies should be tried first.
     pub(super) fn is_suspect(&self, asked: &Asked) -> bool {
         let table = self.table.lock();
         let damage = table.get(&asked.copy());
         damage.is_some_and(|damage| damage.last.elapsed() < self.most)
     }
 
-    /// Notes how it went. What was read is not verified yet: it says nothing of damage.
+    /// Records the result of a read. A success does not clear recorded corruption, because the data has not been
+    /// verified yet.
     pub(super) fn note(&self, asked: &Asked, failure: Option<&StoreError>) {
         let mut table = self.table.lock();
         if failure.is_none() && table.is_empty() {
@@ -149,7 +151,7 @@ fn digest(url: &str) -> [u8; 32] {
     blake3::hash(url.as_bytes()).into()
 }
 
-/// Scheme and authority.
+/// Returns the scheme and authority of a URL.
 fn server(url: &str) -> &str {
     let authority = url.find("://").map_or(0, |at| at + 3);
     let end = url[authority..].find(['/', '?', '#']);
@@ -170,7 +172,7 @@ mod tests {
         }
     }
 
-    /// Fails twice, with a day in between.
+    /// Simulates an outage that has lasted a day.
     fn fail(outages: &Outages, asked: &Asked, error: &StoreError) {
         outages.note(asked, Some(error));
         assert_eq!(outages.rests(asked), None, "after one failure");
@@ -208,7 +210,7 @@ mod tests {
         let outages = Outages::new(MOST_PAUSE);
         let (here, beside) = (asked("http://a/x", 1), asked("http://a/x", 2));
         fail(&outages, &here, &StoreError::Damaged("wrong".into()));
-        // That bytes came does not make them right.
+        // A successful but unverified read does not clear the corruption.
         outages.note(&here, None);
         assert!(outages.rests(&here).unwrap().contains("wrong"));
         assert_eq!(outages.rests(&beside), None);

@@ -1,9 +1,8 @@
-//! What has come of uploads that are sent in parts (`upload/resumable`): for each a file with its bytes in
-//! staging, whose bound holds for them, and beside it what is known of the upload, so that the next
-//! process can go on with it.
+//! On-disk storage for resumable uploads (`upload/resumable`). Each upload has a data file, which counts toward the
+//! staging limit, and a state file that lets it continue after a restart.
 //!
-//! Only what was made durable counts: the offset is written down after the bytes before it were synced,
-//! and whatever a crash left behind it is cut off when the next part comes.
+//! Only durable bytes count: the offset is recorded after the bytes before it have been synced. Anything that a crash
+//! left beyond the offset is truncated when the next part arrives.
 
 use std::{
     collections::HashMap,
@@ -38,41 +37,41 @@ use tokio::{
 use super::staging::Space;
 use crate::data_dir::{DataDirError, replace};
 
-/// Below the staging directory.
+/// The subdirectory of the staging directory that holds resumable uploads.
 const FOLDER: &str = ".parts";
-/// What the name of a file ends with that says what is known of an upload.
+/// File name suffix of an upload's state file.
 const STATE: &str = ".json";
-/// How a state file with a checksum begins.
+/// The prefix of a state file that has a checksum.
 const CHECKSUM: &str = r#"{"checksum":"#;
-/// Bytes that are written at once.
+/// Size of the write buffer in bytes.
 const PIECE: usize = 1 << 20;
 
-/// What is known of an upload.
+/// The persistent state of a resumable upload.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct State {
-    /// Which attempt it is.
+    /// The ID of this upload attempt.
     pub upload: UploadId,
-    /// The image's owner when it began.
+    /// The image's owner when the upload began.
     pub owner: Option<String>,
-    /// The store that is to have the data.
+    /// The destination store.
     pub store: String,
-    /// Bytes of the whole, once the client has said so.
+    /// Total size in bytes, once the client has declared it.
     pub length: Option<u64>,
-    /// Bytes that are here.
+    /// Number of bytes received so far.
     pub offset: u64,
-    /// The CRC-32 of those bytes; `None` for an upload that release 8c8fe7e has written.
+    /// The CRC-32 of the bytes received so far. `None` if release 8c8fe7e wrote the state.
     #[serde(default)]
     pub crc32: Option<u32>,
-    /// Whether a part was a delta. The beginning of a chunk is kept before its name is compared, so only the hashes of the
-    /// whole show then that all is what was named.
+    /// Whether any part was a delta. The start of a chunk is stored before its digest is checked, so in that case only
+    /// the whole-image hashes can verify the data.
     #[serde(default)]
     pub needs_hashes: bool,
-    /// What it came to.
+    /// The outcome, once the upload has ended.
     pub ended: Option<Told>,
 }
 
 impl State {
-    /// Counts bytes that were appended to the file.
+    /// Updates the offset and checksum after `data` was appended to the file.
     pub(crate) fn advance(&mut self, data: &[u8]) {
         self.offset = self.offset.saturating_add(data.len() as u64);
         self.crc32 = self.crc32.map(|before| {
@@ -83,17 +82,17 @@ impl State {
     }
 }
 
-/// What the client was told at the end; it may ask again.
+/// The final response of an upload, kept in case the client asks again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Told {
-    /// The status of the answer.
+    /// The HTTP status code.
     pub status: u16,
-    /// The cause, where it is an error.
+    /// The error message, or empty on success.
     pub message: String,
 }
 
 impl Told {
-    /// The image is active.
+    /// Returns the outcome of an upload that made its image active.
     pub fn done() -> Self {
         Self {
             status: 204,
@@ -102,19 +101,19 @@ impl Told {
     }
 }
 
-/// An upload that has not come to its end, or whose end is not yet known to the registry.
+/// A resumable upload that is in progress, or whose outcome is not yet in the registry.
 pub struct Part {
-    /// To which image.
+    /// The image being uploaded.
     pub image: ImageId,
-    /// Which attempt.
+    /// The ID of this upload attempt.
     pub upload: UploadId,
-    /// The image's owner when it began.
+    /// The image's owner when the upload began.
     pub owner: Option<String>,
-    /// Whoever holds it is the only one at work.
+    /// The upload's state. Holding the lock gives exclusive access to the upload.
     pub state: tokio::sync::Mutex<State>,
-    /// Bytes of the whole, while they are on their way into their store.
+    /// The total size in bytes while the completed data is being copied to its store, and `None` otherwise.
     pub moving: watch::Sender<Option<u64>>,
-    /// How many want the state, whatever data is coming.
+    /// Number of callers waiting to take the state lock from a request that is still receiving data.
     pub wanted: watch::Sender<usize>,
     over: AtomicBool,
 }
@@ -132,15 +131,15 @@ impl Part {
         })
     }
 
-    /// The state, for who does not wait for a client: the request that is at work ends.
+    /// Locks the state, interrupting any request that is receiving data instead of waiting for its client.
     pub async fn take(&self) -> MutexGuard<'_, State> {
         self.wanted.send_modify(|wanted| *wanted += 1);
-        // Also where this is given up.
+        // The guard decrements the count even if this future is cancelled.
         let _wanted = Wanted(&self.wanted);
         self.state.lock().await
     }
 
-    /// Whether nobody can go on with it.
+    /// Returns whether the upload has ended and cannot be resumed.
     pub fn is_over(&self) -> bool {
         self.over.load(Ordering::Relaxed)
     }
@@ -155,7 +154,7 @@ impl Drop for Wanted<'_> {
     }
 }
 
-/// Those of one node.
+/// The resumable uploads on this node.
 pub struct Parts {
     dir: PathBuf,
     files: FileStore,
@@ -165,10 +164,10 @@ pub struct Parts {
 }
 
 impl Parts {
-    /// Opens or makes the folder below `staging`. Blocks.
+    /// Opens or creates the directory under `staging` and loads the unfinished uploads. Blocks.
     ///
     /// # Errors
-    /// It cannot be made or read; the text is for operators.
+    /// Returns a message for the operator if the directory cannot be created or read.
     pub(super) fn open(staging: &Path, space: Arc<Space>, keep_free: u64) -> Result<Self, String> {
         let dir = staging.join(FOLDER);
         let shown = |cause: io::Error| format!("{}: {cause}", dir.display());
@@ -189,7 +188,7 @@ impl Parts {
             let Some(state) = read(&dir, image).filter(|state| state.ended.is_none()) else {
                 continue;
             };
-            // What is shorter than was told is lost, and the reaper's.
+            // If the file is shorter than the acknowledged offset, the upload is lost and is left to the reaper.
             let file = fs::metadata(dir.join(image.to_string()));
             if file.is_ok_and(|file| file.len() >= state.offset) {
                 space.count(&key(image), state.length.unwrap_or(state.offset));
@@ -208,37 +207,37 @@ impl Parts {
         })
     }
 
-    /// Uploads that are open.
+    /// Returns the number of open uploads.
     pub fn count(&self) -> usize {
         self.open.lock().len()
     }
 
-    /// How many of them are to images of an owner.
+    /// Returns the number of open uploads to images of `owner`.
     pub fn count_of(&self, owner: Option<&str>) -> usize {
         let open = self.open.lock();
         let its = open.values().filter(|part| part.owner.as_deref() == owner);
         its.count()
     }
 
-    /// The open upload to an image.
+    /// Returns the image's open upload, if any.
     pub fn get(&self, image: ImageId) -> Option<Arc<Part>> {
         self.open.lock().get(&image).cloned()
     }
 
-    /// Whether it is this upload that is open for the image, and if so, whether it is over.
+    /// Returns whether `upload` has ended, or `None` if it is not the image's open upload.
     pub fn holds(&self, image: ImageId, upload: UploadId) -> Option<bool> {
         let part = self.get(image)?;
         (part.upload == upload).then(|| part.is_over())
     }
 
-    /// What the last upload in parts to an image came to, if that is still known.
+    /// Returns the final state of the image's last resumable upload, if it has ended and is still on disk.
     pub async fn ended(&self, image: ImageId) -> Option<State> {
         let dir = self.dir.clone();
         let read = tokio::task::spawn_blocking(move || read(&dir, image)).await;
         read.ok()?.filter(|state| state.ended.is_some())
     }
 
-    /// Begins an upload, of which nothing is here yet. The image is its own already.
+    /// Starts an empty upload. The upload must already have claimed the image in the registry.
     pub async fn begin(&self, image: ImageId, state: State) -> Result<Arc<Part>, StoreError> {
         let begun = async {
             self.reserve(image, state.length.unwrap_or(0), 0).await?;
@@ -251,7 +250,7 @@ impl Parts {
         Ok(part)
     }
 
-    /// Makes sure that there is room for `bytes` of an upload in all, of which `written` are there.
+    /// Reserves staging space for a total of `bytes`, of which `written` are already on disk.
     pub async fn reserve(
         &self,
         image: ImageId,
@@ -265,14 +264,14 @@ impl Parts {
         let system = blocking(move || Ok(rustix::fs::statvfs(&dir)?)).await?;
         let free = system.f_bavail.saturating_mul(system.f_frsize);
         let needed = self.keep_free.saturating_add(bytes.saturating_sub(written));
-        // Some file systems do not know.
+        // Some file systems do not report their size.
         match system.f_blocks == 0 || free >= needed {
             true => Ok(()),
             false => Err(StoreError::KeptFree),
         }
     }
 
-    /// The file of an upload, to write from `offset` on; what was there is cut off.
+    /// Opens an upload's data file for writing at `offset`, truncating anything beyond it.
     pub async fn writer(&self, image: ImageId, offset: u64) -> Result<BufWriter<File>, StoreError> {
         let open = async {
             let path = self.dir.join(image.to_string());
@@ -291,7 +290,7 @@ impl Parts {
             .map_err(|error: io::Error| StoreError::from_io(&error))
     }
 
-    /// Makes what was written durable, and then the state that says so.
+    /// Syncs the data file and then durably records `state`.
     pub async fn save(
         &self,
         image: ImageId,
@@ -306,7 +305,7 @@ impl Parts {
         self.record(image, state).await
     }
 
-    /// The first `length` bytes that came.
+    /// Streams the first `length` bytes of an upload.
     pub async fn read(
         &self,
         image: ImageId,
@@ -316,7 +315,7 @@ impl Parts {
         self.files.get(&url, 0..length).await
     }
 
-    /// Returns whether the bytes in the file are still those that were received, as far as `state` has a checksum.
+    /// Returns whether the data file still matches the checksum in `state`. Returns true if there is no checksum.
     pub(crate) async fn is_intact(
         &self,
         image: ImageId,
@@ -340,7 +339,7 @@ impl Parts {
         Ok(is_intact)
     }
 
-    /// Writes down what an upload came to and drops its bytes. Until [`Parts::forget`] it keeps its place.
+    /// Records an upload's outcome and deletes its data. The upload counts as open until [`Parts::forget`] is called.
     pub async fn end(&self, part: &Part, state: &State) -> Result<(), StoreError> {
         part.over.store(true, Ordering::Relaxed);
         self.record(part.image, state).await?;
@@ -349,12 +348,12 @@ impl Parts {
         Ok(())
     }
 
-    /// Lets go of an upload. What it came to stays; where that is not known, nothing does.
+    /// Closes an upload. A recorded outcome stays on disk; if there is none, all of its files are deleted.
     pub async fn forget(&self, image: ImageId, upload: UploadId) -> Result<(), StoreError> {
         match self.holds(image, upload) {
             None => return Ok(()),
             Some(true) => {}
-            // The state first: without it the bytes are nothing.
+            // Delete the state file first, because a data file without one is ignored.
             Some(false) => {
                 self.remove(vec![state_name(image), image.to_string()])
                     .await?
@@ -365,8 +364,8 @@ impl Parts {
         Ok(())
     }
 
-    /// Closes an upload that the registry no longer has: it was finished, or has come to nothing.
-    /// `image` must have been read after the upload was found here.
+    /// Closes an upload that the registry no longer lists, whether it succeeded or failed. `image` must have been read
+    /// after `part` was looked up.
     pub async fn settle(&self, part: &Part, image: Option<&Image>) -> Result<(), StoreError> {
         let mut state = part.state.lock().await;
         if state.ended.is_none() && image.is_some_and(|image| !image.locations.is_empty()) {
@@ -376,8 +375,7 @@ impl Parts {
         self.forget(part.image, part.upload).await
     }
 
-    /// Removes what nobody will ask for: files without an upload, and what uploads came to that ended
-    /// `max_age` ago. Says how many.
+    /// Deletes files that belong to no upload, and outcomes older than `max_age`. Returns the number of files deleted.
     pub(super) async fn sweep(
         &self,
         view: impl Fn() -> View,
@@ -414,7 +412,7 @@ impl Parts {
         Ok(removed)
     }
 
-    /// Writes the state of an upload down, durably and at once.
+    /// Writes an upload's state file atomically and durably.
     async fn record(&self, image: ImageId, state: &State) -> Result<(), StoreError> {
         let text = serde_json::to_string(state);
         let text = with_checksum(&text.map_err(StoreError::unavailable)?);
@@ -427,7 +425,7 @@ impl Parts {
         .await
     }
 
-    /// Removes files, those that are there, durably.
+    /// Durably deletes the named files, ignoring any that do not exist.
     async fn remove(&self, names: Vec<String>) -> Result<(), StoreError> {
         let dir = self.dir.clone();
         blocking(move || {
@@ -451,7 +449,7 @@ async fn blocking<T: Send + 'static>(
     done.map_err(|error| StoreError::from_io(&error))
 }
 
-/// Under what an upload has its room in staging.
+/// Returns the key under which an upload's staging space is reserved.
 fn key(image: ImageId) -> String {
     format!("{FOLDER}/{image}")
 }
@@ -460,7 +458,7 @@ fn state_name(image: ImageId) -> String {
     format!("{image}{STATE}")
 }
 
-/// Adds a checksum of the other members to a JSON object, as its first member. Release 8c8fe7e ignores it.
+/// Prepends to a JSON object a member with the checksum of its other members. Release 8c8fe7e ignores that member.
 fn with_checksum(object: &str) -> String {
     let members = object.strip_prefix('{').unwrap_or(object);
     format!(
@@ -487,7 +485,7 @@ fn read(dir: &Path, image: ImageId) -> Option<State> {
     state.inspect_err(report).ok()
 }
 
-/// The name of a file, and whether it was left alone for so long.
+/// Returns a file's name and whether it was last modified more than `max_age` ago.
 fn seen(entry: &fs::DirEntry, max_age: Duration) -> (String, bool) {
     let changed = entry.metadata().and_then(|found| found.modified()).ok();
     let age = changed.and_then(|at| SystemTime::now().duration_since(at).ok());

@@ -1,9 +1,9 @@
-//! One pass over an image's data: its manifest comes of it, and its chunks stay in the cache, so that whoever
-//! needed the one does not read the other again.
+//! Computes an image's manifest in one pass over its data. The chunks are cached along the way, so the client that
+//! needed the manifest does not cause a second read.
 //!
-//! What a store holds is believed only if all agrees with the record: the length, the MD5, the
-//! configured hash, and the name of the manifest that comes out, which by itself already proves
-//! every chunk. What came without a manifest is judged as an upload is, and `learn` records what was found.
+//! The data is accepted only if it matches everything in the record: the length, the MD5, the configured hash and the
+//! manifest digest, which by itself verifies every chunk. Data that never had a manifest is also inspected for safety
+//! like an upload, and `learn` records the result.
 
 use std::sync::Arc;
 
@@ -37,24 +37,24 @@ use crate::{
     outbound::shown,
 };
 
-/// How often a long pass says how far it is.
+/// Interval between progress messages during a long pass.
 const SAY_EVERY: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// Chunks that are being named and written at once.
+/// Number of chunks that are hashed and written to the cache concurrently.
 const KEPT_AT_ONCE: usize = 4;
 
-/// See the module.
+/// One read of an image's whole data to compute its manifest.
 pub(super) struct Pass {
     pub(super) app: Arc<App>,
     pub(super) image: Arc<Image>,
-    /// Of the manifest that is lost; `None`: there was none yet.
+    /// Identifies the lost manifest, or is `None` if the image never had one.
     pub(super) reference: Option<ManifestRef>,
-    /// Who reads along.
+    /// Publishes progress to the clients that stream the data during the pass.
     pub(super) reading: Arc<Reading>,
 }
 
 impl Pass {
-    /// Waits for its turn, and tries each location.
+    /// Waits for a permit and obtains the manifest, from a peer if possible and otherwise by trying each location.
     pub(super) async fn run(&self) -> Result<Arc<Known>, ManifestError> {
         let Self {
             app,
@@ -76,7 +76,7 @@ impl Pass {
             None => &manifests.rebuilds.learning,
         };
         let permit = permits.acquire().await;
-        // An image with equal data may have been first.
+        // A pass over another image with identical data may have produced the manifest meanwhile.
         if let Some(known) = reference.and_then(|reference| manifests.in_memory(&reference)) {
             return known;
         }
@@ -100,7 +100,7 @@ impl Pass {
             ),
         }
         let algorithm = algorithm(image, app.config.api.hashing_algorithm);
-        // Whether all that was read whole was not the image's.
+        // Stays true only if every location was read in full and rejected.
         let mut differs = !locations.is_empty();
         let mut away = false;
         for place in locations.iter() {
@@ -117,7 +117,8 @@ impl Pass {
             };
             let failure = match read {
                 Ok(Some(digests)) if agrees(image, *reference, length, &digests, algorithm) => {
-                    // First: a node that sees it in the record asks for it, and would read all of the data again.
+                    // Save the manifest before recording it. A peer that sees it in the record asks for it, and would
+                    // otherwise read all the data again.
                     keep_manifest(app, image, &digests.manifest).await;
                     if reference.is_none() {
                         learn::record(app, image, url, &digests, algorithm).await?;
@@ -147,7 +148,7 @@ impl Pass {
         })
     }
 
-    /// Reads an object of the right length; `None`: it must not be kept.
+    /// Reads an object whose length has been checked. Returns `None` if the data is unsafe.
     async fn read(
         &self,
         locations: &Locations,
@@ -162,7 +163,7 @@ impl Pass {
                 Err(failure) if self.is_needed() => failure,
                 read => return read,
             };
-            // It was changed meanwhile, say, or the server gives fewer at once than it has to.
+            // The object may have changed meanwhile, or the server may not allow enough concurrent requests.
             tracing::info!(
                 image.id = %self.image.id,
                 store = place.name,
@@ -181,7 +182,8 @@ impl Pass {
         self.take(place, whole, algorithm).await
     }
 
-    /// Takes in all of an object. Its chunks go into the cache as they come, and are told to who reads along.
+    /// Consumes a whole object, caching each chunk and publishing its digest to concurrent readers. Returns `None` if
+    /// the data is unsafe.
     async fn take(
         &self,
         place: &Place,
@@ -189,10 +191,10 @@ impl Pass {
         algorithm: Algorithm,
     ) -> Result<Option<Digests>, String> {
         let image = &self.image;
-        // What came by its URL was never judged.
+        // Data that was added by URL has never been inspected.
         let unknown = self.reference.is_none();
         let mut judged = unknown.then(|| Inspector::new(safety(image, &self.app)));
-        // Nothing to compare them with, and nobody to record them for: the names of the chunks will do.
+        // Skip the whole-image hashes if there is nothing to compare them with and no import to record them for.
         let wanted =
             image.checksum.is_some() || image.os_hash_value.is_some() || image.import.is_some();
         let hashes = wanted.then(|| Pair::start(algorithm)).transpose();
@@ -246,7 +248,7 @@ impl Pass {
         }))
     }
 
-    /// Has the cache take a chunk, from now on.
+    /// Starts adding a chunk to the cache immediately. The future yields its digest and length.
     fn keep(
         &self,
         (pieces, len): (Vec<Bytes>, u32),
@@ -256,7 +258,7 @@ impl Pass {
         async move { Ok((kept.await.map_err(|error| error.to_string())?, len)) }
     }
 
-    /// Says how far it is; an error where nobody needs it any more.
+    /// Logs progress. Fails if the image no longer needs a manifest.
     fn say(&self, done: u64) -> Result<(), String> {
         let (id, length) = (self.image.id, self.reading.length());
         tracing::info!(image.id = %id, done, of = length, "computing the manifest");
@@ -272,20 +274,19 @@ impl Pass {
     }
 }
 
-/// Cuts a stream into chunks.
+/// Splits a byte stream into chunks.
 #[derive(Default)]
 struct Cut(Gather);
 
 impl Cut {
-    /// Takes from the front of `data` what the chunk under way lacks. The chunk and its length, once it
-    /// is whole.
+    /// Moves bytes from the front of `data` into the current chunk. Returns the chunk and its length once it is full.
     fn fill(&mut self, data: &mut Bytes) -> Option<(Vec<Bytes>, u32)> {
         let room = CHUNK_SIZE as usize - self.0.len();
         self.0.push(data.split_to(room.min(data.len())));
         (self.0.len() == CHUNK_SIZE as usize).then(|| self.take())
     }
 
-    /// What is left at the end.
+    /// Returns the final, partial chunk, if any.
     fn rest(&mut self) -> Option<(Vec<Bytes>, u32)> {
         (self.0.len() > 0).then(|| self.take())
     }
@@ -297,8 +298,8 @@ impl Cut {
     }
 }
 
-/// Of what is asked of uploads that which keeps their readers safe: the reference does not hold data at
-/// locations to its declared format.
+/// Returns the inspection rules for data at an added location. These are the upload safety checks without the format
+/// match, because Glance does not require such data to match its declared format.
 pub(super) fn safety(image: &Image, app: &App) -> Rules {
     Rules {
         require_match: false,
@@ -306,14 +307,13 @@ pub(super) fn safety(image: &Image, app: &App) -> Rules {
     }
 }
 
-/// The hash to compute: the record's, if it is known here; else the one for data of which it will be
-/// recorded.
+/// Returns the hash algorithm named in the record if it is supported, and otherwise `configured`.
 pub(super) fn algorithm(image: &Image, configured: Algorithm) -> Algorithm {
     let named = image.os_hash_algo.as_deref();
     named.and_then(Algorithm::parse).unwrap_or(configured)
 }
 
-/// Whether the data is the image's in every respect.
+/// Returns whether the computed digests match the length, manifest and hashes in the record.
 pub(super) fn agrees(
     image: &Image,
     reference: Option<ManifestRef>,
@@ -337,7 +337,8 @@ pub(super) fn agrees(
         && (!hash_known || same(&image.os_hash_value, &digests.hash))
 }
 
-/// Keeps the body for the next start; one that cannot be kept serves from memory.
+/// Saves a manifest to disk so that it survives a restart. A failure is only logged, and the manifest is then served
+/// from memory.
 pub(super) async fn keep_manifest(app: &App, image: &Image, manifest: &Manifest) {
     let (bodies, manifest) = (Arc::clone(&app.manifests), manifest.clone());
     let kept = tokio::task::spawn_blocking(move || bodies.put(&manifest)).await;
@@ -430,7 +431,7 @@ mod tests {
         assert!(!other(
             &|image, _| image.os_hash_value = Some("other".to_owned())
         ));
-        // A hash that this program does not know proves nothing, and the rest is proof enough.
+        // A hash with an unknown algorithm is ignored; the other checks are sufficient.
         assert!(other(&|image, _| {
             image.os_hash_algo = Some("blake9".to_owned());
             image.os_hash_value = Some("other".to_owned());

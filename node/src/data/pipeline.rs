@@ -1,9 +1,8 @@
-//! The bytes of one upload on their way: body → inspector → hashes and store, side by side; at the end
-//! the signature, where the image has one.
+//! Streams the body of an upload through the format inspector, and then to the hashers and the store in parallel. The
+//! image's signature, if any, is verified at the end.
 //!
-//! What is under way (read, but not yet hashed and stored) is bounded in bytes by a window; the
-//! slowest consumer holds the client back through TCP. Nothing is committed here: the writer comes
-//! back unfinished, or is aborted.
+//! A window limits the bytes that have been read but not yet hashed and stored, so the slowest consumer applies
+//! backpressure to the client through TCP. Nothing is committed here: the writer is left unfinished or is aborted.
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -24,20 +23,20 @@ use crate::{
     signatures::Signature,
 };
 
-/// Bytes of one upload under way at most, where `limits.upload_window` says nothing else.
+/// Default for `limits.upload_window`, the maximum number of bytes in flight per upload.
 pub const WINDOW: usize = 4 << 20;
 
-/// What hashes and store get at once, where the window is wide enough for four of them. No
-/// key: it is what the store writes best.
+/// Size of the pieces passed to the hashers and the store, if the window has room for four. It is not configurable
+/// because it is the store's best write size.
 pub const PIECE: usize = BLOCK;
 
-/// The window in pieces, at least: one fills, one is hashed, one is stored, one waits.
+/// Minimum number of pieces in the window: one being filled, one being hashed, one being stored and one queued.
 const PIECES: usize = 4;
 
-/// What may come in.
+/// The limits and checks that apply to one upload.
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds<'a> {
-    /// The size that the client announced.
+    /// The size that the client declared.
     pub declared: Option<u64>,
     /// `limits.image_size_cap`
     pub cap: u64,
@@ -47,15 +46,15 @@ pub struct Bounds<'a> {
     pub min_rate: u64,
     /// `limits.upload_window`
     pub window: usize,
-    /// `api.hashing_algorithm`; `None` for data whose hashes nobody asks for, or that are known: that it
-    /// is what it was its manifest tells, at a tenth of their cost.
+    /// `api.hashing_algorithm`, or `None` if the hashes are not needed or are already known. The manifest alone
+    /// verifies such data at a tenth of the cost.
     pub algorithm: Option<Algorithm>,
-    /// What the data must fit, if the image is signed.
+    /// The signature to verify, if the image is signed.
     pub signature: Option<&'a Arc<Signature>>,
 }
 
 impl Bounds<'_> {
-    /// Refuses more data than was announced, or than an image may have.
+    /// Fails if `received` exceeds the declared size or the maximum image size.
     pub(super) fn check(&self, received: u64) -> Result<(), Broken> {
         if let Some(declared) = self.declared.filter(|declared| received > *declared) {
             return Err(Broken::WrongSize {
@@ -71,97 +70,98 @@ impl Bounds<'_> {
     }
 }
 
-/// Room for bytes of unknown number: the quota. A trait so that the pipeline runs without a registry.
+/// Reserves quota for data of unknown size as it arrives. It is a trait so that the pipeline can run without a
+/// registry.
 pub trait Room {
-    /// Makes sure that `total` bytes are reserved.
+    /// Ensures that `total` bytes are reserved.
     fn reserve(&self, total: u64) -> impl Future<Output = Result<(), Broken>> + Send;
 }
 
-/// Everything arrived and may be kept.
+/// The result of an upload whose data arrived completely and passed all checks.
 #[derive(Debug)]
 pub struct Received {
-    /// Bytes.
+    /// The size in bytes.
     pub size: u64,
-    /// What the data is.
+    /// The result of the format inspection.
     pub verdict: Verdict,
-    /// Hashes and chunk names.
+    /// The whole-image hashes and the chunk digests.
     pub digests: Digests,
 }
 
-/// A client that holds an upload up.
+/// The client is sending data too slowly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TooSlow {
-    /// `limits.upload_idle_timeout`
+    /// No data arrived within `limits.upload_idle_timeout`.
     #[error("no data arrived for {0:?}")]
     Silent(Duration),
-    /// `limits.upload_min_rate`
+    /// The rate fell below `limits.upload_min_rate`.
     #[error("only {bytes} bytes arrived within {time:?}; at least {min_rate} in a second must")]
     Drip {
-        /// That came,
+        /// Bytes received during the measured period.
         bytes: u64,
-        /// in this time.
+        /// Length of the measured period.
         time: Duration,
-        /// Bytes per second.
+        /// The required rate in bytes per second.
         min_rate: u64,
     },
 }
 
-/// Why the data did not arrive whole, or must not be kept.
+/// Why an upload's data was incomplete or was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum Broken {
-    /// The client sent less or more than it had announced: 400.
+    /// The client sent more or less than it declared (400).
     #[error("the size of the data is not the declared size of {declared} bytes (received {received}{})", if *.more { " and more" } else { "" })]
     WrongSize {
-        /// Announced.
+        /// The declared size in bytes.
         declared: u64,
-        /// Arrived.
+        /// The number of bytes received.
         received: u64,
-        /// Cut off there.
+        /// Whether reading stopped at the declared size although more data followed.
         more: bool,
     },
-    /// Over the cap: 413.
+    /// The data exceeds the maximum image size (413).
     #[error("the image exceeds the largest allowed size of {cap} bytes")]
     TooLarge {
         /// `limits.image_size_cap`
         cap: u64,
     },
-    /// Not what it was declared, or unsafe: 415.
+    /// The data is unsafe or does not match its declared format (415).
     #[error(transparent)]
     Refused(#[from] Refused),
-    /// Not what the image's signature is of: 400.
+    /// The data does not match the image's signature (400).
     #[error("Signature verification failed: the data is not what was signed")]
     NotSigned,
-    /// Not of the hashes that the client has told: 400.
+    /// The data does not match the hashes that the client supplied (400).
     #[error("the data has not the hashes that were told")]
     NotExpected,
     /// The connection broke.
     #[error("the upload was cut off after {received} bytes: {cause}")]
     Cut {
-        /// Arrived.
+        /// The number of bytes received.
         received: u64,
-        /// As the connection says.
+        /// The connection's error message.
         cause: String,
     },
-    /// Nothing came for too long, or too little: 408.
+    /// The client stalled or sent data too slowly (408).
     #[error(transparent)]
     Idle(#[from] TooSlow),
     /// The store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The registry refused more room or has given the upload up.
+    /// The registry refused more quota or has abandoned the upload.
     #[error(transparent)]
     Registry(#[from] glimpse_registry::Error),
-    /// The image was deleted, or the lease lost, while data came in.
+    /// The image was deleted or the lease was lost during the upload.
     #[error("the image was deleted during the upload")]
     Lost,
-    /// The node failed.
+    /// An internal error on this node.
     #[error("{0}")]
     Fault(String),
 }
 
-/// Moves a whole body past inspector and hashes into `writer`. `lost` breaks it off.
+/// Streams a whole body through the inspector and the hashers into `writer`. Cancelling `lost` aborts the transfer.
 ///
-/// The body is borrowed: after an early end the caller may drain what is left of it.
+/// The body is borrowed so that the caller can drain the rest of it after an early failure.
 pub async fn receive<B>(
     body: &mut B,
     writer: &mut dyn Write,
@@ -188,13 +188,13 @@ where
             }
             if let Err(error) = writer.write(piece).await {
                 store_error = Some(error);
-                // Closes the queue, which ends the reading.
+                // Leaving the loop closes the queue, which stops the reader.
                 break;
             }
         }
         drop(queue);
     };
-    // Also while it waits for the store or the registry.
+    // Cancellation also interrupts waits for the store or the registry.
     let reading = lost.run_until_cancelled(async {
         let mut out = Out {
             buffers,
@@ -207,7 +207,7 @@ where
         Ok::<_, Broken>((size, out.hashers))
     });
     let (read, ()) = tokio::join!(reading, writing);
-    // First, since the one may have failed because the other has ended for this.
+    // Check for cancellation first: one side may have failed only because cancellation stopped the other.
     if lost.is_cancelled() {
         return Err(Broken::Lost);
     }
@@ -230,7 +230,7 @@ where
     })
 }
 
-/// Compares the data's hash with the signature, beside the runtime: a large key takes milliseconds.
+/// Verifies the signature against the data's digest. Runs on the blocking pool because a large key takes milliseconds.
 async fn verify(signature: Arc<Signature>, hash: Vec<u8>) -> Result<(), Broken> {
     match tokio::task::spawn_blocking(move || signature.fits(&hash)).await {
         Ok(true) => Ok(()),
@@ -239,7 +239,7 @@ async fn verify(signature: Arc<Signature>, hash: Vec<u8>) -> Result<(), Broken> 
     }
 }
 
-/// Reads the body to its end and gives its size.
+/// Reads the body to its end and returns its size.
 async fn intake<B>(
     body: &mut B,
     inspector: &mut Inspector,
@@ -270,8 +270,8 @@ where
     }
 }
 
-/// The next bytes of a body of which `received` came before; `None` at its end. Fails where the client
-/// holds things up.
+/// Returns the next bytes of a body, or `None` at its end. `received` is the number of bytes read so far. Fails if the
+/// client is too slow.
 pub(super) async fn next<B>(
     body: &mut B,
     received: u64,
@@ -297,7 +297,7 @@ where
             }
             Ok(Some(Ok(frame))) => match frame.into_data() {
                 Ok(data) => data,
-                // Trailers say nothing that is asked for.
+                // Trailers are ignored.
                 Err(_) => continue,
             },
         };
@@ -314,7 +314,7 @@ where
     }
 }
 
-/// As many as the window holds; smaller ones where it is narrow or the data is announced as small.
+/// Creates as many buffers as fit in the window. They are smaller if the window or the declared size is small.
 fn buffers(bounds: &Bounds<'_>) -> Buffers {
     let longest = (bounds.window / PIECES).min(PIECE);
     let size = match bounds.declared.map(usize::try_from) {
@@ -325,8 +325,8 @@ fn buffers(bounds: &Bounds<'_>) -> Buffers {
     Buffers::new((bounds.window / size).max(PIECES), size)
 }
 
-/// The way out of the intake: collects frames in buffers, and hands each full one to the hash
-/// threads and the store. Where no buffer is free, it waits for the slowest of them.
+/// Collects body frames into buffers and passes each full buffer to the hashers and the store. If no buffer is free, it
+/// waits for the slowest consumer.
 struct Out {
     buffers: Buffers,
     filling: Option<Buffer>,
@@ -350,7 +350,7 @@ impl Out {
         Ok(())
     }
 
-    /// Sends what is left in the last buffer.
+    /// Sends the last, partly filled buffer.
     async fn flush(&mut self) -> Result<(), Broken> {
         match self.filling.take() {
             Some(buffer) => self.send(buffer).await,

@@ -1,13 +1,12 @@
-//! Places for reads of one store, or for checks of what the cache holds: who gets the next one that comes free, and how
-//! many there are.
+//! An adaptive priority semaphore that limits concurrent reads of one store, or verifications of cached chunks.
 //!
-//! Who waits for a part of an image goes before who reads all of it, and both before fetches into the cache. Within each
-//! of these classes projects take turns, and within a project its clients, so that who asks for much holds up himself and
-//! nobody else. One place in eight goes to the classes behind the first that waits, by turns, so that none starves.
+//! Range requests go before full downloads, and both go before prefetches. Within each class, projects are served
+//! round-robin, as are the clients within a project, so a heavy client delays only itself. To prevent starvation, one
+//! permit in eight goes to the lower classes in turn.
 //!
-//! How many there are follows what the store can do, as TCP Vegas has it (Brakmo and Peterson, 1995): as long as reads
-//! take no longer than when few were under way, there are more; where they only wait for each other at the store,
-//! there are fewer, and they wait here instead, in the right order. Failures take a quarter of the places.
+//! The number of permits adapts to the store as in TCP Vegas (Brakmo and Peterson, 1995). It grows while reads are as
+//! fast as under light load. It shrinks when reads queue up at the store, so that they queue here instead, in priority
+//! order. A failure cuts it by a quarter.
 
 use std::{
     collections::VecDeque,
@@ -22,44 +21,45 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::workers::Unbroken;
 
-/// One place in so many goes to another class than the first that waits.
+/// One in this many permits goes to a class other than the highest one waiting.
 const OTHERS: usize = 8;
 
-/// Reads that may wait for each other at a store: with fewer of them there are more places, with more there are less.
+/// Target range for the estimated number of reads queued at the store. The limit grows below this range and shrinks
+/// above it.
 const QUEUED: (f64, f64) = (4.0, 8.0);
 
-/// The shortest read is looked for anew after so long.
+/// Length of the window over which the minimum read latency is measured.
 const FORGET: Duration = Duration::from_secs(30);
 
-/// Chunks of one store that are on their way at once though nobody has asked for them yet. No key: a store that stands
-/// still holds so many of them, and takes none from another.
+/// Maximum concurrent prefetches of unrequested chunks per store. It is not configurable. A stalled store ties up at
+/// most this many and takes none from other stores.
 const MOST_AHEAD: usize = 64;
 
-/// What data is read for; the earlier in this list, the sooner.
+/// The priority class of a read, from highest to lowest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Class {
-    /// A part of an image: a machine that boots from it, say.
+    /// A range request, for example from a machine that is booting from the image.
     Part,
-    /// A download of the whole.
+    /// A download of the whole image.
     #[default]
     Whole,
-    /// A fetch into the cache, which nobody waits for.
+    /// A prefetch into the cache that no client is waiting for.
     Prefetch,
 }
 
-/// For whom data is read.
+/// Identifies the client on whose behalf data is read, for priority and fair queuing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Reader {
-    /// What for.
+    /// The priority class.
     pub class: Class,
     /// The caller's project.
     pub project: Option<Arc<str>>,
-    /// Where he is.
+    /// The caller's IP address.
     pub client: Option<IpAddr>,
 }
 
 impl Reader {
-    /// For another node that is to read for him: parts of a path.
+    /// Encodes the reader as URL path segments, for a peer that reads on its behalf.
     pub(crate) fn path(&self) -> String {
         let class = match self.class {
             Class::Part => "part",
@@ -72,7 +72,7 @@ impl Reader {
         format!("{class}/{}/{project}", client.unwrap_or_default())
     }
 
-    /// Reads what [`Reader::path`] writes; nodes of before say nothing.
+    /// Parses the output of [`Reader::path`]. Older nodes send no segments, which gives the default reader.
     pub(crate) fn parse(mut parts: impl Iterator<Item = String>) -> Self {
         Self {
             class: match parts.next().as_deref() {
@@ -86,39 +86,39 @@ impl Reader {
     }
 }
 
-/// The places of one store.
+/// A priority semaphore that limits concurrent reads of one store.
 #[derive(Debug)]
 pub struct Places {
     state: Mutex<State>,
-    /// See [`Places::room_ahead`].
+    /// The prefetch permits handed out by [`Places::room_ahead`].
     ahead: Arc<Semaphore>,
 }
 
 #[derive(Debug)]
 struct State {
     taken: usize,
-    /// By class.
+    /// The waiters, indexed by priority class.
     waiting: [Projects; 3],
-    /// Places given to who had waited.
+    /// Counts grants to waiters, to decide when a lower class gets its turn.
     given: usize,
     pace: Pace,
-    /// See [`Places::usual`].
+    /// The moving average returned by [`Places::usual`].
     usual: Option<Duration>,
 }
 
-/// The last one counts for so much of what is usual.
+/// Each new sample has a weight of one over this value in the moving average.
 const NEWS: u32 = 8;
 
 type Projects = Turns<Option<Arc<str>>, Clients>;
 type Clients = Turns<Option<IpAddr>, Waiting>;
 type Waiting = VecDeque<oneshot::Sender<Place>>;
 
-/// One place, given back when dropped.
+/// A read permit, released when dropped.
 #[derive(Debug, Default)]
 pub struct Place(Option<Arc<Places>>, Unbroken);
 
 impl Places {
-    /// So many at most.
+    /// Creates a limiter with at most `most` permits.
     pub fn new(most: usize) -> Arc<Self> {
         let state = State {
             taken: 0,
@@ -133,12 +133,13 @@ impl Places {
         })
     }
 
-    /// Room for a chunk that nobody has asked for yet, kept until it has come; `None`: there is none now.
+    /// Returns a permit to prefetch an unrequested chunk, or `None` if none is free. Hold it until the chunk has
+    /// arrived.
     pub fn room_ahead(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.ahead).try_acquire_owned().ok()
     }
 
-    /// Waits for one.
+    /// Waits for a permit.
     pub async fn take(self: &Arc<Self>, reader: &Reader) -> Place {
         let unbroken = Unbroken::new();
         let place = {
@@ -153,13 +154,13 @@ impl Places {
             clients.of(reader.client).push_back(sender);
             place
         };
-        // Who waits stands there until he gets one.
+        // The sender stays queued until it sends a permit, so this cannot fail.
         let mut place = place.await.unwrap_or_default();
         place.1 = unbroken;
         place
     }
 
-    /// Notes how long a read took; `None`: the store could not be reached, or took too long.
+    /// Records how long a read took. `None` means that the store was unreachable or timed out.
     pub fn note(self: &Arc<Self>, took: Option<Duration>) {
         let state = &mut *self.state.lock();
         match took {
@@ -168,25 +169,25 @@ impl Places {
         }
     }
 
-    /// What somebody who came for a chunk has usually waited lately, for a place and for the store.
+    /// Returns the recent average time to get a chunk, including the wait for a permit.
     pub fn usual(&self) -> Option<Duration> {
         self.state.lock().usual
     }
 
-    /// Notes how long one has.
+    /// Adds a sample to the average time to get a chunk.
     pub fn note_usual(&self, waited: Duration) {
         let mut state = self.state.lock();
         let usual = state.usual.unwrap_or(waited);
         state.usual = Some(usual - usual / NEWS + waited / NEWS);
     }
 
-    /// How many there are now, and how many of them are taken.
+    /// Returns the current limit and the number of permits in use.
     pub fn usage(&self) -> (usize, usize) {
         let state = self.state.lock();
         (state.pace.places, state.taken)
     }
 
-    /// How many wait for one.
+    /// Returns the number of waiters.
     #[cfg(test)]
     pub(crate) fn waiting(&self) -> usize {
         let state = self.state.lock();
@@ -195,7 +196,7 @@ impl Places {
         clients.map(|(_, waiting)| waiting.len()).sum()
     }
 
-    /// Gives away what is free.
+    /// Hands free permits to waiters.
     fn give(self: &Arc<Self>) {
         loop {
             let next = {
@@ -208,7 +209,8 @@ impl Places {
                 next
             };
             if let Err(mut place) = next.send(Place(Some(Arc::clone(self)), Unbroken::default())) {
-                // He waits no more. Not by dropping it, which would come back here.
+                // The waiter was cancelled. Release the permit by hand, since its `Drop` would call this function
+                // recursively.
                 place.0 = None;
                 self.state.lock().taken -= 1;
             }
@@ -230,7 +232,7 @@ impl State {
         self.waiting.iter().all(|class| class.0.is_empty())
     }
 
-    /// Who is next.
+    /// Removes and returns the next waiter to serve.
     fn next(&mut self) -> Option<oneshot::Sender<Place>> {
         self.given = self.given.wrapping_add(1);
         let classes = self.waiting.iter_mut();
@@ -248,7 +250,7 @@ impl State {
     }
 }
 
-/// Lines of those who wait, by whom they wait for. Each gives one, then it is the next one's turn.
+/// Queues of waiters, one per key, that are served round-robin.
 #[derive(Debug)]
 struct Turns<K, V>(VecDeque<(K, V)>);
 
@@ -259,7 +261,7 @@ impl<K, V> Default for Turns<K, V> {
 }
 
 impl<K: PartialEq, V: Default> Turns<K, V> {
-    /// The line of this one.
+    /// Returns the queue for a key, creating it if necessary.
     fn of(&mut self, whom: K) -> &mut V {
         let at = self.0.iter().position(|(other, _)| *other == whom);
         let at = at.unwrap_or_else(|| {
@@ -269,7 +271,7 @@ impl<K: PartialEq, V: Default> Turns<K, V> {
         &mut self.0[at].1
     }
 
-    /// `take` gives one of a line, and whether it goes on.
+    /// Serves the next queue. `take` returns one item from it, and whether the queue has more.
     fn next<T>(&mut self, take: impl FnOnce(&mut V) -> (Option<T>, bool)) -> Option<T> {
         let (whom, mut line) = self.0.pop_front()?;
         let (taken, goes_on) = take(&mut line);
@@ -280,17 +282,17 @@ impl<K: PartialEq, V: Default> Turns<K, V> {
     }
 }
 
-/// How many places a store is worth.
+/// Adapts the concurrency limit to a store's latency.
 #[derive(Debug)]
 struct Pace {
     places: usize,
     most: usize,
-    /// The shortest read of this time, and of the one before.
+    /// The minimum read latency in the current window and in the previous one.
     shortest: [Duration; 2],
     since: Option<Instant>,
-    /// Reads since the number was looked at, and how long they took in all.
+    /// The number and total duration of reads since the limit was last evaluated.
     reads: (usize, Duration),
-    /// As many places as there are were taken at once meanwhile.
+    /// Whether all permits were in use at some point since the limit was last evaluated.
     was_full: bool,
 }
 
@@ -321,7 +323,7 @@ impl Pace {
         }
         let usual = self.reads.1.as_secs_f64() / self.reads.0 as f64;
         let shortest = self.shortest[0].min(self.shortest[1]).as_secs_f64();
-        // Those that did not read but wait for others, were each as fast as the fastest.
+        // Estimate how many reads were queued at the store, assuming that an unqueued read takes the minimum latency.
         let queued = self.places as f64 * (1.0 - shortest / usual.max(f64::MIN_POSITIVE));
         if queued > QUEUED.1 {
             self.places -= 1;
@@ -354,7 +356,7 @@ mod tests {
         }
     }
 
-    /// Has readers wait for the one place one after the other, and says who got it when.
+    /// Queues the readers one after another for a single permit, and returns the order in which they got it.
     async fn order(readers: &[(&'static str, Reader)]) -> Vec<&'static str> {
         let places = Places::new(1);
         let first = places.take(&Reader::default()).await;
@@ -438,12 +440,13 @@ mod tests {
         places.take(&whole).await;
     }
 
-    /// Reads of a store that serves at most so many at full speed, until the places have settled.
+    /// Simulates a store that serves up to `at_full_speed` concurrent reads without slowing, and returns the limit that
+    /// results.
     fn settled(most: usize, at_full_speed: usize) -> usize {
         let mut pace = Pace::new(most);
         let now = Instant::now();
         for number in 0..50_000_u32 {
-            // Now and then few read.
+            // Occasionally the load is light.
             let taken = if number % 500 < 3 { 1 } else { pace.places };
             let slower = taken.max(at_full_speed) as u32;
             let took = Duration::from_micros(100) * slower;

@@ -1,9 +1,9 @@
-//! Keeps complete objects that no record names, instead of deleting them.
+//! Quarantines complete objects that no record refers to, instead of deleting them.
 //!
-//! An object under the id of an image without data is usually left from an upload that never finished. But after damage to the
-//! registry, or a return to an older copy of it, the object may be the only copy of an acknowledged upload. So before a worker
-//! frees such a key, it saves the object in the same store under `<id>-quarantine-<date>-<hash>`. The reaper deletes that
-//! object `workers.reaper.orphan_quarantine` after the end of the date.
+//! An object stored under the ID of an image without data is usually left over from an unfinished upload. But if the
+//! registry was corrupted or restored from an older copy, it may be the only copy of an acknowledged upload. So before
+//! a worker frees such a key, it saves the object in the same store as `<id>-quarantine-<date>-<hash>`. The reaper
+//! deletes that object `workers.reaper.orphan_quarantine` after the end of that day.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ const INFIX: &str = "-quarantine-";
 const DATE_LENGTH: usize = "2000-01-01".len();
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// What the key of a quarantined object says.
+/// The information encoded in the key of a quarantined object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Quarantined {
     /// The image under whose id the object was found.
@@ -31,7 +31,7 @@ pub(crate) struct Quarantined {
 }
 
 impl Quarantined {
-    /// Returns `None` for any other key.
+    /// Parses a quarantine key. Returns `None` for any other key.
     pub(crate) fn from_key(key: &str) -> Option<Self> {
         let (image, rest) = key.split_once(INFIX)?;
         let date: Date = rest.get(..DATE_LENGTH)?.parse().ok()?;
@@ -61,9 +61,9 @@ impl App {
     }
 }
 
-/// Quarantines the object under the key `id` in this node's part of a store, and returns whether the caller may now delete the
-/// original. Nothing is saved if `period` is zero or the image was deleted. Fails if the store cannot be asked. Returns
-/// `false` if the store refuses the copy, for example because it is full.
+/// Quarantines the object under the key `id` in this node's part of a store, and returns whether the caller may now
+/// delete the original. Nothing is saved if `period` is zero or the image was deleted. Fails if the store cannot be
+/// queried. Returns `false` if the store rejects the copy, for example because it is full.
 pub(crate) async fn save(
     registry: &Registry,
     period: Duration,
@@ -138,7 +138,7 @@ async fn copy(
     match copied.await {
         Ok(_) => Ok(key),
         Err(StoreError::Exists) if is_complete(store, &key, size).await => Ok(key),
-        // RBD takes the name when a copy begins, so a copy that was interrupted is in the way of the next one.
+        // RBD creates the name when a copy begins, so an interrupted copy blocks the next attempt.
         Err(StoreError::Exists) => {
             glimpse_store::discard_attempts(store, &key).await?;
             Err(StoreError::unavailable(

@@ -1,5 +1,7 @@
-//! All of an object by several ranges at once, in their order: a connection is often slower than its server, and each
-//! request waits for its answer. A store for which requests are dear is asked once.
+//! Reads a whole object as several concurrent range requests and yields the bytes in order.
+//!
+//! This is faster because one connection is often slower than the server, and each request has to wait for its
+//! response. A store whose requests are expensive gets a single request instead.
 
 use bytes::Bytes;
 use futures_util::{
@@ -14,11 +16,12 @@ use super::{
     source::whole,
 };
 
-/// Ranges that are read at once, each of a chunk. No key: more would hold more memory for each image that is read.
+/// Number of one-chunk ranges read concurrently. It is not configurable, because more would use more memory for every
+/// image being read.
 const AT_ONCE: usize = 8;
 
-/// The `length` bytes that are at one of the locations, of the data that the store names so: parts of what changed
-/// meanwhile, or of copies that differ, would make up what never was.
+/// Streams the `length` bytes at `place`. Every range must come from the object version `data`, as reported by the
+/// store. Otherwise parts of a changed object, or of differing copies, could combine into data that never existed.
 pub(super) fn read<'a>(
     locations: &'a Locations,
     place: &'a Place,

@@ -1,8 +1,8 @@
-//! An image's data while it is read for the first time: which chunks were found so far, for those who pass it
-//! on meanwhile, and how it ended.
+//! Publishes the progress of an image's first read, so that clients can stream the data while its manifest is being
+//! computed.
 //!
-//! The last chunk is told only once the whole was judged and recorded: whoever passes on what is refused in
-//! the end breaks off, and no client takes it for whole.
+//! The last chunk is published only after the whole image has been validated and recorded. If the data is rejected in
+//! the end, those downloads are aborted, and no client mistakes them for complete.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use super::manifests::{Known, ManifestError};
 
-/// A pass over the data, and who waits for it.
+/// The shared progress and outcome of a pass over an image's data.
 pub struct Reading {
     length: u64,
     stage: watch::Sender<Stage>,
@@ -21,13 +21,13 @@ pub struct Reading {
 #[derive(Default)]
 struct Stage {
     found: Manifest,
-    /// A later location had other data than an earlier one, of which chunks were told already.
+    /// Whether a later location returned data that differs from chunks already published.
     differs: bool,
     outcome: Option<Result<Arc<Known>, ManifestError>>,
 }
 
 impl Reading {
-    /// Of so many bytes; nothing is found yet.
+    /// Creates the initial state for an image of `length` bytes.
     pub(super) fn new(length: u64) -> Self {
         Self {
             length,
@@ -35,12 +35,12 @@ impl Reading {
         }
     }
 
-    /// Bytes of the image.
+    /// Returns the image size in bytes.
     pub fn length(&self) -> u64 {
         self.length
     }
 
-    /// The chunk at `index`, which is below the count, once it may be passed on.
+    /// Waits until the chunk at `index` may be served, and returns its reference. `index` must be in range.
     pub async fn chunk(&self, index: u32) -> Result<ChunkRef, ManifestError> {
         let is_last = (u64::from(index) + 1) * u64::from(CHUNK_SIZE) >= self.length;
         let mut stage = self.stage.subscribe();
@@ -57,12 +57,12 @@ impl Reading {
         }
     }
 
-    /// How it ended, if it has.
+    /// Returns the outcome of the pass, or `None` if it is still running.
     pub fn ended(&self) -> Option<Result<Arc<Known>, ManifestError>> {
         self.stage.borrow().outcome.clone()
     }
 
-    /// How it ends.
+    /// Waits for the outcome of the pass.
     pub async fn outcome(&self) -> Result<Arc<Known>, ManifestError> {
         let mut stage = self.stage.subscribe();
         let ended = stage.wait_for(|stage| stage.outcome.is_some()).await;
@@ -70,7 +70,8 @@ impl Reading {
         stage.outcome.clone().unwrap_or_else(|| Err(gone()))
     }
 
-    /// The chunk at `index` was found, of `len` bytes. Each location is read from the first one on.
+    /// Publishes the chunk at `index`, which has `len` bytes. Each location is read from the start, so a repeated index
+    /// is compared with the earlier result.
     pub(super) fn note(&self, index: u32, chunk: ChunkRef, len: u32) {
         self.stage.send_modify(|stage| {
             if index < stage.found.chunk_count() {
@@ -81,7 +82,7 @@ impl Reading {
         });
     }
 
-    /// It has ended; only the first outcome counts.
+    /// Publishes the outcome. Only the first call sets it.
     pub(super) fn end(&self, outcome: Result<Arc<Known>, ManifestError>) {
         self.stage.send_modify(|stage| {
             stage.outcome.get_or_insert(outcome);
@@ -94,17 +95,17 @@ fn gone() -> ManifestError {
     ManifestError::Task("nobody reads the data any more".into())
 }
 
-/// Which chunks an image is made of.
+/// The chunk digests of an image, either complete or still being computed.
 #[derive(Clone)]
 pub enum Names {
-    /// All are known.
+    /// The whole manifest is available.
     Known(Arc<Known>),
-    /// They are being found.
+    /// The digests arrive as the image is read for the first time.
     Coming(Arc<Reading>),
 }
 
 impl Names {
-    /// Bytes of the image.
+    /// Returns the image size in bytes.
     pub fn length(&self) -> u64 {
         match self {
             Self::Known(known) => known.manifest.length(),
@@ -112,7 +113,7 @@ impl Names {
         }
     }
 
-    /// The strong entity tag of the data, once it is known.
+    /// Returns the strong ETag of the data, or `None` if the digests are being streamed.
     pub fn etag(&self) -> Option<HeaderValue> {
         match self {
             Self::Known(known) => Some(known.etag.clone()),
@@ -120,7 +121,7 @@ impl Names {
         }
     }
 
-    /// The manifest, if all of it is known by now.
+    /// Returns the manifest's digest if the manifest is complete by now.
     pub fn manifest(&self) -> Option<ManifestName> {
         match self {
             Self::Known(known) => Some(known.name),
@@ -128,7 +129,7 @@ impl Names {
         }
     }
 
-    /// The chunk at `index`, which is below the count, once it may be passed on.
+    /// Waits until the chunk at `index` may be served, and returns its reference. `index` must be in range.
     pub async fn chunk(&self, index: u32) -> Result<ChunkRef, ManifestError> {
         match self {
             Self::Known(known) => Ok(known.manifest.chunk(index)),
@@ -136,7 +137,7 @@ impl Names {
         }
     }
 
-    /// Bytes of the chunk at `index`; none past the end.
+    /// Returns the length in bytes of the chunk at `index`, or 0 past the end of the image.
     pub fn chunk_len(&self, index: u32) -> u32 {
         chunk_len(self.length(), index)
     }

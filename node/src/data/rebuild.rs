@@ -1,7 +1,9 @@
-//! A manifest that is not held, and that no other node has, is computed from the data: one that was lost or damaged, and the first one
-//! of data that came without (a location that was added). One pass over the data (`pass`) serves all who wait
-//! for the manifest, and goes on when they leave. So many passes run at once, so many wait, and one that failed
-//! is not tried again at once (`[cache] manifest_rebuilds`, `manifest_rebuild_queue`, `manifest_rebuild_pause`).
+//! Computes a manifest from the image's data when no node has it, either because it was lost or corrupted or because
+//! the data was added by location and never had one.
+//!
+//! A single pass over the data (`pass`) serves all clients waiting for the manifest, and continues if they disconnect.
+//! `[cache] manifest_rebuilds` limits the running passes, `manifest_rebuild_queue` limits the queue, and
+//! `manifest_rebuild_pause` is the delay before a failed pass is retried.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -16,23 +18,23 @@ use super::{
 };
 use crate::{app::App, config::CacheConfig};
 
-/// What a pass makes (`None`: it is not known yet), and from whose data: equal images share a manifest,
-/// and one of them may have lost its object.
+/// Identifies a pass by the manifest's digest (`None` if not yet known) and the image. The image is included because
+/// identical images share a manifest, and one of them may have lost its object.
 type Key = (Option<[u8; 32]>, ImageId);
 
-/// Passes over data that run, wait, or failed lately.
+/// The passes that are running, are queued or failed recently.
 pub(super) struct Rebuilds {
     pub(super) permits: Semaphore,
-    /// Of passes over data that came without a manifest: most of it is far away and slow.
+    /// Separate permits for data that never had a manifest, which is usually remote and slow.
     pub(super) learning: Semaphore,
     table: Mutex<HashMap<Key, Rebuild>>,
 }
 
 struct Rebuild {
     reading: Arc<Reading>,
-    /// As it was when the pass began.
+    /// The image record when the pass began.
     image: Arc<Image>,
-    /// When it failed.
+    /// When the pass failed, if it did.
     failed: Option<Instant>,
 }
 
@@ -46,7 +48,7 @@ impl Rebuilds {
         }
     }
 
-    /// Joins the pass for this manifest, or begins it.
+    /// Joins the existing pass for this manifest, or starts one.
     fn join(
         &self,
         app: &Arc<App>,
@@ -63,7 +65,7 @@ impl Rebuilds {
         let key = (reference.map(|reference| reference.name), image.id);
         let mut table = self.table.lock();
         let rests = |failed: Instant| failed.elapsed() < pause;
-        // What lies at other locations is other data, as long as no manifest says that it is the same.
+        // Without a manifest to compare, different locations must be assumed to hold different data.
         let same = |began: &Image| (&began.locations, began.size) == (&image.locations, image.size);
         if let Some(rebuild) = table.get(&key)
             && rebuild.failed.is_none_or(rests)
@@ -73,7 +75,7 @@ impl Rebuilds {
         }
         table.retain(|_, rebuild| rebuild.failed.is_none_or(rests));
         if table.len() >= most {
-            // Failures are remembered as far as there is room.
+            // Forget recent failures to make room.
             table.retain(|_, rebuild| rebuild.failed.is_none());
             if table.len() >= most {
                 return Err(ManifestError::Busy);
@@ -93,10 +95,10 @@ impl Rebuilds {
             reading: Arc::clone(&reading),
         };
         tokio::spawn(async move {
-            // Ended as a failure even if the pass panics.
+            // The guard marks the pass as failed even if it panics.
             let done = Done { pass: &pass, key };
             let result = pass.run().await;
-            // Nothing was read of what is away: to ask again costs nothing, and it may be back.
+            // An unreachable store needs no backoff: nothing was read, so a retry is cheap, and the store may be back.
             if matches!(result, Ok(_) | Err(ManifestError::Away)) {
                 done.forget();
             }
@@ -121,7 +123,7 @@ impl Done<'_> {
         }
     }
 
-    /// A later pass may have the row by now.
+    /// Returns whether `row` belongs to this pass, since a later pass may have replaced it.
     fn is_of(&self, row: &Rebuild) -> bool {
         Arc::ptr_eq(&row.reading, &self.pass.reading)
     }
@@ -141,13 +143,13 @@ impl Drop for Done<'_> {
 }
 
 impl ManifestCache {
-    /// Forgets how passes over the data of an image went: it gets other data.
+    /// Forgets all passes over an image, because its data is being replaced.
     pub fn forget(&self, id: ImageId) {
         let mut table = self.rebuilds.table.lock();
         table.retain(|(_, image), _| *image != id);
     }
 
-    /// The manifest of the image: from memory, from its body, or else computed from the data.
+    /// Returns the image's manifest from memory or disk, or else computes it from the data.
     pub async fn of(
         &self,
         image: &Arc<Image>,
@@ -163,18 +165,17 @@ impl ManifestCache {
         reading.outcome().await
     }
 
-    /// The same for who wants all of the data, from its beginning. Of data that nothing is known of yet,
-    /// neither manifest nor hash, it is there while the data is read for the first time: nothing that
-    /// could contradict it comes later.
+    /// Returns the image's chunk digests for a full download. If the image has neither manifest nor hash, the digests
+    /// are streamed during its first read, since no recorded value could contradict them later.
     pub async fn along(&self, image: &Arc<Image>, app: &Arc<App>) -> Result<Names, ManifestError> {
         let hashed = image.checksum.is_some() || image.os_hash_value.is_some();
         if image.manifest.is_some() || hashed {
             return self.of(image, app).await.map(Names::Known);
         }
         let reading = self.rebuilds.join(app, image, None)?;
-        // What fails at once still gets its status.
+        // Wait for the first chunk, so that an immediate failure can still be reported with an HTTP status.
         match reading.chunk(0).await {
-            // Some of it was told already, and another location has other data: this one waits for the end.
+            // A later location differs from chunks already published, so this client waits for the final manifest.
             Err(ManifestError::Differs) => return reading.outcome().await.map(Names::Known),
             told => drop(told?),
         }

@@ -1,7 +1,7 @@
-//! The last downloads of this node, for `glimpse cache explain`.
+//! Remembers this node's most recent downloads for `glimpse cache explain`.
 //!
-//! Every download passes here at its end, those of 64 KiB from memory too: what is remembered of it was made anyway, and
-//! goes into the next of a fixed row of places, each with a lock of its own.
+//! Every download is recorded when it ends, even a 64 KiB read from memory, so recording must be cheap. It reuses data
+//! that the download collected anyway and writes it to a fixed ring buffer with one lock per slot.
 
 use std::{
     cmp::Reverse,
@@ -19,23 +19,23 @@ use super::chunk_use::ChunkUse;
 /// A download that has ended.
 #[derive(Debug, Clone)]
 pub struct Recent {
-    /// Of this image.
+    /// The image that was downloaded.
     pub image: ImageId,
-    /// When it ended.
+    /// When the download ended.
     pub at: Timestamp,
-    /// How its chunks came.
+    /// The download's cache hits and misses.
     pub chunks: Arc<ChunkUse>,
 }
 
-/// The last ones that had to wait for a chunk, and as many of the others, which may be a thousand times as frequent and
-/// must not drive them out.
+/// The most recent downloads. Those that waited for a chunk have their own ring, because the others can be a thousand
+/// times as frequent and would displace them.
 pub struct Recents {
     waited: Ring,
     others: Ring,
 }
 
 impl Recents {
-    /// Remembers so many of both.
+    /// Creates two rings with room for `most` downloads each.
     pub fn new(most: usize) -> Self {
         Self {
             waited: Ring::new(most),
@@ -43,7 +43,7 @@ impl Recents {
         }
     }
 
-    /// Remembers one.
+    /// Records a download that has ended.
     pub(super) fn note(&self, recent: Recent) {
         match recent.chunks.waited() {
             true => self.waited.put(recent),
@@ -51,7 +51,7 @@ impl Recents {
         }
     }
 
-    /// Those of a request, the newest first: a client may give several the same id.
+    /// Returns the downloads with this request ID, newest first. There may be several, because clients can reuse an ID.
     pub fn of(&self, request: &str) -> Vec<Recent> {
         let places = self.waited.places.iter().chain(&self.others.places);
         let asked = places.filter_map(|place| {
@@ -65,7 +65,7 @@ impl Recents {
 }
 
 struct Ring {
-    /// Counts on; the place is what is left of it.
+    /// An ever-increasing counter. The next slot is this value modulo the ring size.
     next: AtomicUsize,
     places: Box<[Mutex<Option<Recent>>]>,
 }
@@ -81,7 +81,7 @@ impl Ring {
     fn put(&self, recent: Recent) {
         let next = self.next.fetch_add(1, Ordering::Relaxed) % self.places.len();
         if let Some(place) = self.places.get(next) {
-            // The one before is dropped without the lock.
+            // The previous entry is dropped after the lock is released.
             let _before = place.lock().replace(recent);
         }
     }

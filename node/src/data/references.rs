@@ -1,7 +1,8 @@
-//! Finds the images whose locations name a given object.
+//! Finds the images whose locations refer to a given object.
 //!
-//! An object usually has its image's id as its name, so a lookup by that id finds the image. Admins and services can also add
-//! objects of any name. The registry has no index of those, so [`References::scan`] reads all records.
+//! An object is usually named after its image's ID, so a lookup by that ID finds the image. Admins and services can
+//! also add objects with arbitrary names. The registry has no index of those, so [`References::scan`] reads all
+//! records.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +10,10 @@ use glimpse_registry::{Error, View, image::ImageId};
 
 use crate::{app::NamedStore, outbound::without_credentials};
 
-/// How many records or queued deletes are read before other tasks get the thread.
+/// Number of records or queued deletes to read before yielding to other tasks.
 const PAGE: usize = 256;
 
-/// Returns the same text for all spellings of an object's URL that the store knows.
+/// Returns a canonical name for an object, the same for every form of its URL that the store recognizes.
 fn object_name(named: &NamedStore, url: &str) -> String {
     let name = named.store.locate(url).and_then(|located| located.name);
     // `locate` refuses the `swift+config` form, which the node itself writes.
@@ -29,12 +30,12 @@ fn ids_in(url: &str) -> impl Iterator<Item = ImageId> {
     url.split('/').filter_map(|part| part.parse().ok())
 }
 
-/// The objects of one store that images name although the object's name is not the image's id.
+/// Maps each object whose name is not its image's ID to the images that refer to it.
 #[derive(Default)]
 pub(crate) struct References(BTreeMap<String, Vec<ImageId>>);
 
 impl References {
-    /// Reads all records. Two stores may be the same bucket, so the locations of every store count.
+    /// Builds the map from all records. Locations in every store are included, because two stores may share a bucket.
     pub(crate) async fn scan(view: &View, named: &NamedStore) -> Result<Self, Error> {
         let mut found = Self::default();
         for page in view.pages(PAGE) {
@@ -51,7 +52,7 @@ impl References {
         Ok(found)
     }
 
-    /// Returns an image other than `except` that names the object at `url`.
+    /// Returns an image other than `except` that refers to the object at `url`.
     pub(crate) fn other_image(
         &self,
         view: &View,

@@ -1,8 +1,9 @@
-//! Chunks in a row from one request, for a store where a request costs more than a chunk does.
+//! Reads consecutive chunks with one request (a "run"), for stores where a request costs more than transferring a
+//! chunk.
 //!
-//! Each chunk still has a fill of its own. The first that knows that the next ones will be needed asks for all of them, and
-//! the others take theirs from that answer. Who comes early reads up to his chunk and leaves those before it for their
-//! fills, so that nobody waits for a fill that has not begun.
+//! Each chunk still has its own cache fill. The first fill that knows the following chunks will be needed requests all
+//! of them, and the other fills take their chunks from that response. A fill that arrives out of order reads up to its
+//! own chunk and buffers the earlier ones, so no fill waits for one that has not started.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -20,19 +21,20 @@ use parking_lot::Mutex;
 
 use super::gather::Gather;
 
-/// Chunks of a run at most. It ends at a multiple of that, as segments do.
+/// Maximum number of chunks in a run. A run never crosses a multiple of this, which aligns it with segment boundaries.
 pub(super) const LONGEST: u32 = 16;
 
-/// Runs at once, and how long one is kept for its fills. No keys: each holds a connection and at worst its chunks, and
-/// who finds none asks for his chunk alone.
+/// Maximum number of open runs; the next constant is how long a run stays open. Neither is configurable. Each run holds
+/// a connection and at worst all of its chunks, and a fill without a run simply reads its chunk alone.
 const MOST: usize = 16;
 const KEPT: Duration = Duration::from_secs(10);
 
-/// Those that are under way.
+/// The runs in progress.
 #[derive(Default)]
 pub(super) struct Runs {
     open: Arc<Mutex<Vec<Arc<Run>>>>,
-    /// Where the last reads began, runs or not. Fills begin in any order: a run ends before what another has read already.
+    /// The URLs and start offsets of recent reads, in runs or not. Fills start in any order, so a new run must end
+    /// before data that was already read.
     begun: Mutex<VecDeque<(String, u64)>>,
 }
 
@@ -42,21 +44,23 @@ struct Run {
     answer: tokio::sync::Mutex<Answer>,
 }
 
-/// All of it is here, and nothing with who reads: he may leave at any moment.
+/// The state of a run's response. All of it is kept here and none in the reading future, which may be cancelled at any
+/// time.
 struct Answer {
     pieces: Pieces,
-    /// From the start of the chunk that is being read.
+    /// The remaining byte range, from the start of the chunk being read.
     rest: Range<u64>,
     chunk: Gather,
-    /// What has come beyond it.
+    /// Bytes received beyond the current chunk.
     piece: Bytes,
-    /// Chunks that nobody has taken yet, by their offsets.
+    /// Complete chunks that no fill has taken yet, by offset.
     left: HashMap<u64, Vec<Bytes>>,
     failure: Option<StoreError>,
 }
 
 impl Runs {
-    /// The chunk with which `wanted` begins, not verified; the rest will be needed soon. `None`: it is to be read alone.
+    /// Returns the first chunk of `wanted`, unverified, on the expectation that the rest will be needed soon. Returns
+    /// `None` if the caller should read the chunk with its own request.
     pub(super) async fn read(
         &self,
         store: &Arc<dyn Store>,
@@ -76,7 +80,7 @@ impl Runs {
         match (chunk, &answer.failure) {
             (Some(chunk), _) => Some(Ok(chunk)),
             (None, Some(away @ StoreError::Unavailable(_))) => Some(Err(away.clone())),
-            // It was taken before; or what is wrong may be another chunk.
+            // Either the chunk was already taken, or the failure may concern a different chunk.
             (None, _) => None,
         }
     }
@@ -111,7 +115,7 @@ impl Runs {
 }
 
 impl Answer {
-    /// The store is asked when the first chunk is.
+    /// Creates the state. The request is sent when the first chunk is read.
     fn new(store: Arc<dyn Store>, url: String, range: Range<u64>) -> Self {
         Self {
             rest: range.clone(),
@@ -166,7 +170,7 @@ mod tests {
         let runs = Runs::default();
         let read =
             |index: usize, end: usize| runs.read(&store, &url, (index * MIB) as u64..end as u64);
-        // One who leaves while it waits for its turn at the disk takes nothing with it.
+        // A read that is cancelled while it waits for the disk must not lose any data.
         let early = read(2, data.len()).now_or_never().flatten();
         for index in [4, 0, 2, 5, 1, 3] {
             let chunk = read(index, data.len())

@@ -1,5 +1,5 @@
-//! What the log says of damaged data: once a minute at most for each image and kind of damage, since
-//! whoever asks for such an image again and again must not fill the log.
+//! Throttles log messages about corrupt data to one a minute per image and event, so that a client that keeps
+//! requesting such an image cannot flood the log.
 
 use std::{
     collections::HashMap,
@@ -9,17 +9,19 @@ use std::{
 use glimpse_registry::image::ImageId;
 use parking_lot::Mutex;
 
-/// No keys: a line a minute is neither much to keep nor long to wait for.
+/// Minimum interval between identical messages. It is not configurable, since a line a minute is neither noisy nor slow
+/// to appear.
 const AGAIN: Duration = Duration::from_secs(60);
-/// Remembered at most; while all are fresh nothing more is said. The counters count all the same.
+/// Maximum number of entries. While all of them are recent, further messages are dropped; the metrics still count the
+/// events.
 const MOST: usize = 1024;
 
-/// What was said lately.
+/// When each event was last logged for each image.
 #[derive(Debug, Default)]
 pub struct Said(Mutex<HashMap<(ImageId, &'static str), Instant>>);
 
 impl Said {
-    /// Whether to say this of the image now.
+    /// Returns whether to log this event for the image, which is true at most once a minute.
     pub fn first(&self, image: ImageId, what: &'static str) -> bool {
         let mut said = self.0.lock();
         if said

@@ -1,5 +1,5 @@
-//! The right to upload or to download: the node bounds both at once, in all and for each project,
-//! so that one project with slow clients cannot take every slot.
+//! Limits concurrent uploads and downloads, both in total and per project, so that one project with slow clients cannot
+//! take every slot.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -13,32 +13,32 @@ use crate::config::{AuthMode, Config};
 pub struct Slots {
     free: Arc<Semaphore>,
     bound: usize,
-    /// Of one project; 0: no such bound.
+    /// The limit per project, or 0 for no limit.
     per_project: usize,
-    /// Transfers of each project; projects without one are not in it.
+    /// Number of running transfers per project. Projects with none have no entry.
     projects: Mutex<HashMap<String, usize>>,
 }
 
-/// The right to one transfer, given back when dropped.
+/// A permit for one transfer, released when dropped.
 #[derive(Debug)]
 pub struct Slot {
     slots: Arc<Slots>,
-    /// Where projects are bounded.
+    /// The caller's project, if a per-project limit applies.
     project: Option<String>,
     _one: OwnedSemaphorePermit,
 }
 
-/// There is none left: 503.
+/// Which limit prevented a transfer from starting (503).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Taken {
-    /// By all.
+    /// The node's total limit.
     Node,
-    /// By the project.
+    /// The limit of the caller's project.
     Project,
 }
 
 impl Slots {
-    /// Those for uploads (`limits.concurrent_uploads`, `_per_project`).
+    /// Creates the upload slots from `limits.concurrent_uploads` and `limits.concurrent_uploads_per_project`.
     pub fn for_uploads(config: &Config) -> Arc<Self> {
         let limits = &config.limits;
         let (all, project) = (
@@ -48,7 +48,7 @@ impl Slots {
         Self::new(config.auth.mode, all, project)
     }
 
-    /// Those for downloads (`limits.concurrent_downloads`, `_per_project`).
+    /// Creates the download slots from `limits.concurrent_downloads` and `limits.concurrent_downloads_per_project`.
     pub fn for_downloads(config: &Config) -> Arc<Self> {
         let limits = &config.limits;
         let (all, project) = (
@@ -58,15 +58,16 @@ impl Slots {
         Self::new(config.auth.mode, all, project)
     }
 
-    /// Those for downloads of an edge, which knows no projects: each caller counts as one.
+    /// Creates the download slots of an edge. An edge does not know about projects, so each caller counts as its own
+    /// project.
     pub fn for_edge(config: &Config) -> Arc<Self> {
         let limits = &config.limits;
         let each = limits.concurrent_downloads_per_project;
         Self::new(AuthMode::Keystone, limits.concurrent_downloads, each)
     }
 
-    /// All of them free. Where every caller is of one project (`auth.mode = "none"`) a bound for
-    /// each protects nobody, and does not count.
+    /// Creates the slots. The per-project limit is ignored with `auth.mode = "none"`, where all callers belong to one
+    /// project.
     fn new(mode: AuthMode, bound: usize, per_project: usize) -> Arc<Self> {
         Arc::new(Self {
             free: Arc::new(Semaphore::new(bound.min(Semaphore::MAX_PERMITS))),
@@ -79,12 +80,12 @@ impl Slots {
         })
     }
 
-    /// Transfers in progress.
+    /// Returns the number of transfers in progress.
     pub fn running(&self) -> usize {
         self.bound.saturating_sub(self.free.available_permits())
     }
 
-    /// One for a caller of this project. Callers without a project share.
+    /// Takes a slot for a caller from `project`. Callers without a project share one limit.
     pub fn take(self: &Arc<Self>, project: Option<&str>) -> Result<Slot, Taken> {
         let one = Arc::clone(&self.free)
             .try_acquire_owned()
@@ -128,7 +129,7 @@ mod tests {
         let slots = Slots::new(AuthMode::TrustedHeaders, 4, 2);
         let mut held: Vec<_> = (0..2).map(|_| slots.take(Some("p")).unwrap()).collect();
         assert_eq!(slots.take(Some("p")).err(), Some(Taken::Project));
-        // The refused one holds nothing.
+        // The rejected request holds no slot.
         assert_eq!(slots.running(), 2);
         held.extend([slots.take(Some("q")).unwrap(), slots.take(None).unwrap()]);
         assert_eq!(slots.take(Some("r")).err(), Some(Taken::Node));

@@ -1,6 +1,8 @@
-//! Where a missing chunk of an image comes from: in a cluster from the node that reads it for all (`once`), and else
-//! from the image's locations in their order (`locations`). One that fails, or whose bytes were refused, is followed by the next;
-//! one that is late has the next asked besides.
+//! Fetches a chunk after a cache miss.
+//!
+//! In a cluster the chunk comes from the node that owns it (`once`), and otherwise from the image's locations in order
+//! (`locations`). If a location fails or returns data that fails verification, the next one is tried. If it is slow, a
+//! hedged request goes to the next one.
 
 use std::{
     future::pending,
@@ -33,33 +35,33 @@ use super::{
 };
 use crate::{app::App, cluster::Peer, outbound::shown, workers::holdings::Doubt};
 
-/// One chunk at its offset.
+/// The source from which the cache fills one chunk of an image.
 pub struct ChunkSource {
     app: Arc<App>,
     locations: Arc<Locations>,
     chunk: ChunkName,
     offset: u64,
-    /// Up to where the chunks behind it are needed too, and are for this node to read.
+    /// End offset of the following chunks that this node will also have to read from the store.
     run_end: u64,
-    /// When it was asked for.
+    /// When the chunk was requested.
     began: Instant,
-    /// Nobody has asked for it yet: it goes behind all others until this is told.
+    /// Set for a prefetch that no client has requested. It has the lowest priority until this token is cancelled.
     unasked: Option<CancellationToken>,
-    /// The nodes that are to read it before this one.
+    /// The owners that rank ahead of this node for reading the chunk.
     owners: Vec<Peer>,
-    /// What was given last was not the chunk.
+    /// Whether a read has returned data that failed verification.
     refused: AtomicBool,
-    /// The locations that gave it.
+    /// Indexes of the locations that returned corrupt data.
     damaged: Mutex<Vec<usize>>,
-    /// The name of the node that gave it last; `None`: a location did, if anybody.
+    /// Name of the peer that supplied the last read. `None` if a store did, or nothing has been read.
     given_by: Mutex<Option<String>>,
-    /// Where the next read begins: past the one that answered last, since a second read of the same
-    /// chunk means that its bytes were refused.
+    /// Index of the location to try first on the next read. It points past the last one that responded, because a
+    /// second read means that its data failed verification.
     next: AtomicUsize,
 }
 
 impl ChunkSource {
-    /// The chunk that begins at `offset`.
+    /// Creates a source for the chunk that starts at `offset`.
     pub fn new(app: Arc<App>, locations: Arc<Locations>, chunk: ChunkName, offset: u64) -> Self {
         let cluster = app.cluster.as_ref().filter(|_| !locations.are_near());
         let owners = cluster.map(|cluster| cluster.owners(&chunk.0));
@@ -69,7 +71,7 @@ impl ChunkSource {
         }
     }
 
-    /// The same for another node, which waits for this one to read it.
+    /// Creates a source for a chunk that a peer has asked this node to read. It never asks other owners.
     pub fn for_another(
         app: Arc<App>,
         locations: Arc<Locations>,
@@ -92,12 +94,12 @@ impl ChunkSource {
         }
     }
 
-    /// The same, with which a run up to that offset may begin (`runs`).
+    /// Allows the read to start a multi-chunk request (`runs`) that extends to the offset `run_end`.
     pub(super) fn before(self, run_end: u64) -> Self {
         Self { run_end, ..self }
     }
 
-    /// The same, for which nobody has asked yet.
+    /// Marks the read as a prefetch that no client has requested yet.
     pub(super) fn unasked(self) -> Self {
         let unasked = Some(CancellationToken::new());
         Self { unasked, ..self }
@@ -116,7 +118,7 @@ impl ChunkSource {
         }
     }
 
-    /// The chunk from a node that reads it for all, or has it.
+    /// Fetches the chunk from its owners, or else from a peer that has it cached.
     async fn ask_nodes(&self, wanted: &chunks::Wanted, line: &Line) -> Option<Vec<Bytes>> {
         let (app, was_learned) = (&self.app, self.locations.was_learned);
         let asked = async {
@@ -125,7 +127,7 @@ impl ChunkSource {
                 given => given,
             }
         };
-        // A node may work on it for ever, if its disk hangs, say.
+        // A peer could take forever, for example if its disk hangs.
         let given = timeout(self.app.config.cache.fill_timeout, asked).await;
         let chunks::Given { pieces, by } = given.ok()??;
         app.data.counters.bytes_from_nodes.add(wanted.length.into());
@@ -133,7 +135,7 @@ impl ChunkSource {
         Some(pieces)
     }
 
-    /// Reads the chunk past the cache, and says what is wrong with it.
+    /// Reads the chunk without the cache and verifies its digest. The error describes what is wrong.
     pub async fn verify(&self, len: u32) -> Result<(), String> {
         let _permit = self.permit(Work::Read).await;
         let pieces = self.read(len).await?;
@@ -145,10 +147,10 @@ impl ChunkSource {
         Err(format!("the data is damaged at offset {}", self.offset))
     }
 
-    /// The chunk from the first of the image's locations that gives it.
+    /// Reads the chunk from whichever of the image's locations delivers it first.
     async fn read_stores(&self, len: u32) -> Result<Vec<Bytes>, String> {
         *self.given_by.lock() = None;
-        // What the cache has taken is a place for what is read elsewhere.
+        // If the chunk has other owners, the cache's permit is one for remote reads, so a local read needs its own.
         let places = self.locations.places.as_ref().map(|(here, _)| here);
         let _place = match places.filter(|_| !self.owners.is_empty()) {
             Some(places) => Some(places.take(&self.locations.reader).await),
@@ -159,7 +161,7 @@ impl ChunkSource {
         let mut failure = "no configured store holds the image".to_owned();
         loop {
             let mut patience = None;
-            // Beside another one a damaged copy would only be quicker.
+            // Do not hedge with a copy known to be corrupt: it could only win the race with bad data.
             let is_worth_it =
                 |(index, _): &(usize, _)| reads.is_empty() || !self.damaged.lock().contains(index);
             if let Some((index, place)) = order.next_if(is_worth_it) {
@@ -184,13 +186,14 @@ impl ChunkSource {
         }
     }
 
-    /// The locations, with their indexes, as they are to be asked now.
+    /// Returns the locations and their indexes in the order to try them now.
     fn order(&self) -> Vec<(usize, &Place)> {
         let mut order: Vec<_> = self.locations.iter().enumerate().collect();
         let first = self.next.load(Ordering::Relaxed).checked_rem(order.len());
         order.rotate_left(first.unwrap_or(0));
         let damaged = self.damaged.lock().clone();
-        // Stable. One whose data was damaged elsewhere may be good here, but others are better.
+        // The sort is stable. A copy with corruption in another chunk may be intact here, but other copies are
+        // preferred.
         order.sort_by_cached_key(|(index, place)| {
             let is_suspect = self
                 .outages(place)
@@ -204,13 +207,13 @@ impl ChunkSource {
         order
     }
 
-    /// The chunk from one location.
+    /// Reads the chunk from one location.
     async fn read_at(&self, index: usize, place: &Place, len: u32) -> Result<Vec<Bytes>, String> {
         let Place {
             name, store, url, ..
         } = place;
         let outages = self.outages(place);
-        // It may have been damaged on the way here: who found that asks again.
+        // The data may have been corrupted in transit, so the fill that detected it retries without backoff.
         let rests = outages.filter(|_| !self.damaged.lock().contains(&index));
         if let Some(cause) = rests.and_then(|(outages, asked)| outages.rests(&asked)) {
             return Err(cause);
@@ -231,14 +234,16 @@ impl ChunkSource {
         });
         let read = read.await;
         let read = read.unwrap_or_else(|_| Err(too_slow(patience)));
-        // Of a store of ours that says how much it bears; of others' servers it says that one of them is away.
+        // For one of our own stores, `Unavailable` indicates overload. For external locations it only means that one
+        // server is down.
         let is_strained =
             store.capabilities().writable && matches!(read, Err(StoreError::Unavailable(_)));
         if is_strained {
             place.health.note_late();
         }
         let places = self.locations.places.as_ref().map(|(here, _)| here);
-        // The places are those of the first, and times of whole chunks can be compared.
+        // Only the first location feeds the limiter, which belongs to its store, and only full chunks have comparable
+        // timings.
         if let Some(places) = places.filter(|_| index == 0)
             && (is_strained || read.is_ok() && len == CHUNK_SIZE)
         {
@@ -273,7 +278,8 @@ impl ChunkSource {
         Ok(bytes)
     }
 
-    /// What servers did not give lately. Disks are asked each time.
+    /// Returns the backoff table and this read's key in it, if the location is external. Other stores are tried every
+    /// time.
     fn outages<'a>(&'a self, place: &'a Place) -> Option<(&'a Outages, Asked<'a>)> {
         let asked = Asked {
             url: &place.url,
@@ -284,7 +290,7 @@ impl ChunkSource {
         can.is_remote().then_some((&self.app.data.outages, asked))
     }
 
-    /// Who gave what was read last; `None`: nothing was read.
+    /// Returns the name of the peer or store that supplied the last read, or `None` if nothing was read.
     pub fn gave(&self) -> Option<String> {
         if let Some(node) = &*self.given_by.lock() {
             return Some(format!("node {node}"));
@@ -294,7 +300,7 @@ impl ChunkSource {
         Some(format!("store {}", place.name))
     }
 
-    /// The location that answered last.
+    /// Returns the location that responded last.
     fn last(&self) -> Option<&Place> {
         self.locations.list.get(self.last_index())
     }
@@ -304,7 +310,7 @@ impl ChunkSource {
         last.checked_rem(self.locations.list.len()).unwrap_or(0)
     }
 
-    /// Notes that the location which answered last has other data; once, however often it is read.
+    /// Records that the location that responded last has corrupt data. Repeated reads are recorded only once.
     fn note_damaged(&self) {
         let (last, mut damaged) = (self.last_index(), self.damaged.lock());
         if damaged.contains(&last) {
@@ -318,7 +324,7 @@ impl ChunkSource {
         }
     }
 
-    /// Tells the auditor, which else comes by in weeks.
+    /// Reports a suspect copy to the store auditor, whose regular pass might not reach it for weeks.
     fn doubt(&self, place: &Place) {
         let doubt = Doubt {
             image: self.locations.image,
@@ -339,7 +345,8 @@ impl Source for ChunkSource {
         let places = match (work, &self.locations.places) {
             (Work::Check, _) => &self.app.data.checks,
             (Work::Read, None) => return None,
-            // Who owns a chunk never waits for places that others hold who wait for its owner.
+            // Use separate limiters, so that an owner never waits for permits held by reads that are themselves
+            // waiting for an owner.
             (Work::Read, Some((here, _))) if self.owners.is_empty() => here,
             (Work::Read, Some((_, elsewhere))) => elsewhere,
         };
@@ -384,7 +391,7 @@ impl Source for ChunkSource {
         let nodes = pin!(self.ask_nodes(&wanted, &line));
         let turn = pin!(async {
             match self.owners.len() {
-                // Nobody is to read it before this node, which only looks who has it.
+                // This node is the first owner and is only looking for cached copies, so there is nothing to hedge.
                 0 => pending().await,
                 owners => line.turn(owners).await,
             }
@@ -454,7 +461,7 @@ fn too_slow(patience: Duration) -> StoreError {
     StoreError::Unavailable(format!("a chunk took longer than {patience:?}"))
 }
 
-/// A chunk at its offset, not verified.
+/// Reads the chunk at `offset` without verifying it.
 pub(super) async fn read(
     store: &dyn Store,
     url: &str,
@@ -465,7 +472,7 @@ pub(super) async fn read(
     whole(stream, offset, len).await
 }
 
-/// All of a chunk that comes as a stream.
+/// Collects a stream into one chunk, failing unless it has exactly `len` bytes.
 pub(super) async fn whole(
     mut stream: BoxStream<'_, Result<Bytes, StoreError>>,
     offset: u64,

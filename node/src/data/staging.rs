@@ -1,10 +1,11 @@
-//! Staging: data that is to be imported, as a store of files of its own with a bound on its bytes
-//! (image-api 3.5). A file's name is the image's id; a plugin's output has a dash and a number behind it.
+//! The staging area for data awaiting import: a separate file store with a size limit.
 //!
-//! The bytes are reserved before they are written: what was announced at once, the rest in steps.
-//! Whoever removes something does so through the store, which gives the bytes back.
+//! A file is named after its image's ID. A plugin's output adds a dash and a number.
 //!
-//! Only the file name in a location counts, so staged data is still found after the directory has moved.
+//! Space is reserved before it is written: all at once for a declared size, and otherwise in steps. Files must be
+//! deleted through the store, which releases their space.
+//!
+//! Only the file name in a location matters, so staged data is still found after the directory has moved.
 
 use std::{
     collections::HashMap,
@@ -28,26 +29,28 @@ use parking_lot::Mutex;
 use super::{parts::Parts, places::Places, quarantine::Quarantined};
 use crate::{app::NamedStore, stores::Shares};
 
-/// The staging of one node.
+/// This node's staging area.
 #[derive(Clone)]
 pub struct Staging {
-    /// The store, under its reserved name.
+    /// The staging store, under its reserved name.
     pub named: NamedStore,
-    /// Bytes that are taken.
+    /// Tracks reserved space.
     pub space: Arc<Space>,
-    /// What has come of uploads in parts.
+    /// The data and state of resumable uploads.
     pub parts: Arc<Parts>,
-    /// The directory: for programs that work on files.
+    /// The directory, for external programs that work on files.
     pub root: PathBuf,
 }
 
 impl Staging {
-    /// Opens or makes the directory `dir` of the node in `cluster`. `size`: bytes at most; `keep_free`:
-    /// bytes of the file system that stay free; `step`: in what steps bytes of unknown number are
-    /// reserved. Blocks.
+    /// Opens or creates the staging directory `dir` for a node of `cluster`. Blocks.
+    ///
+    /// `size` is the size limit, `keep_free` the space to leave free on the file system, and `step` the reservation
+    /// increment for data of unknown size, all in bytes.
     ///
     /// # Errors
-    /// The directory is another's, or cannot be made or read; the text is for operators.
+    /// Returns a message for the operator if the directory belongs to another store or cluster, or cannot be created or
+    /// read.
     pub fn open(
         dir: &Path,
         cluster: &str,
@@ -90,7 +93,7 @@ impl Staging {
                 description: String::new(),
                 weight: 0,
                 shares: Shares::default(),
-                // No image is read from here.
+                // Images are never downloaded from staging, so these settings are unused.
                 keep: Keep::default(),
                 trusted: false,
                 reads: Places::new(1),
@@ -107,10 +110,12 @@ impl Staging {
         })
     }
 
-    /// Removes files whose image has no use for them: it was deleted, or has other data staged, and
-    /// neither an upload nor a task is at it. Says how many. `view` is to be asked anew for each file, so
-    /// that it is not older than the file. What uploads in parts came to stays for `max_age`. A whole file goes only if
-    /// it is among the `suspects` of the sweep before, which are replaced.
+    /// Deletes staged files that are no longer needed, and returns how many. A file is unneeded if its image was
+    /// deleted or has other data staged, and no upload or task is working on that image.
+    ///
+    /// `view` is called again for each file, so that the view is never older than the file. Outcomes of resumable
+    /// uploads are kept for `max_age`. A complete file is deleted only if the previous sweep put it in `suspects`,
+    /// which this sweep then replaces.
     pub async fn sweep(
         &self,
         view: impl Fn() -> View,
@@ -122,7 +127,7 @@ impl Staging {
     }
 }
 
-/// The whole files that no image has a use for now.
+/// Returns the complete staged files that no image currently needs.
 pub(crate) async fn unwanted(
     store: &dyn Store,
     view: impl Fn() -> View,
@@ -142,7 +147,7 @@ pub(crate) async fn unwanted(
     Ok(unwanted)
 }
 
-/// The part of [`Staging::sweep`] that is about whole files.
+/// Deletes unneeded complete files, as one step of [`Staging::sweep`].
 pub(crate) async fn remove_unwanted(
     store: &dyn Store,
     view: impl Fn() -> View,
@@ -166,7 +171,8 @@ pub(crate) async fn remove_unwanted(
 }
 
 impl Staging {
-    /// Removes what conversions of an earlier process left. Those of this one hold their room.
+    /// Deletes conversion directories left by an earlier process. Those of this process are recognized by their space
+    /// reservation.
     async fn remove_folders(&self) -> u64 {
         let mut removed = 0;
         let Ok(mut entries) = tokio::fs::read_dir(&self.root).await else {
@@ -183,10 +189,10 @@ impl Staging {
     }
 }
 
-/// How the names of folders begin in which staged data is worked on.
+/// Name prefix of the working directories used to convert staged data.
 pub const FOLDER: &str = ".convert-";
 
-/// The image that a file is of.
+/// Returns the ID of the image that a staged file belongs to.
 fn image_of(key: &str) -> Option<ImageId> {
     key.get(..36)?.parse().ok()
 }
@@ -196,7 +202,7 @@ pub(crate) fn file_name(url: &str) -> &str {
     url.rsplit('/').next().unwrap_or(url)
 }
 
-/// Whether somebody still needs the file.
+/// Returns whether an image, upload or task still needs the file.
 fn wanted(view: &View, id: ImageId, url: &str) -> Result<bool, glimpse_registry::Error> {
     let Some(image) = view.image(id)? else {
         return Ok(view.open_tasks()?.iter().any(|task| task.image == id));
@@ -208,14 +214,14 @@ fn wanted(view: &View, id: ImageId, url: &str) -> Result<bool, glimpse_registry:
     Ok(staged || import.task.is_some() || image.upload.is_some())
 }
 
-/// Bytes of staging, by the file that takes them.
+/// Tracks the staging space reserved for each file.
 pub struct Space {
     size: u64,
     taken: Mutex<HashMap<String, u64>>,
 }
 
 impl Space {
-    /// Makes sure that `key` has `bytes`, more or fewer than before; says whether there is room.
+    /// Grows or shrinks the reservation of `key` to `bytes`. Returns `false` if there is not enough room.
     pub fn take(&self, key: &str, bytes: u64) -> bool {
         let mut taken = self.taken.lock();
         let others = taken.iter().filter(|(other, _)| *other != key);
@@ -229,22 +235,22 @@ impl Space {
         false
     }
 
-    /// Counts what `key` has already, whether there is room or not.
+    /// Records space that `key` already uses, even if that exceeds the limit.
     pub fn count(&self, key: &str, bytes: u64) {
         self.taken.lock().insert(key.to_owned(), bytes);
     }
 
-    /// Whether something is taken under `key`.
+    /// Returns whether `key` has a reservation.
     pub fn holds(&self, key: &str) -> bool {
         self.taken.lock().contains_key(key)
     }
 
-    /// Gives the bytes of `key` back.
+    /// Releases the reservation of `key`.
     pub fn give(&self, key: &str) {
         self.taken.lock().remove(key);
     }
 
-    /// Bytes that are not taken.
+    /// Returns the number of unreserved bytes.
     pub fn left(&self) -> u64 {
         let taken = self.taken.lock();
         let sum = taken
@@ -254,7 +260,7 @@ impl Space {
     }
 }
 
-/// A store of files that takes no more bytes than it may.
+/// A file store that enforces the staging size limit.
 struct Bounded {
     files: FileStore,
     space: Arc<Space>,
@@ -280,7 +286,7 @@ impl Store for Bounded {
     }
 
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
-        // Removed before its name is free again, by whom it belongs to.
+        // The name cannot be reused until the existing file's owner has deleted it.
         let url = self.files.url(key)?;
         if self.files.stat(&url).await.is_ok() {
             return Err(StoreError::Exists);
@@ -334,7 +340,7 @@ impl Store for Bounded {
     }
 }
 
-/// Bytes of a file that is being written; given back where it does not come to its end.
+/// The space reserved for a file being written. It is released if the write does not finish.
 struct Held {
     space: Arc<Space>,
     key: String,
@@ -348,7 +354,7 @@ impl Held {
             return Ok(());
         }
         let ahead = bytes.saturating_add(step);
-        // Close to the end what is needed may still fit.
+        // Near the limit a full step may not fit, although the bytes actually needed do.
         let bytes = [ahead, bytes]
             .into_iter()
             .find(|&b| self.space.take(&self.key, b));
@@ -385,7 +391,7 @@ impl Write for Writing {
             inner, mut held, ..
         } = *self;
         let stored = inner.finish().await;
-        // After an error it may be there all the same; whoever removes it gives the bytes back.
+        // The file may exist despite an error. Deleting it releases the space.
         held.kept = !matches!(stored, Err(StoreError::Exists));
         if let Ok(stored) = &stored {
             held.space.take(&held.key, stored.size);
@@ -421,7 +427,7 @@ mod tests {
         assert_eq!(staging.space.left(), 400);
         assert!(matches!(put(store, "b", 401).await, Err(StoreError::Full)));
         assert_eq!(staging.space.left(), 400);
-        // Announced: before a byte came.
+        // A declared size is rejected before any data arrives.
         assert!(matches!(
             store.put("c", Some(500)).await,
             Err(StoreError::Full)

@@ -1,5 +1,4 @@
-//! Image data straight from a store whose bytes are trusted (`[[stores]] cache = "trust"`): neither compared with
-//! anything nor kept.
+//! Serves image data directly from a trusted store (`[[stores]] cache = "trust"`), without verifying or caching it.
 
 use std::{
     ops::Range,
@@ -20,23 +19,23 @@ use super::{
 };
 use crate::app::App;
 
-/// A range of an image as a body.
+/// A response body that streams a byte range directly from a store.
 pub struct StraightBody {
     app: Arc<App>,
     image: ImageId,
     chunks: Arc<ChunkUse>,
-    /// The beginning, which came before the answer was begun.
+    /// The first piece, which was read before the response started.
     first: Option<Bytes>,
     rest: BoxStream<'static, Result<Bytes, StoreError>>,
     /// Bytes still to be sent.
     left: u64,
-    /// As long as it lives.
+    /// The download slot, held until the body is dropped.
     _slot: Option<Slot>,
 }
 
 impl StraightBody {
-    /// A body for `range`, which must lie within the image. Waits for its first bytes, so that what fails at once still
-    /// gets a status.
+    /// Creates a body for `range`, which must be within the image. Waits for the first bytes, so that an immediate
+    /// failure can still be reported with an HTTP status.
     pub async fn begin(
         app: Arc<App>,
         image: ImageId,
@@ -68,7 +67,7 @@ impl StraightBody {
         })
     }
 
-    /// It is sent now.
+    /// Attaches the download slot and counts the download as started.
     pub fn holding(mut self, slot: Slot) -> Self {
         self.app.data.counters.downloads.add(1);
         self._slot = Some(slot);

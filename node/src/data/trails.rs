@@ -1,5 +1,7 @@
-//! Who reads an image range by range, as a machine does that boots from it, goes on where he left off, on whichever
-//! connection. That is his trail: once he follows one, what comes next is fetched before he asks. Who jumps leaves none.
+//! Detects clients that read an image sequentially in separate range requests, as a booting machine does.
+//!
+//! A sequence of adjacent ranges from one client, on any connection, is called a trail. Once a client is following a
+//! trail, the next chunks are prefetched before it requests them. Random reads trigger no prefetching.
 
 use std::{
     collections::{HashMap, hash_map::RandomState},
@@ -17,15 +19,15 @@ use parking_lot::Mutex;
 use super::{ahead::Ahead, locations::Locations, manifests::Known, source::ChunkSource};
 use crate::app::App;
 
-/// Readers that are remembered, each a client and an image. No keys for this and the next: each takes some hundred
-/// bytes, and who is forgotten only waits once more.
+/// Maximum number of tracked readers, each a pair of client and image. This limit and the next are not configurable: an
+/// entry takes a few hundred bytes, and an evicted reader merely waits once more.
 const MOST_READERS: usize = 1024;
-/// Places of an image where one of them may go on: he may read several files of it at once.
+/// Maximum number of sequential streams per reader, which may be reading several files inside the image at once.
 const MOST_TRAILS: usize = 8;
-/// Tables that they are spread over, since every range of an image is noted: two clients seldom meet at one.
+/// Number of shards. Every range request updates one, so sharding keeps clients from contending for a lock.
 const TABLES: usize = 16;
 
-/// The trails of those who were here lately.
+/// The sequential streams of recent readers.
 #[derive(Default)]
 pub struct Trails {
     tables: [Mutex<HashMap<Key, Recent>>; TABLES],
@@ -36,23 +38,23 @@ type Key = (ImageId, Option<IpAddr>);
 
 struct Recent {
     at: Instant,
-    /// With the last range of each; the latest last.
+    /// Each stream with its last range, most recently used last.
     trails: Vec<(Range<u64>, Arc<Trail>)>,
 }
 
-/// Where one reader goes through an image, and how fast.
+/// The read-ahead state of one sequential stream.
 #[derive(Default)]
 pub struct Trail(Mutex<State>);
 
 #[derive(Default)]
 struct State {
     ahead: Ahead,
-    /// Chunks before this one were fetched ahead, or were there.
+    /// All chunks before this index were prefetched or already cached.
     reach: u32,
 }
 
 impl Trails {
-    /// The trail of who wants this range, which is not empty, and whether he was on it before.
+    /// Returns the stream for a client's non-empty `range`, and whether the range continues an existing stream.
     pub fn of(
         &self,
         image: ImageId,
@@ -96,45 +98,45 @@ fn forget_older_half(readers: &mut HashMap<Key, Recent>) {
     readers.retain(|_, recent| recent.at > median);
 }
 
-/// Whether a range follows the one before. QEMU asks again for the last bytes of one where its guest wants them with
-/// the next.
+/// Returns whether `next` continues `last`. Some overlap is allowed, because QEMU requests the end of a range again
+/// when its guest wants those bytes together with the following ones.
 fn goes_on(last: &Range<u64>, next: &Range<u64>) -> bool {
     let again = (last.end - last.start) / 2;
     (last.end - again..=last.end).contains(&next.start) && next.end > last.end
 }
 
 impl Trail {
-    /// Chunks to fetch beyond the one that is being sent.
+    /// Returns how many chunks to fetch beyond the one being sent.
     pub(super) fn ahead(&self) -> usize {
         self.0.lock().ahead.chunks()
     }
 
-    /// The reader has to wait for a chunk.
+    /// Grows the read-ahead window, up to `most` chunks, because the reader has to wait.
     pub(super) fn wait(&self, most: usize) {
         self.0.lock().ahead.wait(most);
     }
 
-    /// A chunk came from where it is, after so long.
+    /// Records how long a chunk took to fetch.
     pub(super) fn come(&self, after: Duration) {
         self.0.lock().ahead.come(after);
     }
 
-    /// The reader comes for another range.
+    /// Records that the reader has requested another range.
     pub(super) fn begin(&self) {
         self.0.lock().ahead.begin(Instant::now());
     }
 
-    /// The reader comes for more.
+    /// Records that the reader is ready for more data.
     pub(super) fn ask(&self) {
         self.0.lock().ahead.ask(Instant::now());
     }
 
-    /// The reader is given so many bytes.
+    /// Records that `bytes` were handed to the reader.
     pub(super) fn give(&self, bytes: usize) {
         self.0.lock().ahead.give(bytes, Instant::now());
     }
 
-    /// Fetches what he will probably want next, behind all that others wait for.
+    /// Prefetches `chunks` in the background, at a lower priority than reads that clients are waiting for.
     pub(super) fn fetch(
         self: &Arc<Self>,
         app: &Arc<App>,
@@ -148,7 +150,7 @@ impl Trail {
             if let ChunkRef::Data(name) = known.manifest.chunk(index)
                 && !app.cache.has_or_gets(name)
             {
-                // The others once there is room again.
+                // A later call fetches the remaining chunks once permits are free.
                 let Some(room) = locations.room_ahead() else {
                     return;
                 };
@@ -160,7 +162,7 @@ impl Trail {
                 tokio::spawn(async move {
                     let began = Instant::now();
                     let fetched = app.cache.chunk(name, len, source, Turn::Ahead).await;
-                    // What fails is asked for again by who needs it.
+                    // Errors are ignored; the client that needs the chunk fetches it again.
                     if fetched.is_ok() {
                         trail.come(began.elapsed());
                     }
@@ -193,7 +195,7 @@ mod tests {
             let expected = elsewhere == (100..200);
             assert_eq!(follows(&trails, elsewhere), expected);
         }
-        // Beside all this he can still go on, and nobody else can for him.
+        // The original stream survives the other reads, and a read of another image does not continue it.
         let other = ImageId([2; 16]);
         assert!(!trails.of(other, None, &(290..300)).1);
         assert!(follows(&trails, 290..300));

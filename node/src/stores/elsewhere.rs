@@ -1,5 +1,7 @@
-//! A store of files in a cluster. Its directory may be one that all nodes mount, or each node has its own: what is
-//! not in this one's is asked for from the others, first from the one that a location names.
+//! Makes a file store available across a cluster.
+//!
+//! The store's directory may be shared by all nodes, or each node may have its own. An object that is not in the local
+//! directory is requested from the peers, starting with the node named in its location.
 
 use std::{io, ops::Range, sync::Arc, time::Duration};
 
@@ -18,24 +20,24 @@ use tokio::time::timeout;
 
 use crate::cluster::{Cluster, Peer, Purpose};
 
-/// In an answer: the bytes of an object,
+/// Response header with the object's size in bytes.
 pub(crate) const SIZE: HeaderName = HeaderName::from_static("object-size");
-/// and whether the store found it in its directory (1).
+/// Response header that is 1 if the object was in the directory before the store claimed it.
 pub(crate) const FOREIGN: HeaderName = HeaderName::from_static("object-foreign");
 
-/// How long another node's disk may take where the store has no `timeout`.
+/// Timeout for a peer's disk if the store has no `timeout` configured.
 const SLOW_DISK: Duration = Duration::from_secs(60);
 
-/// The other nodes, as far as a store needs them. The simulation has its own.
+/// The view of the cluster that a store needs. The simulation has its own implementation.
 #[async_trait]
 pub(crate) trait Peers: Send + Sync {
-    /// Of this node.
+    /// Returns this node's name.
     fn name(&self) -> String;
-    /// The one of that name first.
+    /// Returns the peers, starting with the one named `first`.
     fn others(&self, first: Option<&str>) -> Vec<Peer>;
-    /// Whether that one answers, as far as is known.
+    /// Returns whether a peer is believed to be reachable.
     fn answers(&self, peer: &Peer) -> bool;
-    /// One request, which `cluster::answering` answers there.
+    /// Sends a request to a peer, where `cluster::answering` handles it.
     async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response>;
 }
 
@@ -58,25 +60,25 @@ impl Peers for Arc<Cluster> {
     }
 }
 
-/// The store as the cluster has it.
+/// A file store that spans the directories of all nodes in the cluster.
 #[derive(Clone)]
 pub struct Elsewhere {
     name: String,
     own: Arc<dyn Store>,
     cluster: Arc<dyn Peers>,
-    /// How long a node may take to begin an answer, its disk included.
+    /// How long a peer may take to start responding, including its disk access.
     patience: Duration,
-    /// Who is asked first.
+    /// The node to ask first.
     holder: Option<String>,
-    /// Nobody else is.
+    /// Whether `holder` is the only peer to ask.
     is_exact: bool,
-    /// Whose part is not looked at, this node's or another one's.
+    /// A node whose directory is skipped. It may be this node or a peer.
     without: Option<String>,
 }
 
 impl Elsewhere {
-    /// `own` is this node's part; its calls take `timeout` at most, where there is one, and so do those of the
-    /// others, who are reached within `patience`.
+    /// Wraps `own`, this node's local store. `timeout` limits each disk operation, here and on peers, and `patience` is
+    /// the additional time allowed to reach a peer.
     pub(crate) fn new(
         name: &str,
         own: Arc<dyn Store>,
@@ -95,17 +97,17 @@ impl Elsewhere {
         }
     }
 
-    /// This node's part.
+    /// Returns this node's local store.
     pub fn own(&self) -> &Arc<dyn Store> {
         &self.own
     }
 
-    /// The name of this node, for locations.
+    /// Returns this node's name, as recorded in locations.
     pub fn node(&self) -> String {
         self.cluster.name()
     }
 
-    /// The same for who looks for what that node has put there.
+    /// Returns a view of the store that asks `node` before other peers.
     pub fn held_by(&self, node: &str) -> Self {
         Self {
             holder: Some(node.to_owned()),
@@ -113,7 +115,7 @@ impl Elsewhere {
         }
     }
 
-    /// That node's part alone. Of one that is no member any more it is empty.
+    /// Returns a view of only `node`'s directory. It is empty if that node is no longer a member.
     pub fn part_of(&self, node: &str) -> Arc<dyn Store> {
         if node == self.node() {
             return Arc::clone(&self.own);
@@ -126,7 +128,7 @@ impl Elsewhere {
         })
     }
 
-    /// Whether that node is known not to answer.
+    /// Returns whether `node` is known to be unreachable.
     pub fn is_silent(&self, node: &str) -> bool {
         let others = self.cluster.others(None);
         others
@@ -134,8 +136,8 @@ impl Elsewhere {
             .any(|peer| peer.name == node && !self.cluster.answers(peer))
     }
 
-    /// The same without this node's part, for who was given something else there than the holder has put; `None`: that
-    /// is this node.
+    /// Returns a view that skips the local directory, for when the local object differs from the one that `holder`
+    /// wrote. Returns `None` if `holder` is this node.
     pub fn away(&self, holder: &str) -> Option<Self> {
         (holder != self.node()).then(|| Self {
             without: Some(self.node()),
@@ -143,7 +145,7 @@ impl Elsewhere {
         })
     }
 
-    /// Whether there is an object at `url` for those who do without that node.
+    /// Returns whether the object at `url` would still be available without `node`.
     pub async fn is_there_without(&self, node: &str, url: &str) -> Result<bool> {
         let others = Self {
             without: Some(node.to_owned()),
@@ -156,8 +158,7 @@ impl Elsewhere {
         }
     }
 
-    /// Removes what other nodes have put under a key, as far as they can be reached. What is left is an orphan
-    /// there.
+    /// Removes what reachable peers have written under `key`. Anything that remains becomes an orphan on its node.
     pub async fn remove_key(&self, key: &str) {
         for node in self.cluster.others(None) {
             let removed = self.ask(node.raft_id, Method::DELETE, "keys", key, None);
@@ -170,13 +171,13 @@ impl Elsewhere {
         }
     }
 
-    /// Whether this node's part is the one that is left out.
+    /// Returns whether the local directory is skipped.
     fn is_away(&self) -> bool {
         let without = self.without.as_ref();
         without.is_some_and(|name| *name == self.node())
     }
 
-    /// Asks the others one after the other. `own`: why this node cannot do it.
+    /// Tries the peers one after another. `own` is the error from the local attempt.
     async fn find(
         &self,
         own: StoreError,
@@ -238,7 +239,7 @@ impl Elsewhere {
     }
 }
 
-/// How a node is told why it does not get something.
+/// Converts a store error into the HTTP status sent to a peer.
 pub(crate) fn status(error: &StoreError) -> StatusCode {
     match error {
         StoreError::NotFound | StoreError::BadLocation => StatusCode::NOT_FOUND,
@@ -296,7 +297,7 @@ impl Store for Elsewhere {
         };
         let response = self.find(own, Method::GET, url, Some(&range)).await?;
         let (data, patience) = (response.into_body().into_data_stream(), self.patience);
-        // A body that is cut short is an error: its length was announced.
+        // A truncated body yields an error, because its length was declared.
         let pieces = stream::try_unfold(data, move |mut data| async move {
             let broken = |error: String| StoreError::Unavailable(error);
             match timeout(patience, data.next()).await {
@@ -337,12 +338,12 @@ impl Store for Elsewhere {
         }
     }
 
-    /// This node's part.
+    /// Lists only this node's directory.
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
         self.own.list().await
     }
 
-    /// In this node's part.
+    /// Removes unfinished files from this node's directory only.
     async fn remove_unfinished(&self) -> Result<u64> {
         self.own.remove_unfinished().await
     }
@@ -368,7 +369,7 @@ mod tests {
                 "{told:?}"
             );
         }
-        // Another directory than this one's.
+        // A location in another node's directory is reported as not found.
         assert!(matches!(
             error(status(&StoreError::BadLocation)),
             StoreError::NotFound

@@ -1,7 +1,7 @@
-//! Keeps a cluster from changing a store on a server after a restore has given that store to another cluster.
+//! Prevents a cluster from modifying a server-based store after a restore has handed that store to another cluster.
 //!
-//! A restore writes a small object whose key names the old cluster and whose content is the id of the new one. A node looks
-//! for its own cluster's fence before each upload and each delete, and in each probe.
+//! A restore writes a fence: a small object whose key names the old cluster and whose content is the ID of the new one.
+//! A node checks for its own cluster's fence before each upload and delete, and in each health probe.
 
 use std::sync::Arc;
 
@@ -14,15 +14,16 @@ use glimpse_store::{
 };
 use uuid::Uuid;
 
-/// How many clusters that were restored from one another a restore fences at most.
+/// Maximum length of the chain of restored clusters that a restore follows when placing a fence.
 const MAX_SUCCESSORS: usize = 64;
 
-/// Begins with the nil id, so that Swift keeps the object in one of the containers for images.
+/// Returns the key of a cluster's fence. It starts with the nil UUID so that Swift stores it in one of the image
+/// containers.
 fn key(cluster_id: &str) -> String {
     format!("{}-fence-{cluster_id}", Uuid::nil())
 }
 
-/// Returns the URL of that cluster's fence, if the store has one.
+/// Returns the URL of a cluster's fence, if the store has one.
 pub(crate) async fn find(store: &dyn Store, cluster_id: &str) -> Result<Option<String>> {
     for url in store.urls(&key(cluster_id))? {
         match store.stat(&url).await {
@@ -34,7 +35,7 @@ pub(crate) async fn find(store: &dyn Store, cluster_id: &str) -> Result<Option<S
     Ok(None)
 }
 
-/// Fails if the store is fenced against that cluster, or cannot be asked.
+/// Fails if the store is fenced against the cluster or cannot be queried.
 pub(super) async fn check(store: &dyn Store, cluster_id: &str) -> Result<()> {
     match find(store, cluster_id).await? {
         None => Ok(()),

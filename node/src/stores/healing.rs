@@ -1,6 +1,8 @@
-//! Locations that were written under another configuration, or by another service, are put right when their image is read, or by
-//! the updater (image-api 7.1, 7.3): one whose store is not configured gets the store that its URL leads into, and one of S3 loses its
-//! credentials. One that leads into no store stays as it is, and nobody reads it.
+//! Repairs locations that were written under another configuration or by another service. This happens when the image
+//! is read, or in the updater.
+//!
+//! A location whose store is not configured is assigned to the store that its URL points into, and an S3 URL has its
+//! credentials removed. A location that matches no store is left unchanged and is never read.
 
 use std::{cmp::Reverse, sync::Arc};
 
@@ -15,7 +17,8 @@ use crate::{
     outbound::without_credentials,
 };
 
-/// The image with its locations put right, and saved so. Where that fails it is left to the next reader.
+/// Returns the image with its locations repaired, and saves the repair where that is allowed. If saving fails, the next
+/// reader tries again.
 pub(crate) async fn heal(app: &App, image: Arc<Image>) -> Arc<Image> {
     let Some(healed) = healed(&app.stores, &image) else {
         return image;
@@ -24,7 +27,7 @@ pub(crate) async fn heal(app: &App, image: Arc<Image>) -> Arc<Image> {
         return healed;
     }
     let (attributes, data) = (healed.attributes.clone(), ImageData::of(&healed));
-    // Boxed: every request would carry what hardly any needs.
+    // Box the future, since otherwise this rare path would enlarge the future of every request.
     match Box::pin(
         app.registry
             .set_data(image.id, image.version, attributes, data, None),
@@ -42,14 +45,15 @@ pub(crate) async fn heal(app: &App, image: Arc<Image>) -> Arc<Image> {
     }
 }
 
-/// In a database Glance may need a location as it is: there one only gets a store where it has none, as from Glance itself.
+/// Returns whether a repair may be saved. With a database backend, Glance may need the locations unchanged, so the only
+/// change saved is filling in a missing store, as Glance itself does.
 pub(crate) fn is_to_be_saved(app: &App, image: &Image, healed: &Image) -> bool {
     let mut pairs = image.locations.iter().zip(&healed.locations);
     !app.config.registry.is_database()
         || pairs.all(|(old, new)| old == new || old.store.is_empty() && old.url == new.url)
 }
 
-/// `None`: there is nothing to put right.
+/// Returns a copy of the image with its locations repaired, or `None` if nothing needs repair.
 pub(crate) fn healed(stores: &Stores, image: &Image) -> Option<Arc<Image>> {
     let is_right = |at: &Location| stores.get(&at.store).is_some() && cleaned(&at.url).is_none();
     if image.locations.iter().all(is_right)
@@ -60,7 +64,8 @@ pub(crate) fn healed(stores: &Stores, image: &Image) -> Option<Arc<Image>> {
     let mut locations = Vec::new();
     for mut location in image.locations.iter().cloned() {
         location.url = cleaned(&location.url).unwrap_or(location.url);
-        // A second location in a store may be another spelling of the first, and be deleted with it.
+        // Allow only one location per writable store. A second one could be another URL for the same object, which
+        // would be deleted along with it.
         let is_free = |named: &&NamedStore| {
             let is_taken = image.is_in(&named.name) || Location::any_in(&locations, &named.name);
             !is_taken || !named.store.capabilities().writable
@@ -83,15 +88,16 @@ pub(crate) fn healed(stores: &Stores, image: &Image) -> Option<Arc<Image>> {
     })
 }
 
-/// What a URL of S3 with credentials becomes. Those of others need theirs: they say whose account is meant.
+/// Returns an S3 URL without its credentials, or `None` if nothing changes. Other URLs keep theirs, because the
+/// credentials identify the account.
 pub(crate) fn cleaned(url: &str) -> Option<String> {
     let clean = url.starts_with("s3").then(|| without_credentials(url))?;
     (clean != url).then(|| clean.into_owned())
 }
 
-/// The store that a URL leads into; of several the first of the heaviest. Asks nobody.
+/// Returns the store that a URL points into, or the first with the highest weight if several match. Does no I/O.
 pub(crate) fn store_at<'a>(stores: &'a Stores, url: &str) -> Option<&'a NamedStore> {
-    // `rbd://name` would lead into any pool.
+    // Require a path, because `rbd://name` would match any pool.
     let (_, key) = url.split_once("://")?.1.rsplit_once('/')?;
     let fit = stores
         .by_name
@@ -100,14 +106,14 @@ pub(crate) fn store_at<'a>(stores: &'a Stores, url: &str) -> Option<&'a NamedSto
             let would_put = store
                 .urls(key)
                 .is_ok_and(|urls| urls.iter().any(|own| own == url));
-            // Before that it may take the URLs of another server for its own.
+            // Until a store has reached its server, it may mistake another server's URLs for its own.
             let is_sure = !store.capabilities().one_server || health.was_reached();
             would_put || is_sure && store.locate(url).is_some()
         });
     fit.min_by_key(|named| Reverse(named.weight))
 }
 
-/// Whether it is a location of Cinder or VMware, which no configuration leads to.
+/// Returns whether a URL is a Cinder or VMware location, for which there is no driver.
 pub(crate) fn has_no_driver(url: &str) -> bool {
     matches!(url.split_once("://"), Some(("cinder" | "vsphere", _)))
 }

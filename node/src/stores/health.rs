@@ -1,6 +1,7 @@
-//! How the server of a store is: for operators, for the choice among the copies of an image, and for work that can wait.
+//! Tracks the health of a store's server. It is reported to operators and used to choose between copies of an image and
+//! to defer background work.
 //!
-//! Whether it is away is found by probes alone. What fails for a client may be one damaged object.
+//! Only probes decide whether a store is down, because a client's failure may be due to a single corrupt object.
 
 use std::{
     sync::OnceLock,
@@ -14,31 +15,31 @@ use tokio::time::{sleep, timeout};
 use super::fence;
 use crate::{app::NamedStore, config::StoreConfig};
 
-/// No image has it: to be told so proves server and credentials, and costs it nothing.
+/// A key that no image uses. A "not found" response verifies the server and the credentials at almost no cost.
 const PROBE_KEY: &str = "00000000-glimpse-probe";
 
-/// One that is away is asked at least so often: deletes and clean-ups wait for its return.
+/// Maximum probe interval while a store is down, since deletes and cleanups are waiting for it to return.
 const WHILE_AWAY: Duration = Duration::from_secs(10);
 
-/// Of one store; always well for those that have no server.
+/// The health of one store. A store without a server is always healthy.
 #[derive(Debug, Default)]
 pub struct Health {
     /// Why the last probe failed.
     failure: Mutex<Option<StoreError>>,
-    /// Set by the first one that did not.
+    /// Set once any probe has succeeded.
     reached: OnceLock<()>,
-    /// When it was last late with a chunk.
+    /// When the store was last slow to deliver a chunk.
     late: Mutex<Option<Instant>>,
     probe_interval: Duration,
     timeout: Duration,
     /// The cluster whose fence the probes look for.
     cluster_id: String,
-    /// How long it has for a chunk before another copy is asked besides.
+    /// How long to wait for a chunk before sending a hedged request to another copy.
     pub hedge_after: Option<Duration>,
 }
 
 impl Health {
-    /// Of a store on a server.
+    /// Creates the health state for a server-based store.
     pub(super) fn new(store: &StoreConfig, cluster_id: &str) -> Self {
         Self {
             cluster_id: cluster_id.to_owned(),
@@ -49,17 +50,17 @@ impl Health {
         }
     }
 
-    /// Why it cannot be used, as of the last probe.
+    /// Returns the error of the last probe, if it failed.
     pub fn check(&self) -> Result<(), StoreError> {
         self.failure.lock().clone().map_or(Ok(()), Err)
     }
 
-    /// Whether a probe has ever been answered.
+    /// Returns whether any probe has ever succeeded.
     pub(super) fn was_reached(&self) -> bool {
         self.reached.get().is_some()
     }
 
-    /// Whether other copies are better asked first.
+    /// Returns whether the store is down or was recently slow, in which case other copies should be tried first.
     pub fn is_doubtful(&self) -> bool {
         let was_late = self
             .late
@@ -68,13 +69,13 @@ impl Health {
         was_late || self.failure.lock().is_some()
     }
 
-    /// It did not give a chunk in time, or another copy was quicker.
+    /// Records that the store failed to deliver a chunk in time, or that another copy was faster.
     pub fn note_late(&self) {
         *self.late.lock() = Some(Instant::now());
     }
 }
 
-/// Asks a store once whether it is there.
+/// Checks once whether a store is reachable and usable.
 pub(crate) async fn probe(store: &dyn Store, patience: Duration) -> Result<(), StoreError> {
     for url in store.urls(PROBE_KEY)? {
         match timeout(patience, store.stat(&url)).await {
@@ -83,7 +84,8 @@ pub(crate) async fn probe(store: &dyn Store, patience: Duration) -> Result<(), S
             Err(_) => return Err(StoreError::silent(patience)),
         }
     }
-    // Who may not look at it may still use its objects.
+    // Only "not found" is an error. Credentials that cannot inspect the bucket or container may still be able to use
+    // its objects.
     if let Ok(Err(StoreError::NotFound)) = timeout(patience, store.find_place()).await {
         let why = "its bucket or container is not there (create_bucket, create_container)";
         return Err(StoreError::Unavailable(why.to_owned()));
@@ -91,7 +93,7 @@ pub(crate) async fn probe(store: &dyn Store, patience: Duration) -> Result<(), S
     Ok(())
 }
 
-/// Keeps the health of a store up to date, for ever.
+/// Probes a store forever and keeps its health up to date.
 pub(crate) async fn watch(named: NamedStore) {
     let NamedStore {
         name,

@@ -1,7 +1,7 @@
-//! What the `http` driver fetches by: [`Outbound`], so that its URLs pass the same filter as imports.
+//! Connects the `http` store driver to [`Outbound`], so that its URLs pass the same filter as imports.
 //!
-//! A server that knows no ranges sends all of an object for each part of it. Whoever reads an object part by
-//! part goes on with an answer that stands where it left off, instead of asking from the start each time.
+//! A server without range support sends the whole object for every range request. To avoid starting over each time,
+//! such a response is kept open, and the next range continues where the previous one ended.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -23,15 +23,16 @@ use crate::{
     outbound::{Fetch, FetchError, Follow, Outbound, Tls, shown},
 };
 
-/// Answers that stand at once, and for how long. No keys: they cost a connection each, and a reader comes
-/// back at once or not at all.
+/// Maximum number of responses kept open; the next constant is how long. Neither is configurable: each response costs a
+/// connection, and a reader returns either immediately or never.
 const STANDING: usize = 16;
 const STANDS: Duration = Duration::from_secs(10);
 
-/// Opens a store of other servers' objects. Nothing is fetched yet.
+/// Opens a store for objects on external HTTP servers. Nothing is fetched yet.
 ///
-/// [`Outbound`] has deadlines of its own, and goes on after a cut only where it can tell that the data is still the same:
-/// what is left to a layer is to begin again. There is no limit of calls, which one user's server would take from all.
+/// [`Outbound`] has its own timeouts, and resumes an interrupted transfer only if it can tell that the data is
+/// unchanged, so the retry layer only has to restart requests. Concurrent calls are not limited, because one user's
+/// slow server could use up the limit for everyone.
 pub(crate) fn open(config: &Config, store: &StoreConfig) -> Arc<dyn Store> {
     let tls = Tls {
         insecure: store.https_insecure,
@@ -44,18 +45,18 @@ pub(crate) fn open(config: &Config, store: &StoreConfig) -> Arc<dyn Store> {
     around(Arc::new(driver), Arc::new(Reopen(store.settings("").retry)))
 }
 
-/// See the module.
+/// Fetches objects for the `http` driver, reusing open responses where possible.
 struct Fetched {
     outbound: Arc<Outbound>,
     standing: Arc<Standing>,
 }
 
-/// Answers that have more than was asked for, with their URLs; the oldest first.
+/// Open responses that have more data than was requested, with their URLs, oldest first.
 #[derive(Default)]
 struct Standing(Mutex<Vec<(String, Fetch)>>);
 
 impl Standing {
-    /// The one that stands closest before `range`, moved there.
+    /// Takes the open response positioned closest before `range` and advances it to that range.
     fn take(&self, url: &str, range: &Range<u64>) -> Option<Fetch> {
         let mut standing = self.0.lock();
         let before = standing
@@ -92,7 +93,7 @@ impl Fetcher for Fetched {
     async fn stat(&self, url: &str) -> Result<Stat, StoreError> {
         let stat = self.outbound.stat(url, Follow::Found).await;
         let (size, parts) = stat.map_err(|error| told(url, error))?;
-        // Nothing there was put by us.
+        // This service never writes to external servers.
         Ok(Stat {
             size,
             foreign: true,
@@ -131,14 +132,14 @@ impl Fetcher for Fetched {
     }
 }
 
-/// What a failed fetch means to who reads a store. The cause goes to the log.
+/// Converts a fetch error into a store error, and logs the cause.
 fn told(url: &str, error: FetchError) -> StoreError {
     tracing::debug!(url = shown(url), cause = error.cause(), "fetching failed");
     match error {
         FetchError::Status(404 | 410) => StoreError::NotFound,
         FetchError::Status(401 | 403) => StoreError::Denied(error.to_string()),
         FetchError::Refused(_) => StoreError::BadLocation,
-        // 416: it ends before the range does.
+        // 416 means that the object ends before the range does.
         FetchError::Status(416) | FetchError::BadAnswer(_) | FetchError::TooLarge(_) => {
             StoreError::Damaged(error.to_string())
         }

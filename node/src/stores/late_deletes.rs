@@ -1,8 +1,9 @@
-//! Keeps a delete that a server carries out late from removing a new object of the same name.
+//! Prevents a delete that a server executes late from removing a newer object with the same name.
 //!
-//! An image's object always has the image's id as its key. Before a node deletes the object of an image that still exists, it
-//! records the attempt in the registry, and it removes that note when the server has answered. If no answer comes, or the node
-//! dies, the note stays, and no node writes under that key until `workers.reaper.late_delete_window` has passed.
+//! An image's object always has the image's ID as its key. Before a node deletes the object of an image that still
+//! exists, it writes a key-value record (a note) to the registry, and removes the note once the server has responded.
+//! If no response arrives or the node dies, the note stays, and no node writes under that key until
+//! `workers.reaper.late_delete_window` has passed.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -20,13 +21,13 @@ use glimpse_store::{
     layers::{Call, Layer},
 };
 
-/// The keys of the notes are this prefix, the store and the image. A note holds the end of the window.
+/// Key prefix of the notes, followed by the store and the image ID. A note's value is the end of its window.
 const PREFIX: &str = "unanswered-delete/";
 
 /// How many notes one call of [`forget_expired`] examines.
 const MAX_NOTES_PER_STEP: usize = 256;
 
-/// The registry of a node, which is opened after its stores.
+/// Holds the node's registry, which is set later because it is opened after the stores.
 pub(crate) type RegistrySlot = Arc<OnceLock<Registry>>;
 
 /// The layer that records deletes and holds back uploads.
@@ -47,7 +48,7 @@ async fn record(registry: &Registry, key: &str, until: Option<Timestamp>) -> Res
         .put_note(key, until.map(|until| until.0.to_string()))
         .await
     {
-        // Nodes that are older than notes do not replace objects.
+        // Nodes too old to support notes never replace objects, so no note is needed.
         Err(Error::Rejected(Rejection::NodeTooOld)) => Ok(()),
         recorded => recorded,
     }
@@ -114,7 +115,7 @@ impl Layer for LateDeletes {
         let recorded = record(registry, &note, begun).await;
         recorded.map_err(StoreError::unavailable)?;
         let deleted = call().await;
-        // An answer to this request says nothing about an earlier one, or one that began meanwhile.
+        // A response to this delete says nothing about an earlier delete or one that began meanwhile.
         let until = match deleted {
             Err(StoreError::Unavailable(_)) => from_now(),
             Ok(()) | Err(_) if blocked_until(registry, &note)? > begun => return deleted,
@@ -178,7 +179,7 @@ mod tests {
         let url = upload().await.unwrap().url;
         healthy.delete(&url).await.unwrap();
         upload().await.unwrap();
-        // A window that has passed holds nothing back, and its note is removed.
+        // An expired window blocks nothing, and its note is removed.
         node(silent(), Duration::from_nanos(1))
             .delete(&url)
             .await

@@ -1,4 +1,5 @@
-//! What a store that keeps images with their projects needs of the node: whose an image is, and the trust of its users.
+//! Supports multi-tenant stores, which keep each image in its owner's project. It tells them who owns each image and
+//! obtains Keystone trusts from users.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -18,25 +19,25 @@ use crate::{
     auth::{self, Context},
 };
 
-/// Images that are read from the registry at once.
+/// Number of images read from the registry per page.
 pub(crate) const PAGE: usize = 1024;
 
-/// A request that may not need a trust waits so long for it.
+/// How long a request waits for a trust that it may not need.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 impl Stores {
-    /// Those that are such.
+    /// Iterates over the multi-tenant stores.
     pub(crate) fn of_projects(&self) -> impl Iterator<Item = (&NamedStore, &dyn Projects)> {
         let all = self.by_name.values();
         all.filter_map(|named| Some((named, named.store.projects()?)))
     }
 
-    /// Whether there is one.
+    /// Returns whether any store is multi-tenant.
     pub(crate) fn has_projects(&self) -> bool {
         self.of_projects().next().is_some()
     }
 
-    /// Lets them ask the registry, which is opened after them.
+    /// Gives the multi-tenant stores access to the registry, which is opened after them.
     pub(crate) fn attach(&self, registry: &Registry) {
         for (named, projects) in self.of_projects() {
             let (registry, store) = (registry.clone(), named.name.clone());
@@ -45,8 +46,8 @@ impl Stores {
     }
 }
 
-/// Has the caller let these stores into his project, if the image is that one's. Where he cannot, they may have another
-/// way in; if not, what needs it fails.
+/// If the caller's project owns the image, creates a Keystone trust that lets `stores` access that project. A failure
+/// is only logged: the store may have other access, and otherwise the operation that needs it fails.
 pub(crate) async fn entrust(
     app: &App,
     context: &Context,
@@ -78,8 +79,9 @@ pub(crate) async fn entrust(
     }
 }
 
-/// The same for those that hold something of an image: it may have been taken over, or its trustors may have left.
-/// Where Keystone is slow this goes on beside the request, and a store that has no other way in waits for it.
+/// Creates trusts for the stores that hold an image's data, since the image may have been adopted or its earlier
+/// trustors may have left. If Keystone is slow, this continues in the background, and a store with no other access
+/// waits for it.
 pub(crate) async fn entrust_holders(
     app: &Arc<App>,
     context: &Arc<Context>,
@@ -100,7 +102,7 @@ pub(crate) async fn entrust_holders(
     }
 }
 
-/// The owners of what is in one store, as this node has them.
+/// Looks up the owners of one store's objects in this node's copy of the registry.
 struct Registered {
     registry: Registry,
     store: String,

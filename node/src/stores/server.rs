@@ -1,4 +1,4 @@
-//! Opens a store that lies on a server: its driver within the layers that guard it.
+//! Opens a server-based store, wrapping its driver in the concurrency limit, timeout and retry layers.
 
 use std::sync::Arc;
 
@@ -13,8 +13,8 @@ use glimpse_store::{
 use super::{fence::Fence, late_deletes::LateDeletes};
 use crate::config::StoreConfig;
 
-/// Nothing is asked of the server yet: one that is away keeps no node from starting. `cluster`: the id of whose objects
-/// are put. Blocks.
+/// Opens a store without contacting its server, so that an outage cannot prevent a node from starting. `cluster` is the
+/// ID of the cluster that will own the objects written. Blocks.
 pub(crate) fn open(store: &StoreConfig, cluster: &str) -> Result<Arc<dyn Store>, StoreError> {
     open_within(store, cluster, |driver| driver)
 }
@@ -39,7 +39,8 @@ fn open_within(
     cluster: &str,
     layers: impl FnOnce(Arc<dyn Store>) -> Arc<dyn Store>,
 ) -> Result<Arc<dyn Store>, StoreError> {
-    // With its name: where two stores are one place under two spellings, neither cleans up what the other has put.
+    // Include the store's name in the owner. If two stores are the same location under different spellings, neither
+    // then cleans up the other's objects.
     let settings = store.settings(&format!("{cluster}/{}", store.name));
     let (deadline, retry) = (Deadline(settings.timeout), settings.retry);
     let driver: Arc<dyn Store> = match store.kind.as_str() {

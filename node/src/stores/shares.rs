@@ -1,5 +1,5 @@
-//! What locations in a store of files say beside their URL (`metadata_file`): with `id` and `mountpoint` Nova
-//! finds the files on a share that it mounts too, instead of downloading them.
+//! The metadata attached to locations in a file store (`metadata_file`). With `id` and `mountpoint`, Nova can find the
+//! files on a share that it also mounts, instead of downloading them.
 
 use std::{
     collections::BTreeMap,
@@ -11,7 +11,7 @@ use std::{
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 
-/// The keys that readers ask for; others are kept.
+/// The keys that every share must have. Other keys are preserved.
 const REQUIRED: [&str; 2] = ["id", "mountpoint"];
 
 type Metadata = BTreeMap<String, String>;
@@ -20,7 +20,7 @@ type Metadata = BTreeMap<String, String>;
 #[derive(Debug, Clone, Default)]
 pub struct Shares(Vec<Metadata>);
 
-/// One share, or each of several.
+/// The format of the metadata file: one share or a list of shares.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum File {
@@ -29,7 +29,7 @@ enum File {
 }
 
 impl Shares {
-    /// What the file says of the shares that these directories are on.
+    /// Reads the metadata file and checks that each of `directories` is on one of its shares.
     pub(super) fn read<'a>(
         file: &Path,
         mut directories: impl Iterator<Item = &'a Path>,
@@ -54,7 +54,7 @@ impl Shares {
         }
     }
 
-    /// Of the share that a file's location is on; empty: nothing is said of it.
+    /// Returns the metadata of the share that contains a `file://` URL, or an empty map if there is none.
     pub fn of(&self, url: &str) -> Metadata {
         let path: Vec<u8> = match url.strip_prefix("file://") {
             Some(path) => percent_decode_str(path).collect(),

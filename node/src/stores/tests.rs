@@ -1,4 +1,4 @@
-//! Stores whose directories are lost, shared, foreign or renamed, under a whole node.
+//! Tests a whole node with store directories that are missing, shared, foreign or renamed.
 
 use std::{
     fs,
@@ -37,7 +37,7 @@ async fn call(address: SocketAddr, method: &str, path: &str, body: &str) -> Stri
     );
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = Vec::new();
-    // A node that closes early has answered before.
+    // Ignore read errors: a node that closes the connection early has already responded.
     let _ = stream.read_to_end(&mut answer).await;
     String::from_utf8_lossy(&answer).into_owned()
 }
@@ -49,7 +49,7 @@ fn assert_status(answer: &str, status: u16) {
     );
 }
 
-/// Serves for as long as `work` takes, then stops.
+/// Runs a node until `work` completes, then stops it.
 async fn serving<T>(config: &Config, work: impl AsyncFnOnce(SocketAddr, SocketAddr) -> T) -> T {
     let node = Node::start(config.clone()).await.unwrap();
     let (api, admin) = (node.api_address(), node.admin_address().unwrap());
@@ -95,7 +95,7 @@ async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
 async fn a_store_whose_disk_is_not_mounted_is_closed_and_what_is_cached_is_served() {
     let temp = tempfile::tempdir().unwrap();
     let mut config = config(temp.path());
-    // Else nothing of it is in the pool after one download.
+    // Otherwise a single download would not put the image in the disk cache.
     config.stores[0].cache = StoreCache::Pool;
     let images = config.stores[0].path.clone();
     let aside = temp.path().join("aside");
@@ -127,7 +127,7 @@ async fn a_store_whose_disk_is_not_mounted_is_closed_and_what_is_cached_is_serve
                 return;
             }
             assert_eq!(fs::read_dir(&images).unwrap().count(), 0);
-            // Once it is mounted it is open, without another start.
+            // The store opens as soon as it is mounted, without a restart.
             fs::remove_dir(&images).unwrap();
             fs::rename(&aside, &images).unwrap();
             assert_status(&call(admin, "GET", "/ready", "").await, 200);
@@ -214,7 +214,7 @@ async fn files_that_a_store_found_in_its_directory_are_never_removed_as_leftover
         assert_status(&upload(api, &taken, "data").await, 409);
         let path = format!("/v2/images/{deleted}");
         assert_status(&call(api, "DELETE", &path, "").await, 204);
-        // Its own it does remove: twice, so that a whole search lies between.
+        // The store does remove its own orphans. Doing this twice guarantees that a full scan has run in between.
         let own = image(api).await;
         let path = format!("/v2/images/{own}");
         assert_status(&call(api, "DELETE", &path, "").await, 204);

@@ -1,9 +1,9 @@
-//! Which images the pool holds, and making it drop one.
+//! Reports which images are in the disk cache, and evicts images from it.
 //!
-//! An image is cached when every chunk of it is held, or all of it lies in a store on a disk of this node (`near`), from
-//! which it is read as from the pool; zeros are nowhere and count as held. An
-//! image that this node was not asked for, or not lately (`cache.accounts`), is not looked at, even
-//! if its chunks came with another one's. Nothing is verified here: damage is met by the next read.
+//! An image counts as cached if all of its chunks are, or if it is stored complete on a local disk, which is as fast to
+//! read as the cache. All-zero chunks are never stored and count as cached. Only images that were recently requested
+//! from this node (`cache.accounts`) are considered, even if another image shares their chunks. Nothing is verified
+//! here; the next read detects corruption.
 
 use std::collections::HashSet;
 
@@ -17,36 +17,37 @@ use glimpse_registry::{
 use super::Account;
 use crate::app::App;
 
-/// Chunks that one survey looks up at most: about a second of one core. Images are taken in the order
-/// in which they were read, and those past it are left out.
+/// Maximum number of chunk lookups per survey, about one second of CPU time. The most recently read images go first,
+/// and those that do not fit are skipped.
 const MAX_LOOKUPS: usize = 4 << 20;
 
-/// An image of which something is held.
+/// The cache status of one image.
 pub struct CachedImage {
-    /// What is known of it.
+    /// The image's access statistics.
     pub account: Account,
-    /// Its record.
+    /// The image's registry record.
     pub image: std::sync::Arc<Image>,
-    /// Its chunks that are not zeros, repeats that follow each other counted once.
+    /// Number of non-zero chunks. Consecutive identical chunks count once.
     pub chunks: usize,
-    /// Those of them that are held, or need not be.
+    /// How many of the non-zero chunks are cached or are in a local store.
     pub held: usize,
-    /// They are to stay.
+    /// Whether the image is pinned.
     pub pinned: bool,
 }
 
-/// What a look at the pool found.
+/// The result of a scan of the cache.
 #[derive(Default)]
 pub struct Survey {
-    /// Images of which all is held.
+    /// Images that are fully cached.
     pub cached: Vec<CachedImage>,
-    /// Those of which some is, or is to be and to stay.
+    /// Images that are partly cached, or are pinned but not yet fully cached.
     pub partial: Vec<CachedImage>,
-    /// Images that were not looked at, since that had taken too long.
+    /// Number of images skipped because the scan would have taken too long.
     pub left_out: usize,
 }
 
-/// Looks at the images that are accounted; those in `near` need not be held. Blocks, for about a second at most.
+/// Reports how much of each tracked image is cached. Images in `near` are in a local store and count as fully cached.
+/// Blocks for up to about a second.
 pub fn survey(
     app: &App,
     view: &View,
@@ -85,18 +86,18 @@ pub fn survey(
     Ok(found)
 }
 
-/// Drops images, and all that is known of them here. Of their chunks those go that no other image names which is
-/// accounted, pinned or waits to be fetched, whether all of that one is held or not.
+/// Evicts images from the cache and forgets their statistics. A chunk stays if another image that is tracked, pinned or
+/// queued uses it, even if that image is only partly cached.
 ///
-/// The caller has read the registry: what this node has of it is new enough. Blocks, for about a second for each
-/// 4 TiB of the other images.
+/// The caller must have read the registry first, so that the local copy is recent enough. Blocks for about a second per
+/// 4 TiB of other images.
 pub fn forget(app: &App, images: &[ImageId]) -> Result<(), glimpse_registry::Error> {
     let cached = &app.data.cached;
     let accounts = images.iter().map(|id| (*id, cached.forget(*id)));
     let accounts: Vec<_> = accounts.collect();
     let others = cached.accounts().into_iter().map(|(id, _)| id);
     let others: HashSet<ImageId> = others.chain(cached.queue()).collect();
-    // After the others were listed: it has all of them that are not gone.
+    // Take the view after listing the other images, so that it contains all of them that still exist.
     let view = app.registry.read_local();
     let mut own: HashSet<ChunkName> = HashSet::new();
     for (id, account) in accounts {
@@ -124,7 +125,7 @@ pub fn forget(app: &App, images: &[ImageId]) -> Result<(), glimpse_registry::Err
     Ok(())
 }
 
-/// Those of the images whose data nobody can read any more.
+/// Returns those of `images` whose data can no longer be read.
 pub fn gone(
     view: &View,
     images: impl IntoIterator<Item = ImageId>,
@@ -138,8 +139,8 @@ pub fn gone(
     Ok(gone)
 }
 
-/// The record and the manifest of an image that can be read; `None`: it is not, or no manifest is
-/// at hand. Manifests come past the memory for them, which is for those that are read.
+/// Returns an image's record and manifest, or `None` if it has no readable data or its manifest is not stored locally.
+/// Bypasses the in-memory manifest cache, which is reserved for images that clients are reading.
 fn manifest_of(
     app: &App,
     view: &View,
@@ -149,7 +150,7 @@ fn manifest_of(
     Ok(image.and_then(|image| manifest_in(app, &image).map(|manifest| (image, manifest))))
 }
 
-/// The record of an image whose data can be read.
+/// Returns an image's record if it is active or deactivated, the two states in which it has readable data.
 pub fn with_data(
     view: &View,
     id: ImageId,
@@ -158,7 +159,7 @@ pub fn with_data(
     Ok(image.filter(|image| matches!(image.status, Status::Active | Status::Deactivated)))
 }
 
-/// The manifest that a record names, if it is at hand.
+/// Loads the image's manifest if it is stored on this node.
 pub(super) fn manifest_in(app: &App, image: &Image) -> Option<Manifest> {
     manifest_named(app, image.manifest.as_ref()?.name)
 }

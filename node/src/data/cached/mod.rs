@@ -1,11 +1,9 @@
-//! What this node knows of the images in its cache (image-api 1.8): how often and when each was
-//! read, which ones wait to be fetched, which are to stay, which fetches were given up.
+//! Per-image state of this node's cache: access statistics, the prefetch queue, pins and failed prefetches.
 //!
-//! Kept in memory, within bounds, and in one file of the data directory. A read changes memory only;
-//! the file follows now and then and at the stop, so that a crash loses a minute of counting. The
-//! queue is written before a request for it is answered. It is no record of the registry because it
-//! is about the disk of this node and nobody else's. A file that cannot be read is begun anew: it is
-//! no image's data.
+//! The state is bounded, lives in memory and is saved to one file in the data directory. A read updates only memory.
+//! The file is written periodically and at shutdown, so a crash loses about a minute of statistics. A change to the
+//! queue is saved before its request is answered. None of this is in the registry, because it concerns only this node's
+//! disk. An unreadable file is replaced by an empty state, since it holds no image data.
 
 mod contents;
 mod near;
@@ -35,51 +33,51 @@ pub use self::{
 };
 use crate::{config::CacheConfig, data_dir::replace};
 
-/// Its name in the data directory.
+/// Name of the state file in the data directory.
 const FILE: &str = "CACHED-IMAGES";
 
-/// Fetches that were given up are remembered at most.
+/// Maximum number of failed prefetches to remember.
 const MAX_FAILURES: usize = 64;
 
-/// What is known of one image.
+/// The access statistics of one image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Account {
-    /// Downloads that took nothing from a store.
+    /// Number of downloads served without reading from a store.
     pub hits: u64,
-    /// The end of the last download, microseconds since 1970.
+    /// When the last download ended, in microseconds since the Unix epoch.
     pub accessed: u64,
-    /// When chunks of it last came into the cache by a download or a fetch, likewise.
+    /// When a download or prefetch last added chunks of the image to the cache, in microseconds since the Unix epoch.
     pub modified: u64,
-    /// The name of its manifest, if it is known. With it the chunks can be found when the image is gone.
+    /// Digest of the image's manifest, if known. It allows the chunks to be found after the image is deleted.
     #[serde(default)]
     pub manifest: Option<[u8; 32]>,
-    /// The location in a store on a disk of this node where a fetch has verified all of it.
+    /// URL of a copy in a store on a local disk, if a prefetch has verified that copy in full.
     #[serde(default)]
     pub near: Option<String>,
 }
 
-/// A fetch that was given up.
+/// A prefetch that was abandoned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
-    /// Of this image.
+    /// The image that could not be fetched.
     pub image: ImageId,
-    /// Why, for who manages the cache.
+    /// The reason, shown to the cache's administrator.
     pub cause: String,
-    /// When.
+    /// When the prefetch was abandoned.
     pub at: Timestamp,
 }
 
-/// The images in the cache, as far as this node was asked for them.
+/// Tracks the images that have been requested from this node's cache.
 pub struct Cached {
     dir: PathBuf,
-    /// Images at most, and entries of the queue.
+    /// Maximum number of tracked images, and maximum length of the queue.
     bounds: (usize, usize),
     state: Mutex<State>,
-    /// One writer of the file at a time.
+    /// Serializes writes of the state file.
     writing: Mutex<()>,
-    /// One at a time says which chunks stay.
+    /// Serializes updates of the set of pinned chunks.
     pinning: Mutex<()>,
-    /// One survey at a time: it costs.
+    /// Allows one cache survey at a time, because a survey is expensive.
     pub(crate) surveys: Arc<Semaphore>,
     /// Wakes the prefetcher.
     pub(crate) wake: Notify,
@@ -89,18 +87,18 @@ pub struct Cached {
 struct State {
     accounts: HashMap<ImageId, Account>,
     queue: VecDeque<ImageId>,
-    /// In the order in which they were pinned.
+    /// Pinned images, in the order they were pinned.
     pins: Vec<ImageId>,
-    /// Those of them that only a set has pinned.
+    /// The images that are pinned only because they match one of the `pinned_sets`.
     of_sets: HashSet<ImageId>,
     failures: VecDeque<Failure>,
-    /// The file is behind.
+    /// Whether there are changes that have not been saved.
     changed: bool,
-    /// The first read that it lacks.
+    /// Time of the oldest read that has not been saved.
     unsaved_since: Option<Timestamp>,
 }
 
-/// The file.
+/// The format of the state file.
 #[derive(Serialize, Deserialize)]
 struct Kept {
     images: BTreeMap<String, Account>,
@@ -112,7 +110,7 @@ struct Kept {
 }
 
 impl Cached {
-    /// What the directory's file says, within the bounds. Blocks.
+    /// Loads the state file from `dir`, dropping entries beyond the configured limits. Blocks.
     pub fn open(dir: &Path, config: &CacheConfig) -> Self {
         let path = dir.join(FILE);
         let kept = match fs::read(&path) {
@@ -139,7 +137,8 @@ impl Cached {
         let pins = pinned.iter().filter_map(|id| id.parse().ok());
         let pins: Vec<ImageId> = pins.take(config.accounts).collect();
         let mut queue: VecDeque<ImageId> = ids.take(config.queue).collect();
-        // What was lost of them since, to a smaller pool say, comes back.
+        // Queue the pinned images again to restore any chunks lost meanwhile, for example because the cache was
+        // shrunk.
         for id in &pins {
             if queue.len() < config.queue && !queue.contains(id) {
                 queue.push_back(*id);
@@ -166,7 +165,7 @@ impl Cached {
         }
     }
 
-    /// A download of the image has ended; `hit`: nothing of it came from a store.
+    /// Records a finished download. `hit` means that none of it was read from a store.
     pub fn note_read(
         &self,
         image: ImageId,
@@ -185,12 +184,12 @@ impl Cached {
         state.unsaved_since.get_or_insert(now);
     }
 
-    /// When the first read was that the file lacks.
+    /// Returns the time of the oldest read that has not been saved.
     pub fn unsaved_since(&self) -> Option<Timestamp> {
         self.state.lock().unsaved_since
     }
 
-    /// The image was fetched, or verified `near`: it leaves the queue.
+    /// Records that an image was prefetched, or verified at the local URL `near`, and removes it from the queue.
     pub fn note_fetched(
         &self,
         image: ImageId,
@@ -206,7 +205,7 @@ impl Cached {
         state.changed = true;
     }
 
-    /// A location of the image gave wrong bytes: what was verified may be the same no more.
+    /// Records that a location of the image returned corrupt data, so its local copy no longer counts as verified.
     pub fn note_damaged(&self, image: ImageId) {
         let mut state = self.state.lock();
         let account = state.accounts.get_mut(&image);
@@ -214,7 +213,7 @@ impl Cached {
         state.changed |= near.is_some();
     }
 
-    /// The fetch is given up: the image leaves the queue, and the reason is shown.
+    /// Records why a prefetch was abandoned and removes the image from the queue.
     pub fn note_failed(&self, image: ImageId, cause: String, at: Timestamp) {
         let mut state = self.state.lock();
         state.dequeue(image);
@@ -226,7 +225,8 @@ impl Cached {
         state.changed = true;
     }
 
-    /// The images, the one read last first; those that are pinned, whether they were read or not.
+    /// Returns the statistics of all tracked images, most recently read first. Includes pinned images that were never
+    /// read.
     pub fn accounts(&self) -> Vec<(ImageId, Account)> {
         let state = self.state.lock();
         let mut all: Vec<_> = state
@@ -244,7 +244,7 @@ impl Cached {
         all
     }
 
-    /// Whether anything is known of the image, or waits for it.
+    /// Returns whether the image is tracked, queued or pinned.
     pub fn knows(&self, image: ImageId) -> bool {
         let state = self.state.lock();
         state.accounts.contains_key(&image)
@@ -252,7 +252,7 @@ impl Cached {
             || state.pins.contains(&image)
     }
 
-    /// All that are accounted, wait, or were given up.
+    /// Returns all images that are tracked, are queued or have a failed prefetch.
     pub fn known(&self) -> HashSet<ImageId> {
         let state = self.state.lock();
         let failed = state.failures.iter().map(|failure| &failure.image);
@@ -260,12 +260,13 @@ impl Cached {
         all.copied().collect()
     }
 
-    /// The images that are to stay, in the order in which they were pinned.
+    /// Returns the pinned images in the order they were pinned.
     pub fn pins(&self) -> Vec<ImageId> {
         self.state.lock().pins.clone()
     }
 
-    /// Whether an image is to stay, from now on. `false`: there are too many such. [`apply_pins`] makes it so.
+    /// Pins or unpins an image. Returns `false` if too many images are pinned. The change takes effect with
+    /// [`apply_pins`].
     pub fn pin(&self, image: ImageId, stays: bool) -> bool {
         let mut state = self.state.lock();
         if !stays {
@@ -282,22 +283,22 @@ impl Cached {
         fits
     }
 
-    /// Those that wait, in order.
+    /// Returns the prefetch queue in order.
     pub fn queue(&self) -> Vec<ImageId> {
         self.state.lock().queue.iter().copied().collect()
     }
 
-    /// The first that waits.
+    /// Returns the image at the front of the prefetch queue.
     pub fn next(&self) -> Option<ImageId> {
         self.state.lock().queue.front().copied()
     }
 
-    /// The fetches that were given up, oldest first; as long as the process runs.
+    /// Returns the abandoned prefetches, oldest first. They do not survive a restart.
     pub fn failures(&self) -> Vec<Failure> {
         self.state.lock().failures.iter().cloned().collect()
     }
 
-    /// Puts an image at the end of the queue unless it waits already. `false`: the queue is full.
+    /// Appends an image to the prefetch queue unless it is already there. Returns `false` if the queue is full.
     pub fn enqueue(&self, image: ImageId) -> bool {
         let mut state = self.state.lock();
         if !state.queue.contains(&image) {
@@ -313,7 +314,7 @@ impl Cached {
         true
     }
 
-    /// The first becomes the last, after its fetch failed.
+    /// Moves an image to the back of the queue after its prefetch failed.
     pub fn requeue(&self, image: ImageId) {
         let mut state = self.state.lock();
         if state.dequeue(image) {
@@ -321,12 +322,12 @@ impl Cached {
         }
     }
 
-    /// Takes an image out of the queue; whether it waited.
+    /// Removes an image from the queue and returns whether it was there.
     pub fn dequeue(&self, image: ImageId) -> bool {
         self.state.lock().dequeue(image)
     }
 
-    /// Empties the queue; how many waited.
+    /// Empties the queue and returns the number of images removed.
     pub fn clear_queue(&self) -> usize {
         let mut state = self.state.lock();
         state.changed = true;
@@ -335,7 +336,7 @@ impl Cached {
         count
     }
 
-    /// Forgets all of an image: that it waits or is to stay, and its account, which is given back.
+    /// Removes an image's queue entry, pin, failure and statistics. Returns the statistics.
     fn forget(&self, image: ImageId) -> Option<Account> {
         let mut state = self.state.lock();
         let account = state.accounts.remove(&image);
@@ -346,7 +347,7 @@ impl Cached {
         account
     }
 
-    /// Forgets those of all.
+    /// Forgets all statistics, pins and failures. The queue is kept.
     pub fn clear(&self) {
         let mut state = self.state.lock();
         state.changed = true;
@@ -356,7 +357,7 @@ impl Cached {
         state.failures.clear();
     }
 
-    /// Writes the file durably if it is behind. Blocks.
+    /// Writes the state file durably if there are unsaved changes. Blocks.
     pub fn save(&self) -> Result<(), String> {
         let _one = self.writing.lock();
         let kept = {
@@ -380,7 +381,7 @@ impl Cached {
         let mut state = self.state.lock();
         state.changed |= written.is_err();
         if written.is_ok() {
-            // Of reads that came meanwhile, the next one tells.
+            // Reads that arrived during the write go unreported until the next read sets this again.
             state.unsaved_since = None;
         }
         written
@@ -407,8 +408,8 @@ impl State {
         account
     }
 
-    /// Drops those that were not asked for the longest: an eighth at once, since each time looks at
-    /// all of them.
+    /// Drops the statistics of the least recently read images. It drops an eighth at a time because each call scans all
+    /// entries.
     fn make_room(&mut self, most: usize) {
         let mut times: Vec<_> = self.accounts.values().map(|a| a.accessed).collect();
         let count = (most / 8).max(1).min(times.len());

@@ -1,6 +1,6 @@
-//! Images that lie whole in a store on a disk of this node, which are as good as those in the pool.
+//! Finds images that are stored complete on a local disk and therefore count as cached.
 //!
-//! Their place alone proves nothing: a fetch has read all of such a file, and the file is still there.
+//! A location alone is not enough: a prefetch must have read the whole file, and the file must still exist.
 
 use std::{collections::HashSet, future::ready, sync::Arc};
 
@@ -10,10 +10,11 @@ use glimpse_registry::{View, image::ImageId};
 use super::contents::with_data;
 use crate::{app::App, data::locations::Locations};
 
-/// Files that are looked at together.
+/// Number of files checked concurrently.
 const AT_ONCE: usize = 16;
 
-/// Those that are accounted. Files of which the disk says nothing within `cache.fill_timeout` are not there.
+/// Returns the tracked images whose verified local copy still exists. A file counts as missing if the disk does not
+/// respond within `cache.fill_timeout`.
 pub async fn whole_near(
     app: &App,
     view: &View,
@@ -27,7 +28,7 @@ pub async fn whole_near(
             continue;
         };
         let locations = Locations::of(&image, &app.stores, &[]);
-        // It may have moved since.
+        // The image may have moved since it was verified.
         if let Some(place) = locations.near().filter(|place| place.url == verified) {
             let store = Arc::clone(&place.store);
             looks.push(async move {

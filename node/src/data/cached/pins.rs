@@ -1,7 +1,7 @@
-//! Images that stay in the cache whatever else is read.
+//! Pinning, which protects images from eviction.
 //!
-//! What stays are their chunks in the disk tier. Which those are is told to the cache whenever a pin comes or goes, an
-//! image's manifest may have become known, or an image is gone.
+//! A pin keeps the image's chunks in the disk tier. The cache is given the full set of pinned chunks whenever a pin is
+//! added or removed, an image's manifest may have become available, or an image is deleted.
 
 use std::collections::HashSet;
 
@@ -15,12 +15,13 @@ use super::{
 use crate::app::App;
 
 impl Cached {
-    /// Whether any image is pinned only because it was in a set.
+    /// Returns whether any image is pinned only because it matched one of the `pinned_sets`.
     pub fn has_pins_of_sets(&self) -> bool {
         !self.state.lock().of_sets.is_empty()
     }
 
-    /// Makes these the images that sets pin; what was pinned by hand stays. Those that were not pinned before.
+    /// Replaces the pins that come from `pinned_sets` with `members`, keeping manual pins. Returns the newly pinned
+    /// images.
     pub fn pin_sets(&self, members: &[ImageId]) -> Vec<ImageId> {
         let mut state = self.state.lock();
         let left = state.of_sets.iter().filter(|id| !members.contains(id));
@@ -37,9 +38,11 @@ impl Cached {
     }
 }
 
-/// Has the cache keep the chunks of pinned images, and no others. Images that are gone are pinned no more, nor those that
-/// do not fit beside the ones that were pinned before them. `known`: those that were pinned before there was this view;
-/// it may lack others. Blocks.
+/// Tells the cache to pin exactly the chunks of the pinned images. Unpins images that are deleted or do not fit
+/// alongside those pinned earlier. Blocks.
+///
+/// `known` lists the images that were pinned before `view` was taken. Only these are treated as deleted if `view` lacks
+/// them, since others may be newer than the view.
 pub fn apply_pins(
     app: &App,
     view: &View,
@@ -49,7 +52,7 @@ pub fn apply_pins(
     let _one = cached.pinning.lock();
     let most = app.config.cache.most_pinned();
     let mut kept: HashSet<ChunkName> = HashSet::new();
-    // Of images whose chunks are not known yet.
+    // Total size of the pinned images whose manifest is not available yet.
     let mut unknown = 0;
     for id in cached.pins() {
         let Some(image) = with_data(view, id)? else {

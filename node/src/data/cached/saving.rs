@@ -1,17 +1,18 @@
-//! Writes what is known of cached images to its file. It is no worker: no pause and no window may hold it up.
+//! Saves the per-image cache state to its file. This is not a worker, because pausing workers or limiting them to a
+//! time window must not delay it.
 
 use std::sync::Arc;
 
 use crate::app::App;
 
-/// Writes the file if it is behind.
+/// Writes the state file if there are unsaved changes.
 pub async fn save(app: &Arc<App>) -> Result<(), String> {
     let app = Arc::clone(app);
     let saved = tokio::task::spawn_blocking(move || app.data.cached.save()).await;
     saved.unwrap_or_else(|died| Err(died.to_string()))
 }
 
-/// Does so every `cache.accounts_interval`. It may be dropped at any point.
+/// Saves the state every `cache.accounts_interval`. The future is safe to cancel at any point.
 pub async fn keep_saved(app: Arc<App>) {
     loop {
         tokio::time::sleep(app.config.cache.accounts_interval).await;

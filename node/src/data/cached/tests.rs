@@ -1,4 +1,4 @@
-//! What is known of cached images, its bounds and its file.
+//! Tests of the per-image cache state, its limits and its file.
 
 use super::*;
 

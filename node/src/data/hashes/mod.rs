@@ -1,8 +1,9 @@
-//! The digests of an upload, on threads beside the one that receives it: MD5 and the configured
-//! hash are the slowest part of an upload. MD5 and SHA-512 go in one pass where the processor can
-//! (`glimpse-digest`), other pairs side by side, and the chunk digests of the manifest beside them.
-//! Threads, not the blocking pool: a pool that was full of hashes that wait for data would leave no
-//! thread for the store that the data waits for.
+//! Computes the digests of an upload on dedicated threads, because MD5 and the configured hash are the slowest part of
+//! an upload.
+//!
+//! MD5 and SHA-512 are computed in a single pass if the CPU supports it (`glimpse-digest`). Other pairs run in
+//! parallel, and another thread computes the chunk digests for the manifest. The blocking pool is not used: if it
+//! filled up with hashers waiting for data, no thread would be left for the store writes that this data is waiting on.
 
 #[cfg(test)]
 mod tests;
@@ -14,8 +15,8 @@ use glimpse_cache::{Manifest, ManifestBuilder};
 use sha2::digest::DynDigest;
 use tokio::sync::{mpsc, oneshot};
 
-/// A hash of `api.hashing_algorithm`, named as the reference's hash library names them. Those of any
-/// length that it has too (`shake_128`, `shake_256`) fail there with the first upload.
+/// A value of `api.hashing_algorithm`, named as in Python's `hashlib`, which Glance uses. The variable-length hashes
+/// (`shake_128`, `shake_256`) are left out; in Glance they fail on the first upload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Algorithm {
     /// `md5`
@@ -49,7 +50,7 @@ pub enum Algorithm {
 }
 
 impl Algorithm {
-    /// Every one there is.
+    /// All supported algorithms.
     pub const ALL: [Self; 14] = [
         Self::Md5,
         Self::Sha1,
@@ -67,7 +68,7 @@ impl Algorithm {
         Self::Blake2s,
     ];
 
-    /// The name in the configuration and in `os_hash_algo`.
+    /// Returns the name used in the configuration and in `os_hash_algo`.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Md5 => "md5",
@@ -87,7 +88,7 @@ impl Algorithm {
         }
     }
 
-    /// Hexadecimal digits of a hash.
+    /// Returns the length of a digest in hexadecimal digits.
     pub const fn hex_digits(self) -> usize {
         match self {
             Self::Md5 => 32,
@@ -99,7 +100,7 @@ impl Algorithm {
         }
     }
 
-    /// Reads the name.
+    /// Returns the algorithm with this name, if any.
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|a| a.as_str() == name)
     }
@@ -124,27 +125,27 @@ impl Algorithm {
     }
 }
 
-/// What the hashes came to.
+/// The digests of an image's data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Digests {
-    /// MD5, hex; empty where only the manifest was asked for.
+    /// The MD5 digest in hex. Empty if only the manifest was requested.
     pub md5: String,
-    /// The configured hash, hex; likewise.
+    /// The digest of the configured algorithm in hex. Empty if only the manifest was requested.
     pub hash: String,
-    /// The hash that a signature needs; the configured one where no other is asked for.
+    /// The digest for signature verification. It uses the configured algorithm unless the signature needs another.
     pub signed: Vec<u8>,
-    /// Chunk names.
+    /// The digests of the individual chunks.
     pub manifest: Manifest,
 }
 
-/// A thread that works through the pieces and ends with a result when they end.
+/// A thread that consumes pieces from a channel and produces a result when the channel closes.
 pub(crate) struct Lane<T> {
     pieces: mpsc::Sender<Bytes>,
     result: oneshot::Receiver<T>,
 }
 
 impl<T: Send + 'static> Lane<T> {
-    /// Pieces that may wait for the thread.
+    /// Maximum number of pieces queued for the thread.
     const QUEUE: usize = 4;
 
     fn start(
@@ -157,14 +158,14 @@ impl<T: Send + 'static> Lane<T> {
             .name(name.to_owned())
             .spawn(move || {
                 let value = work(&mut std::iter::from_fn(move || receiver.blocking_recv()));
-                // Nobody listens when the upload was given up.
+                // The receiver is gone if the upload was abandoned.
                 drop(sender.send(value));
             })?;
         Ok(Self { pieces, result })
     }
 }
 
-/// The work of a thread that has one hash to make.
+/// Returns a thread body that computes one digest.
 fn digest(algorithm: Algorithm) -> impl FnOnce(&mut dyn Iterator<Item = Bytes>) -> Vec<u8> {
     move |pieces| {
         let mut digest = algorithm.start();
@@ -175,7 +176,7 @@ fn digest(algorithm: Algorithm) -> impl FnOnce(&mut dyn Iterator<Item = Bytes>) 
     }
 }
 
-/// The threads of MD5 and the configured hash.
+/// The one or two threads that compute MD5 and the configured hash.
 pub(crate) enum Pair {
     Together(Lane<(Vec<u8>, Vec<u8>)>),
     Apart {
@@ -185,7 +186,7 @@ pub(crate) enum Pair {
 }
 
 impl Pair {
-    /// Starts them.
+    /// Starts the threads, using only one if both digests can be computed in a single pass.
     pub(crate) fn start(algorithm: Algorithm) -> io::Result<Self> {
         #[cfg(target_arch = "x86_64")]
         if let (Algorithm::Sha512, Some(mut both)) = (algorithm, glimpse_digest::OnePass::new()) {
@@ -211,7 +212,7 @@ impl Pair {
         })
     }
 
-    /// Hands over the next piece; waits where a queue is full.
+    /// Sends the next piece to the threads, waiting if a queue is full.
     pub(crate) async fn update(&self, piece: &Bytes) -> Result<(), Stopped> {
         match self {
             Self::Together(lane) => send(&lane.pieces, piece).await,
@@ -222,7 +223,7 @@ impl Pair {
         }
     }
 
-    /// The data has ended: MD5 and the hash.
+    /// Ends the input and returns the MD5 digest and the configured hash.
     pub(crate) async fn finish(self) -> Result<(Vec<u8>, Vec<u8>), Stopped> {
         match self {
             Self::Together(lane) => {
@@ -241,10 +242,10 @@ async fn send(lane: &mpsc::Sender<Bytes>, piece: &Bytes) -> Result<(), Stopped> 
     lane.send(piece.clone()).await.map_err(|_| Stopped)
 }
 
-/// The threads of one upload.
+/// The hashing threads of one upload.
 pub struct Hashers {
     pair: Option<Pair>,
-    /// Of a signature that is of another hash.
+    /// Computes the signature's digest if it uses a different algorithm from the configured one.
     signed: Option<Lane<Vec<u8>>>,
     manifest: Lane<Manifest>,
 }
@@ -255,8 +256,8 @@ pub struct Hashers {
 pub struct Stopped;
 
 impl Hashers {
-    /// Starts the threads: those of MD5 and `algorithm`, if there is one, that of the hash that a signature
-    /// needs, if there is one and it is another, and that of the manifest.
+    /// Starts the threads. The manifest is always computed. MD5 and `algorithm` are computed if `algorithm` is set, and
+    /// `signed` gets its own thread if it differs from `algorithm`.
     pub fn start(algorithm: Option<Algorithm>, signed: Option<Algorithm>) -> io::Result<Self> {
         let other = signed.filter(|_| signed != algorithm);
         Ok(Self {
@@ -274,7 +275,7 @@ impl Hashers {
         })
     }
 
-    /// Hands the next piece to every thread; waits where one's queue is full.
+    /// Sends the next piece to every thread, waiting if a queue is full.
     pub async fn update(&self, piece: &Bytes) -> Result<(), Stopped> {
         if let Some(pair) = &self.pair {
             pair.update(piece).await?;
@@ -285,9 +286,9 @@ impl Hashers {
         send(&self.manifest.pieces, piece).await
     }
 
-    /// The data has ended: waits for the threads.
+    /// Ends the input and waits for the digests.
     pub async fn finish(self) -> Result<Digests, Stopped> {
-        // First, so that all come to their end.
+        // Close the channels before waiting, so that all threads can finish.
         let Lane { pieces, result } = self.manifest;
         drop(pieces);
         let signed = self.signed.map(|Lane { result, .. }| result);

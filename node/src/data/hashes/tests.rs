@@ -1,4 +1,4 @@
-//! The hashes against the libraries'.
+//! Tests the hashing threads against the hash libraries.
 
 use std::time::Duration;
 

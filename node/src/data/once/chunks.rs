@@ -1,4 +1,5 @@
-//! One chunk, read by its owner for all.
+//! Fetches a chunk through the node that owns it, and answers such requests from peers, so that the cluster reads the
+//! chunk from its store only once.
 
 use std::{future::ready, io, pin::pin, sync::Arc};
 
@@ -25,50 +26,51 @@ use crate::{
     },
 };
 
-/// In an answer: the id of the node to ask.
+/// Response header with the ID of the node to ask instead.
 const NODE: HeaderName = HeaderName::from_static("node");
-/// Another node is asked besides after this part of the time that an owner may be silent.
+/// After `cache.peer_timeout` divided by this value, a hedged request goes to peers that may have the chunk cached.
 const HEDGE: u32 = 4;
-/// Nodes that are asked at most whether they hold a chunk.
+/// Maximum number of peers asked for a cached copy of a chunk.
 const MOST_ASKED: usize = 2;
-/// Nodes that try in vain to read a chunk for all.
+/// Stop asking owners after this many have failed to read the chunk.
 const MOST_TRIED: usize = 2;
 
-/// A chunk that a node asks another one for.
+/// A request to a peer for one chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Wanted {
-    /// Its name.
+    /// The chunk's digest.
     pub(crate) name: ChunkName,
-    /// Its bytes.
+    /// The chunk's length in bytes.
     pub(crate) length: u32,
-    /// What may be done for it.
+    /// How much work the peer may do to get the chunk.
     pub(crate) effort: Effort,
-    /// For whom it is read.
+    /// The client on whose behalf the chunk is read.
     pub(crate) reader: Reader,
 }
 
-/// What a node may do for a chunk that another one wants.
+/// How much work a node may do to serve a peer's request for a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effort {
-    /// To look.
+    /// Serve the chunk only if it is cached.
     Held,
-    /// To wait if it is on its way. Only for whom the owner has sent: others it may be waiting for.
+    /// Also wait for a fetch that is in progress. Only requesters redirected by the owner may use this, since the fetch
+    /// could itself be waiting on any other requester.
     Coming,
-    /// To read it from where this image has it.
+    /// Read the chunk from the image's store if necessary.
     Read {
-        /// The image.
+        /// The image that contains the chunk.
         image: ImageId,
-        /// The chunk's place in it.
+        /// The chunk's byte offset in the image.
         offset: u64,
-        /// Who asks is not sent to another node: it was there.
+        /// Whether redirects are forbidden, because the requester has already followed one without success.
         insists: bool,
     },
 }
 
-/// What another node gave.
+/// A chunk received from a peer.
 pub(in crate::data) struct Given {
     pub(in crate::data) pieces: Vec<Bytes>,
-    /// `node.name`
+    /// The peer's `node.name`.
     pub(in crate::data) by: String,
 }
 
@@ -80,7 +82,7 @@ impl Wanted {
         }
     }
 
-    /// As it stands in a request.
+    /// Returns the request path that encodes this request.
     fn uri(&self) -> String {
         let effort = match self.effort {
             Effort::Held => "held".to_owned(),
@@ -98,7 +100,7 @@ impl Wanted {
         format!("/chunks/{name}/{length}/{effort}/{reader}")
     }
 
-    /// Reads what [`Wanted::uri`] writes behind `/chunks/`.
+    /// Parses the path segments that [`Wanted::uri`] writes after `/chunks/`.
     pub(crate) fn parse(mut parts: impl Iterator<Item = String>) -> Option<Self> {
         let name = blake3::Hash::from_hex(parts.next()?).ok()?;
         let length = parts.next()?.parse().ok()?;
@@ -122,8 +124,8 @@ impl Wanted {
     }
 }
 
-/// Asks those who are to read it before this node does: the next one whenever one does not answer, or is late, and the
-/// first chunk wins. Where they take their time, another node may have it.
+/// Requests a chunk from the owners that rank ahead of this node. The next owner is asked whenever one fails or is
+/// slow, and the first chunk to arrive wins. After a delay, peers that may have it cached are asked too.
 pub(in crate::data) async fn from_owners(
     app: &Arc<App>,
     owners: &[Peer],
@@ -155,7 +157,8 @@ pub(in crate::data) async fn from_owners(
                     was_late(app, laggard, wanted);
                     return Some(given);
                 }
-                // It has tried. Another does for all, since failures pass, and then each node for itself.
+                // The owner could not read it. The failure may be transient, so one more owner tries before each node
+                // reads for itself.
                 Ok(None) => tried += 1,
                 Err(_) => {}
             }
@@ -175,9 +178,9 @@ pub(in crate::data) async fn from_owners(
     }
 }
 
-/// Notes that a chunk came sooner from one who was asked for it after this one.
+/// Marks `node` as slow because a source that was asked later delivered the chunk first.
 pub(in crate::data) fn was_late(app: &App, node: Option<Peer>, wanted: &Wanted) {
-    // What nobody waits for gives way to others wherever it is asked for.
+    // Prefetches have the lowest priority on every node, so their delay says nothing about the peer.
     if wanted.reader.class == Class::Prefetch {
         return;
     }
@@ -186,7 +189,8 @@ pub(in crate::data) fn was_late(app: &App, node: Option<Peer>, wanted: &Wanted) 
     }
 }
 
-/// Asks those who seem to hold it. `was_learned`: one node has read the whole image for all, and may have it still.
+/// Requests a chunk from peers that appear to have it cached. If `was_learned` is set, the image's owner is asked
+/// first, because it read the whole image and may still have it.
 pub(in crate::data) async fn from_holder(
     app: &Arc<App>,
     wanted: &Wanted,
@@ -217,7 +221,7 @@ pub(in crate::data) async fn from_holder(
     None
 }
 
-/// A chunk that no store gives any more, from the cache of this node or of one of these.
+/// Looks for a chunk in the caches of this node and of `nodes`. Used when no store can supply the chunk any more.
 pub(crate) async fn held_anywhere(
     app: &Arc<App>,
     name: ChunkName,
@@ -248,7 +252,8 @@ pub(crate) async fn held_anywhere(
     None
 }
 
-/// `None`: it has no such chunk, and cannot read it. An error: it does not answer.
+/// Requests a chunk from `node`, following one redirect. Returns `None` if the node neither has nor can read the chunk,
+/// and an error if it does not respond.
 async fn ask(cluster: &Arc<Cluster>, node: &Peer, wanted: &Wanted) -> io::Result<Option<Given>> {
     let told = ask_once(cluster, node, wanted).await?;
     let Told::Ask(other) = told else {
@@ -272,11 +277,11 @@ async fn ask(cluster: &Arc<Cluster>, node: &Peer, wanted: &Wanted) -> io::Result
     Ok(ask_once(cluster, node, &insisted).await?.given(node))
 }
 
-/// What a node answers.
+/// A peer's response to a chunk request.
 enum Told {
     Chunk(Vec<Bytes>),
     Nothing,
-    /// The node with this id has it.
+    /// A redirect to the node with this ID.
     Ask(u64),
 }
 
@@ -318,7 +323,7 @@ async fn ask_once(cluster: &Arc<Cluster>, node: &Peer, wanted: &Wanted) -> io::R
     told
 }
 
-/// The answer to the node `from`: the chunk, or nothing, or where to ask.
+/// Answers a chunk request from node `from` with the chunk, an empty response or a redirect.
 pub(crate) fn answer(app: &Arc<App>, wanted: Wanted, from: u64) -> Response {
     if matches!(wanted.effort, Effort::Read { insists: false, .. })
         && let Some(other) = app.data.holders.refer(wanted.name, from)
@@ -351,7 +356,7 @@ async fn find(app: &Arc<App>, wanted: &Wanted) -> Result<Bytes, String> {
         return Ok(bytes);
     }
     let (name, length) = (wanted.name, wanted.length);
-    // Its disk may hang, or it may still be on its way here; who asks has other ways.
+    // Use a timeout: the disk may hang or the chunk may still be in flight, and the requester has other sources.
     let here = async || {
         let nowhere = Nowhere {
             checks: Arc::clone(&app.data.checks),
@@ -390,14 +395,14 @@ async fn find(app: &Arc<App>, wanted: &Wanted) -> Result<Bytes, String> {
     Ok(found.map_err(|error| error.to_string())?.bytes)
 }
 
-/// The record as it is now, if this node had not heard of it, or of where its data lies now.
+/// Returns the current image record if this node's copy, `known`, was missing or had different locations.
 async fn newer(app: &App, id: ImageId, known: Option<&Image>) -> Option<Arc<Image>> {
     let now = app.registry.read().await.ok()?.image(id).ok()??;
     let is_news = known.is_none_or(|known| known.locations != now.locations);
     is_news.then_some(now)
 }
 
-/// For a chunk that is wanted only if it is held.
+/// A chunk source that always fails, for requests that may be served only from the cache.
 struct Nowhere {
     checks: Arc<Places>,
     reader: Reader,

@@ -1,6 +1,8 @@
-//! Who holds which chunks, coarsely. Each node tells the others when they ask: a Bloom filter of the names (Bloom, 1970).
-//! It may be old, and wrong now and then: who is asked in vain says so at once. And who has given a chunk to many sends the
-//! next ones to those, so that one that all nodes want at once does not keep its owner busy.
+//! Tracks approximately which peers have which chunks cached.
+//!
+//! On request, each node sends a Bloom filter of its chunk digests (Bloom, 1970). A stale filter or a false positive is
+//! cheap, because a peer that lacks the chunk says so at once. In addition, a node that has served a chunk to several
+//! peers redirects later requesters to them, so that a chunk which all nodes want at once does not overload its owner.
 
 use std::{collections::HashMap, sync::Arc, time::Instant};
 
@@ -17,32 +19,33 @@ use crate::{
     cluster::{Peer, Purpose},
 };
 
-/// Bits for each chunk, and how many of them its name sets: of 1,000 chunks that are not held, 2 seem to be.
+/// Filter bits per chunk. With four bits set per digest, the false positive rate is about 2 in 1,000.
 const BITS: usize = 16;
 const SET: usize = 4;
-/// Bytes of a filter at most; a longer one is of no node.
+/// Maximum size of a peer's filter in bytes. No real node sends a larger one.
 const LONGEST: usize = 256 << 20;
-/// Chunks of which it is remembered who wanted them.
+/// Maximum number of chunks whose requesters are remembered.
 const REMEMBERED: usize = 4096;
-/// Nodes that get a chunk from this one before others are sent to them; and then so many to each.
+/// Fan-out of the distribution tree: the owner serves this many peers, then redirects this many to each earlier
+/// requester.
 const FIRST: usize = 2;
 
-/// See the module.
+/// The peers' cache inventories, and the recent requesters of each chunk.
 #[derive(Default)]
 pub(crate) struct Holders {
-    /// By node.
+    /// The latest filter of each peer, by node ID.
     told: Mutex<HashMap<u64, Filter>>,
-    /// When the others were asked last. In the cell once they have answered for the first time.
+    /// When the peers were last asked for their filters. `first` is set once the first round has finished.
     asked: Mutex<Option<Instant>>,
     first: OnceCell<()>,
-    /// What this node tells, and since when.
+    /// This node's own filter and when it was built.
     own: tokio::sync::Mutex<Option<(Instant, Bytes)>>,
-    /// Who wanted a chunk from here, in that order.
+    /// The peers that requested each chunk from this node, in request order.
     wanted_by: Mutex<HashMap<ChunkName, Vec<u64>>>,
 }
 
 impl Holders {
-    /// The other nodes that seem to hold a chunk.
+    /// Returns the peers that appear to have a chunk cached. Stale filters are refreshed in the background.
     pub(super) async fn of(&self, app: &Arc<App>, name: ChunkName) -> Vec<Peer> {
         let Some(cluster) = &app.cluster else {
             return Vec::new();
@@ -82,7 +85,7 @@ impl Holders {
         *self.told.lock() = told;
     }
 
-    /// What this node tells the others.
+    /// Returns this node's filter for sending to peers, rebuilding it if it is stale.
     pub(crate) async fn own(&self, app: &App) -> Bytes {
         let mut own = self.own.lock().await;
         let interval = app.config.cache.holdings_interval / 2;
@@ -98,8 +101,8 @@ impl Holders {
         held
     }
 
-    /// Notes that a node wants a chunk, and names one that wanted it before and is to be asked instead. `None`: it gets it
-    /// from here.
+    /// Records that `node` wants a chunk, and returns an earlier requester to redirect it to. Returns `None` if this
+    /// node should serve it.
     pub(super) fn refer(&self, name: ChunkName, node: u64) -> Option<u64> {
         let mut wanted_by = self.wanted_by.lock();
         if wanted_by.len() >= REMEMBERED && !wanted_by.contains_key(&name) {
@@ -115,7 +118,7 @@ impl Holders {
     }
 }
 
-/// What a node holds, coarsely.
+/// A Bloom filter of the chunks in one node's cache.
 struct Filter(Bytes);
 
 impl Filter {
@@ -135,7 +138,8 @@ impl Filter {
     }
 }
 
-/// The bits that a name sets in so many bytes: each the byte, and which of it. It is a hash, and any part of it will do.
+/// Returns the byte index and mask of each bit that a digest sets in a filter of `bytes` bytes. The digest is already a
+/// hash, so its parts are used directly.
 fn bits(name: ChunkName, bytes: usize) -> impl Iterator<Item = (usize, u8)> {
     let bits = (bytes as u64 * 8).max(1);
     let part = |at: usize| {
@@ -173,10 +177,10 @@ mod tests {
         let mut children = HashMap::new();
         for node in 10..30 {
             let from = holders.refer(name, node);
-            // Who sends it has asked before.
+            // A redirect always points to an earlier requester.
             assert!(from.is_none_or(|from| from < node));
             *children.entry(from).or_insert(0) += 1;
-            // It comes again where that one had none.
+            // A node that asks again, because its redirect failed, is served directly.
             assert_eq!(holders.refer(name, node), None);
         }
         assert!(

@@ -1,8 +1,9 @@
-//! When the next in line is asked for a chunk besides who is to read it for all.
+//! Decides when to send a hedged request for a chunk to the next owner.
 //!
-//! Signs of life tell that a node works, but not whether it is slow or its store. The store shows in what the chunks take
-//! that this node reads for all. So one that is slow for long is read once all the same. One that stalls of a sudden is asked
-//! again for what is under way then: by one more node each time that its silence has doubled, not by all at once.
+//! Heartbeats show that a peer is alive, but not whether a delay is due to the peer or to the store. The store's
+//! latency is estimated from the chunks that this node reads as their owner, so a persistently slow store is still read
+//! only once per chunk. If a store stalls suddenly, the reads in flight are repeated by one more node each time the
+//! wait doubles, not by all nodes at once.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,26 +12,26 @@ use tokio::time::{Instant, sleep};
 
 use crate::{cluster::Peer, data::places::Places};
 
-/// Who takes so many times as long as is usual is late.
+/// An owner is late once it has taken this many times the usual latency.
 const LATE: u32 = 8;
 
-/// Those who wait look so often within the shortest time in which one can be late: what is usual may be known by then.
+/// How many times per minimum timeout a waiter checks again, since the usual latency may have become known meanwhile.
 const LOOKS: u32 = 4;
 
-/// The line for one chunk.
+/// The hedging state of one chunk fetch.
 pub(in crate::data) struct Line {
-    /// How many are late, and since when the next one has had its turn.
+    /// How many owners are late, and when the next owner's turn began.
     late: Mutex<(usize, Instant)>,
-    /// Of its store.
+    /// The read limiter of the chunk's store, which tracks the usual latency.
     places: Option<Arc<Places>>,
-    /// `cache.peer_timeout`: nobody is late before.
+    /// The minimum timeout, `cache.peer_timeout`.
     least: Duration,
-    /// Who was asked and has not answered, in that order.
+    /// The peers that were asked and have not responded, in request order.
     unanswered: Mutex<Vec<Peer>>,
 }
 
 impl Line {
-    /// The first is asked now.
+    /// Starts the timer for the first owner.
     pub(in crate::data) fn new(places: Option<Arc<Places>>, least: Duration) -> Self {
         Self {
             late: Mutex::new((0, Instant::now())),
@@ -40,38 +41,39 @@ impl Line {
         }
     }
 
-    /// How long the first may take. Each one after it has twice the time of the one before.
+    /// Returns the timeout for the first owner. It doubles for each further owner.
     pub(super) fn patience(&self) -> Duration {
         let usual = self.places.as_ref().and_then(|places| places.usual());
         let usual = usual.unwrap_or(self.least);
         self.least.max(usual.saturating_mul(LATE))
     }
 
-    /// Notes that a node is asked.
+    /// Records that a request was sent to `node`.
     pub(super) fn asks(&self, node: &Peer) {
         self.unanswered.lock().push(node.clone());
     }
 
-    /// Notes that it has answered, or will not; gives the [`Line::laggard`] if that was asked before it.
+    /// Records that the request to `node` has ended. Returns the [`Line::laggard`] if that peer was asked earlier.
     pub(super) fn heard(&self, node: &Peer) -> Option<Peer> {
         let laggard = self.laggard().filter(|laggard| laggard != node);
         self.unanswered.lock().retain(|asked| asked != node);
         laggard
     }
 
-    /// The first who has not answered. Those after it may only be waiting for that one themselves.
+    /// Returns the earliest peer that has not responded. Later peers may merely be waiting for that one.
     pub(in crate::data) fn laggard(&self) -> Option<Peer> {
         self.unanswered.lock().first().cloned()
     }
 
-    /// Returns once so many are late, and it is the next one's turn.
+    /// Waits until `late` owners have timed out, which makes it the next owner's turn.
     pub(in crate::data) async fn turn(&self, late: usize) {
         while self.count_late() < late {
             sleep(self.least / LOOKS).await;
         }
     }
 
-    /// Each has its time from its own turn on: where patience shrinks, the turns of all do not come at once.
+    /// Returns how many owners have timed out. Each timeout runs from the start of that owner's turn, so that a
+    /// shrinking timeout does not expire them all at once.
     fn count_late(&self) -> usize {
         let (late, since) = &mut *self.late.lock();
         let times = u32::try_from(*late).map_or(u32::MAX, |late| 2_u32.saturating_pow(late));

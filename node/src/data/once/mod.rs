@@ -1,8 +1,10 @@
-//! What one node reads for all, so that a store is asked for it once: chunks, and images whose chunks nobody knows yet.
+//! Cluster-wide single flight: one node reads a chunk, or an image that has no manifest yet, on behalf of all nodes, so
+//! that the store is read only once.
 //!
-//! Each thing has one node that owns it ([`Cluster::owners`](crate::cluster::Cluster::owners)). The others ask that
-//! one, the next where it does not answer or is late (`line`), and in the end the store. Who is asked for a chunk asks no owner in turn, but looks for a
-//! node that holds the chunk already. What comes from a node is verified like everything else.
+//! Each chunk or image has an owner ([`Cluster::owners`](crate::cluster::Cluster::owners)). Other nodes ask the owner,
+//! then the next owner if it is unresponsive or slow (`line`), and finally the store. A node that receives a chunk
+//! request never forwards it to another owner, but it does look for a peer that already has the chunk. Data from peers
+//! is verified like any other data.
 
 pub(crate) mod chunks;
 pub(crate) mod holders;

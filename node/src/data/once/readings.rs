@@ -1,5 +1,5 @@
-//! An image without a manifest, read from end to end by its owner for all: the others are told its chunks as they are
-//! found, and fetch them by their names.
+//! Lets the owner of an image without a manifest read it from start to end on behalf of the cluster. The owner streams
+//! the chunk digests to its peers as it computes them, and the peers fetch the chunks by digest.
 
 use std::{io, sync::Arc};
 
@@ -20,19 +20,19 @@ use crate::{
     },
 };
 
-/// What others are told: a byte that says which, and a name but for zeros.
+/// A message from the owner, encoded as a tag byte and a digest. An all-zero chunk has no digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Told {
     Chunk(ChunkRef),
-    /// That was all, and this is the manifest, which is recorded.
+    /// The final message, with the digest of the manifest that was recorded.
     All(ManifestName),
 }
 
-/// Bytes of the longest.
+/// Maximum size of an encoded message in bytes.
 const LONGEST: usize = 33;
-/// Nodes that try in vain to read an image for all.
+/// Stop asking owners after this many have failed to read the image.
 const MOST_TRIED: usize = 2;
-/// What waits for a node that is slow.
+/// Maximum number of messages buffered for a slow peer.
 const QUEUE: usize = 256;
 
 impl Told {
@@ -57,7 +57,8 @@ impl Told {
     }
 }
 
-/// Has an image's owner read it, and passes on what it tells; `None`: that is this node, or none does.
+/// Asks the image's owner to read it, and forwards the chunk digests to `reading`. Returns `None` if this node is the
+/// owner or no owner succeeds.
 pub(in crate::data) async fn follow(
     app: &App,
     image: &Image,
@@ -71,7 +72,7 @@ pub(in crate::data) async fn follow(
         let followed = match told {
             Ok(Some((found, name))) => check(app, image.id, found, name).await,
             Ok(None) => Err("it could not be read there".to_owned()),
-            // The next one has it for all.
+            // The owner is unreachable, so the next one takes over.
             Err(_) => continue,
         };
         let cause = match followed {
@@ -80,7 +81,7 @@ pub(in crate::data) async fn follow(
         };
         let (id, name) = (image.id, &node.name);
         tracing::info!(image.id = %id, peer.name = name, cause, "an image that another node was to read for all is read elsewhere");
-        // Failures pass: another tries for all, and then each node for itself.
+        // The failure may be transient, so one more owner tries before each node reads for itself.
         tried += 1;
         if tried == MOST_TRIED {
             break;
@@ -89,7 +90,8 @@ pub(in crate::data) async fn follow(
     None
 }
 
-/// Passes on what a node tells: all of it with its name, or `None` where it gives up. An error: it does not answer.
+/// Forwards the digests that `node` streams to `reading`. Returns the complete manifest and its digest, `None` if the
+/// node gives up, or an error if it does not respond.
 async fn listen(
     cluster: &Arc<Cluster>,
     node: &Peer,
@@ -117,7 +119,7 @@ async fn listen(
     Ok(None)
 }
 
-/// Takes over what a node found if that is what is recorded: not even a node is believed alone.
+/// Accepts a peer's manifest only if it matches the digest in the registry. A peer's claim alone is not trusted.
 async fn check(
     app: &App,
     id: ImageId,
@@ -134,7 +136,7 @@ async fn check(
     Ok(app.data.manifests.insert(name, found))
 }
 
-/// The answer: what [`follow`] understands, as far as this node gets.
+/// Returns the message stream that [`follow`] consumes. The stream ends early if this node cannot read the image.
 pub(crate) fn answer(app: &Arc<App>, id: ImageId) -> Body {
     let (sender, mut told) = mpsc::channel(QUEUE);
     let app = Arc::clone(app);

@@ -1,4 +1,4 @@
-//! The auditor of stores, step by step.
+//! Step-by-step tests of the store auditor.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,7 +22,7 @@ fn hurried(rig: &Rig) -> StoreAuditor {
     auditor
 }
 
-/// How many copies its pass has found sound, and how many defective.
+/// Runs the pass to its end and returns the numbers of healthy and corrupt copies.
 async fn ended(mut auditor: StoreAuditor) -> Value {
     while auditor.step().await.unwrap() != Progress::Idle {}
     let pass = &auditor.report().details["last_pass"];
@@ -68,7 +68,7 @@ async fn without_a_manifest_either_of_the_recorded_hashes_shows_rot() {
     }
 }
 
-/// The next process takes its second look at one finding.
+/// Simulates a restarted auditor that rechecks one finding.
 async fn look_again(rig: &Rig) {
     let mut holdings = Holdings::of(&rig.app);
     let config = &mut Arc::get_mut(&mut holdings).unwrap().config.store_auditor;
@@ -76,7 +76,7 @@ async fn look_again(rig: &Rig) {
     StoreAuditor::new(holdings).step().await.unwrap();
 }
 
-/// With two images, of which the first meets that fault when it is read.
+/// Creates a node with two images, where reading the first one hits `fault`.
 async fn faulty(fault: Fault) -> (Rig, Arc<Faults>) {
     let faults = Arc::<Faults>::default();
     let rig = Rig::over(|store| around(store, Arc::clone(&faults)), |_| {});

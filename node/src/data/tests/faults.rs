@@ -1,4 +1,4 @@
-//! Uploads over a store that fails when told to.
+//! Tests uploads to a store with injected faults.
 
 use std::{
     ops::Range,
@@ -25,17 +25,17 @@ use crate::{
     workers::{Worker, reaper::Reaper},
 };
 
-/// How often each call still fails.
+/// How many more times each kind of call fails.
 #[derive(Default)]
 struct Faults {
     put: AtomicU32,
     write: AtomicU32,
-    /// As `put` and `write`, for want of space.
+    /// Like `put` and `write`, but failing because the store is full.
     full_put: AtomicU32,
     full_write: AtomicU32,
-    /// Before anything is visible.
+    /// Fails before the object becomes visible.
     finish: AtomicU32,
-    /// After the object is visible.
+    /// Fails after the object has become visible.
     finish_visible: AtomicU32,
     delete: AtomicU32,
     list: AtomicU32,
@@ -55,7 +55,7 @@ impl Faults {
     }
 }
 
-/// The real store behind the faults.
+/// Wraps the real store and injects the faults.
 struct Faulty {
     inner: Arc<dyn Store>,
     faults: Arc<Faults>,
@@ -177,7 +177,7 @@ async fn another_object_under_the_key_is_not_removed() {
     let mut wake = rig.app.data.reaper_wake.subscribe();
     let (status, _) = refused(rig.put(id, "mine").await);
     assert_eq!(status, 409);
-    // The reaper is to look at it now.
+    // The reaper must be woken to examine the object.
     tokio::time::timeout(Duration::from_secs(30), wake.changed())
         .await
         .unwrap()
@@ -196,7 +196,7 @@ async fn data_that_cannot_be_removed_keeps_the_image_until_the_next_process_reap
     assert_eq!(refused(rig.put(id, "data").await).0, 503);
     assert_eq!(rig.status(id).await, Some(Status::Saving));
     assert_eq!(rig.files().len(), 1);
-    // Its lease is not over and its process lives, so the reaper waits.
+    // The lease has not expired and its process is alive, so the reaper waits.
     let mut reaper = rig.reaper();
     reaper.step().await.unwrap();
     assert_eq!(rig.status(id).await, Some(Status::Saving));
@@ -255,7 +255,7 @@ async fn a_removal_that_fails_is_tried_again_and_survives_a_restart() {
     assert_eq!(view.pending_deletes(0, 10).unwrap(), []);
 }
 
-/// An object that no record names, as an upload leaves it whose process died before the end.
+/// Creates an object that no record refers to, as if an upload's process had died before committing.
 async fn left(rig: &Rig, id: ImageId) {
     let mut write = rig.store().put(&id.to_string(), None).await.unwrap();
     write.write(Bytes::from_static(b"left")).await.unwrap();
@@ -356,12 +356,12 @@ async fn an_upload_whose_lease_was_lost_is_abandoned() {
             rig.status(id).await == Some(Status::Saving)
         })
         .await;
-        // As another node's reaper would.
+        // Abort the upload, as another node's reaper would.
         let view = rig.app.registry.read().await.unwrap();
         let upload = view.image(id).unwrap().unwrap().upload.clone().unwrap().id;
         drop(view);
         rig.app.registry.abort_upload(id, upload).await.unwrap();
-        // A second upload is faster.
+        // A second upload finishes first.
         let second = rig.put_as(&context, id, &[], "second").await.unwrap();
         assert_eq!(second.status(), 204);
         drop(sender);

@@ -1,4 +1,4 @@
-//! Locations of other configurations and of other services.
+//! Tests the repair of locations written under another configuration or by another service.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::{
 
 const VSPHERE: &str = "vsphere://root:1/hunter2@host/folder/x?dsName=a";
 
-/// An image with data, and the URL of that.
+/// Uploads an image and returns its ID and location URL.
 async fn uploaded(rig: &Rig) -> (ImageId, String) {
     let id = rig.image().await;
     rig.put(id, "data").await.unwrap();
@@ -33,7 +33,7 @@ fn assert_at(rig: &Rig, id: ImageId, expected: &[(&str, &str)]) {
 
 async fn reap(rig: &Rig) {
     for mut reaper in Reaper::all(&rig.app) {
-        // The search of a server that is not there fails.
+        // The orphan scan fails for a server that does not exist.
         drop(reaper.step().await);
     }
 }
@@ -90,7 +90,7 @@ async fn a_url_of_s3_loses_its_credentials_and_keeps_its_object() {
             .await;
         heal(&rig.app, rig.record(id)).await;
         assert_at(&rig, id, &[("s3", "s3://127.0.0.1:1/b/x")]);
-        // Nothing listens there: a delete that was tried would still be queued.
+        // No server is listening, so an attempted delete would still be queued.
         reap(&rig).await;
         assert_eq!(rig.queued_deletes(), 0);
     }

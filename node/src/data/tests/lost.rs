@@ -1,4 +1,4 @@
-//! Downloads that find no slot in the cache, or nothing in the store.
+//! Tests downloads when the cache has no free slot or the store has lost the data.
 
 use std::{fs, sync::Arc, time::Duration};
 
@@ -17,7 +17,7 @@ impl Source for Given {
     }
 }
 
-/// Reads a body and keeps none of its chunks.
+/// Reads a body without holding on to any of its chunks.
 async fn in_pieces(answer: Response) -> Vec<u8> {
     let mut body = answer.into_body();
     let mut read = Vec::new();
@@ -51,14 +51,14 @@ async fn downloads_that_find_no_slot_share_a_bounded_memory_and_the_rest_are_503
         pins.push(found);
     }
     let first = rig.get(id, &[]).await.unwrap();
-    // It has all the memory that there is, until it is read.
+    // The first download holds all available memory until it is read.
     let (status, text) = refused(rig.get(id, &[("range", "bytes=2097152-")]).await);
     assert_eq!(status, 503, "{text}");
     let refusals = rig.app.metrics.encode();
     let told = "download_refused_total{reason=\"cache\"} 1";
     assert!(refusals.contains(told), "{refusals}");
     assert!(in_pieces(first).await == data);
-    // With slots the memory is not needed.
+    // Once the cache has free slots, no extra memory is used.
     let outside = rig.app.cache.stats().unpooled;
     drop(pins);
     assert!(bytes(rig.get(id, &[]).await.unwrap()).await == data);

@@ -1,4 +1,4 @@
-//! Manifests whose bodies are lost or damaged.
+//! Tests recovery from lost or corrupt manifest files.
 
 use std::{ops::Range, path::PathBuf, sync::Arc, time::Duration};
 
@@ -58,7 +58,7 @@ impl Store for Counted {
 
 const LENGTH: usize = 5 * MIB + 77;
 
-/// A node that has just started, with one image, and how often the whole image was read.
+/// Restarts a node that has one image, with a counter of full reads of that image.
 async fn started() -> (Rig, ImageId, Bytes, Arc<Mutex<u32>>) {
     let rig = Rig::new();
     let id = rig.image().await;
@@ -78,7 +78,7 @@ async fn started() -> (Rig, ImageId, Bytes, Arc<Mutex<u32>>) {
     (rig, id, data, whole)
 }
 
-/// The bodies that are held.
+/// Returns the paths of the stored manifests.
 fn bodies(rig: &Rig) -> Vec<PathBuf> {
     let shelves = std::fs::read_dir(rig.dir.path().join("manifests")).unwrap();
     shelves
@@ -87,7 +87,7 @@ fn bodies(rig: &Rig) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The one body that is held.
+/// Returns the path of the only stored manifest.
 fn body(rig: &Rig) -> PathBuf {
     let mut files = bodies(rig);
     assert_eq!(files.len(), 1);
@@ -191,7 +191,7 @@ async fn no_manifest_is_made_from_data_that_is_not_the_images() {
     let mut content = std::fs::read(&object).unwrap();
     content[17] ^= 1;
     std::fs::write(&object, &content).unwrap();
-    // Not even for the parts that are sound, and not a pass over the data for each request.
+    // Even intact ranges are refused, and the requests share a single pass over the data.
     for _ in 0..3 {
         let (status, text) = refused(rig.get(id, &[("range", "bytes=4194304-")]).await);
         assert_eq!(status, 503, "{text}");
@@ -203,7 +203,7 @@ async fn no_manifest_is_made_from_data_that_is_not_the_images() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_manifest_goes_when_the_last_image_that_names_it_is_gone_and_it_is_old() {
     let rig = Rig::new();
-    // Two images with the same data, one with other data, and pages of two.
+    // Two of the images share their data, and the reaper lists two manifests per page.
     let mut images = Vec::new();
     for data in ["same", "same", "other", "third", "fourth"] {
         let id = rig.image().await;
@@ -223,7 +223,7 @@ async fn a_manifest_goes_when_the_last_image_that_names_it_is_gone_and_it_is_old
     let hour = Duration::from_secs(3600);
     let (mut eager, mut patient) = (reaper(Duration::ZERO), reaper(hour));
     let left_by = async |reaper: &mut Reaper| {
-        // Every page, from wherever it stands.
+        // Take enough steps to cover every page from any starting point.
         for _ in 0..4 {
             reaper.step().await.unwrap();
         }

@@ -1,4 +1,4 @@
-//! The pipeline over a store in memory, which stands in for one that fails when told to.
+//! Tests the upload pipeline against an in-memory store that can be made to fail.
 
 use std::{
     collections::VecDeque,
@@ -30,7 +30,7 @@ use crate::{
     format::{Inspector, Rules},
 };
 
-/// A body of given frames; what comes after them is the last item.
+/// A body that yields the given frames and then behaves as `end` specifies.
 struct Frames {
     frames: VecDeque<Bytes>,
     end: End,
@@ -43,7 +43,7 @@ enum End {
     Clean,
     Cut,
     Silence,
-    /// A byte now and then, for ever.
+    /// Sends an occasional byte forever.
     Drip,
 }
 
@@ -76,7 +76,7 @@ impl Body for Frames {
     }
 }
 
-/// A store that keeps what it is given until `full_at`, one write per permit of `gate`.
+/// A store that accepts up to `full_at` bytes. Each write consumes one permit from `gate`.
 #[derive(Clone)]
 struct Memory {
     written: Arc<Mutex<Vec<Bytes>>>,
@@ -106,7 +106,7 @@ impl Write for Memory {
         self.gate.acquire().await.unwrap().forget();
         let mut written = self.written.lock();
         assert!(data.as_ptr().addr().is_multiple_of(DIRECT_ALIGNMENT));
-        // A copy: the piece's memory is needed for the next.
+        // Copy the piece, because its buffer is needed for the next one.
         written.push(Bytes::copy_from_slice(&data));
         let len: usize = written.iter().map(Bytes::len).sum();
         if len > self.full_at {
@@ -122,7 +122,7 @@ impl Write for Memory {
     }
 }
 
-/// Room for so many bytes.
+/// A quota of a fixed number of bytes.
 struct Up(u64);
 
 impl Room for Up {
@@ -184,7 +184,7 @@ impl Run {
         };
         let inspector = Inspector::new(Rules {
             disk_format: "raw".to_owned(),
-            // Not inspected.
+            // This container format is not inspected.
             container_format: "docker".to_owned(),
             vmdk_allowed_types: Vec::new(),
             require_match: false,
@@ -215,7 +215,7 @@ async fn known_digests_come_out() {
         "cf83e1357eefb8bdf1542850d66d8007d620e4050b5715dc83f4a921d36ce9ce\
          47d0d13c5d85f2b0ff8318d2877eec2f63b931bd47417a81a538327af927da3e"
     );
-    // Made with another library.
+    // The expected digests come from an independent library.
     let table = [
         ("md5", "900150983cd24fb0d6963f7d28e17f72"),
         ("sha1", "a9993e364706816aba3e25717850c26c9cd0d89d"),
@@ -287,7 +287,7 @@ proptest! {
         let mut random = StdRng::seed_from_u64(seed);
         let length = random.random_range(0..3_000_000usize);
         let mut data = vec![0u8; length];
-        // Zero chunks now and then.
+        // Sometimes leave the data as all-zero chunks.
         if random.random_bool(0.8) {
             random.fill(data.as_mut_slice());
         }
@@ -418,7 +418,7 @@ async fn a_client_that_drips_is_cut() {
     assert_eq!(bytes, given.load(Ordering::SeqCst));
     assert!(time >= IDLE && bytes > 1000, "{bytes} in {time:?}");
 
-    // A burst counts for the time that it comes in, and for no other.
+    // A burst counts only toward the period in which it arrives.
     let mut burst = Run::of(vec![Bytes::from(vec![1; 64 << 20])]);
     burst.end = End::Drip;
     burst.idle = IDLE;
@@ -430,7 +430,7 @@ async fn a_client_that_drips_is_cut() {
         "{error}"
     );
 
-    // As fast as asked is fast enough, and so is anything where nothing is asked.
+    // A client that meets the minimum rate is accepted, as is any client if there is no minimum.
     for min_rate in [0, 1] {
         let mut drip = Run::of(Vec::new());
         drip.end = End::Drip;
@@ -442,7 +442,7 @@ async fn a_client_that_drips_is_cut() {
     }
 }
 
-/// The time that the store takes is not the client's.
+/// Time spent waiting for the store does not count against the client's rate.
 #[tokio::test]
 async fn a_slow_store_makes_no_slow_client() {
     let mut run = Run::of(vec![Bytes::from(vec![1; PIECE]); 40]);
@@ -474,7 +474,7 @@ async fn a_loss_ends_it_also_while_the_store_takes_nothing() {
         tokio::task::yield_now().await;
     }
     lost.cancel();
-    // The piece that the store is at is not dropped half done; no other follows.
+    // The write in progress completes, and no further write starts.
     gate.add_permits(40);
     let error = task.await.unwrap().unwrap_err();
     assert!(matches!(error, Broken::Lost), "{error}");
@@ -501,12 +501,12 @@ async fn a_slow_store_holds_the_client_back_within_the_window() {
     let waiting = Arc::clone(&run.store.waiting);
     let task = tokio::spawn(run.go());
     let deadline = Instant::now() + Duration::from_secs(30);
-    // As many as fit come in while the store takes none ...
+    // While the store is blocked, the pipeline reads until the window is full.
     while given.load(Ordering::SeqCst) < WINDOW as u64 || waiting.load(Ordering::SeqCst) == 0 {
         assert!(Instant::now() < deadline, "the body is not read");
         tokio::task::yield_now().await;
     }
-    // ... and, whatever the store does then, never more than the window and the frame at hand.
+    // From then on it is never ahead of the store by more than the window plus the current frame.
     for written in 1..=40u64 {
         gate.add_permits(1);
         while waiting.load(Ordering::SeqCst) as u64 <= written && written < 40 {

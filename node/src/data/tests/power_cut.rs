@@ -1,8 +1,10 @@
-//! Power cuts of a whole node: log, tables and store lose their power together, at any change on
-//! any of them, and keep any part of what was not synced. The next process finds everything that
-//! was acknowledged, and after its reaper has run nothing else.
+//! Simulates power cuts of a whole node.
 //!
-//! Manifests are in a real directory: what they have answered for is durable, as they promise.
+//! The log, the tables and the store lose power together, at any write to any of them, and keep an arbitrary part of
+//! their unsynced data. The next process must find everything that was acknowledged and, once its reaper has run,
+//! nothing else.
+//!
+//! Manifests are kept in a real directory, on the assumption that their acknowledged writes are durable.
 
 mod node;
 mod power;
@@ -18,10 +20,10 @@ use self::{
     script::{Known, Script},
 };
 
-/// Lives of one set of disks at most: they fill, and openings become slow.
+/// Maximum number of process runs on one set of disks. Beyond that they fill up and become slow to open.
 const LIVES: u64 = 40;
 
-/// What the power leaves, and what is known to have been answered.
+/// The state that survives a power cut, and the model of what was acknowledged.
 struct Machine {
     log: SimDisk,
     tables: SimDisk,
@@ -43,8 +45,8 @@ impl Machine {
         }
     }
 
-    /// One process: it starts, is put in order and looked at, and works through the script until
-    /// the power goes or all is done. The changes that it made.
+    /// Runs one process, which starts, recovers, is checked and then executes the script until it ends or the power
+    /// fails. Returns the number of disk changes made.
     fn live(&mut self, script: &Script, cut_at: Option<u64>) -> u64 {
         let power = Power::new(cut_at);
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -59,7 +61,7 @@ impl Machine {
                 let living = life.live(script);
                 tokio::pin!(living);
                 tokio::select! {
-                    // What was answered by now is answered.
+                    // Poll the script first, so that responses already given count as acknowledged.
                     biased;
                     () = &mut living => {}
                     () = power.gone() => {}
@@ -69,12 +71,12 @@ impl Machine {
         });
         let changes = power.changes();
         power.cut();
-        // Waits for what still runs on blocking threads.
+        // Dropping the runtime waits for work on its blocking threads.
         drop(runtime);
         changes
     }
 
-    /// Cuts the power: any part of what was not synced is kept, as the seed has it.
+    /// Cuts the power, keeping a random part of the unsynced data.
     fn lose_power(&mut self, rng: &mut StdRng) {
         let mut random = Random::new(rng.next_u64());
         self.log.power_cut(&mut random);
@@ -83,13 +85,13 @@ impl Machine {
     }
 }
 
-/// In memory, where that is possible: the fsyncs of manifests are not what is tested.
+/// Creates a temporary directory, in memory if possible, since manifest fsyncs are not under test.
 fn directory() -> TempDir {
     TempDir::new_in("/dev/shm").unwrap_or_else(|_| TempDir::new().unwrap())
 }
 
-/// A script, and the power cut at each of its changes in turn, or at as many as there are points;
-/// then another script.
+/// Runs a script repeatedly, cutting the power at each of its disk changes in turn, and then moves to a new script.
+/// Makes `points` cuts in total.
 fn enumerate(points: u64, seed: u64) -> Reaped {
     let rng = &mut StdRng::seed_from_u64(seed);
     let mut reaped = Reaped::default();
@@ -111,8 +113,8 @@ fn enumerate(points: u64, seed: u64) -> Reaped {
     reaped
 }
 
-/// Script after script on the same disks, each process cut at random, also while it starts and puts
-/// things in order.
+/// Runs successive scripts on the same disks and cuts each process at a random point, including during startup and
+/// recovery.
 fn wander(points: u64, seed: u64) -> Reaped {
     let rng = &mut StdRng::seed_from_u64(seed);
     let mut reaped = Reaped::default();
@@ -123,7 +125,7 @@ fn wander(points: u64, seed: u64) -> Reaped {
         left -= lives;
         for _ in 0..lives {
             let script = Script::new(rng.next_u64(), 8);
-            // Of starts alone, of work, and of what comes at the end of it.
+            // The three limits aim the cut at startup, at the script and at its end.
             let most = [40, 200, 400][rng.random_range(0..3)];
             machine.live(&script, Some(rng.random_range(0..most)));
             machine.lose_power(rng);
@@ -140,7 +142,7 @@ fn a_power_cut_anywhere_loses_nothing_acknowledged_and_leaves_nothing_else() {
     let points = crash_points(60);
     let seed = seed();
     let begun = std::time::Instant::now();
-    // A point of the first kind takes the time of two of the second.
+    // An enumerated cut takes twice as long as a random one.
     let few = points / 3;
     let mut reaped = Reaped::default();
     std::thread::scope(|threads| {
@@ -153,7 +155,7 @@ fn a_power_cut_anywhere_loses_nothing_acknowledged_and_leaves_nothing_else() {
         }
     });
     println!("{points} points in {:?}", begun.elapsed());
-    // A test that never meets what it is for would say nothing.
+    // Make sure that the test actually reached the situations it is meant to cover.
     if points >= 500 {
         assert!(reaped.uploads > 0, "no upload was ever broken off");
         assert!(reaped.objects > 0, "no object was ever left behind");

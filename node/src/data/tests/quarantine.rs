@@ -1,4 +1,5 @@
-//! The reaper deletes an object that its image does not name only if it is saved and no other image needs it.
+//! Tests that the reaper deletes an object that its image does not refer to only if the object is quarantined and no
+//! other image needs it.
 
 use std::{
     fs,

@@ -1,4 +1,4 @@
-//! A store that cannot be written.
+//! Tests with a read-only store.
 
 use std::{ops::Range, sync::Arc};
 
@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::rig::{Rig, bytes, refused};
 use crate::{api::ImageApi, serve::Service as _};
 
-/// Reads of another.
+/// A read-only view of another store.
 struct ReadOnly(Arc<dyn Store>);
 
 #[async_trait]

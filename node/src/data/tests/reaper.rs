@@ -1,4 +1,4 @@
-//! The reaper over real parts.
+//! Tests the reaper with a real registry and store.
 
 use std::{
     collections::BTreeSet,
@@ -37,7 +37,7 @@ async fn the_reaper_removes_deleted_data_and_what_a_dead_process_left() {
     rig.app.registry.delete_image(deleted, None).await.unwrap();
     assert_eq!(rig.files().len(), 1);
 
-    // A process that died after its object was finished and before the image became active.
+    // Simulate a process that died after writing its object but before activating the image.
     let dead = rig.image().await;
     let begin = Command::BeginUpload {
         id: dead,
@@ -146,7 +146,7 @@ async fn a_clock_that_jumps_past_the_lease_kills_no_running_upload() {
             rig.status(id).await == Some(Status::Saving)
         })
         .await;
-        // As after a machine was suspended. Another command moves the time in the log.
+        // Jump the clock as if the machine had been suspended. Another command then advances the time in the log.
         rig.jump.store(24 * 3600, Ordering::SeqCst);
         rig.image().await;
         reaper.step().await.unwrap();
@@ -209,7 +209,7 @@ async fn data_stays_when_its_store_was_moved_or_renamed() {
     rig.put(id, "data").await.unwrap();
     let before = rig.files();
     let dir = rig.stop().await;
-    // As if the data directory had been elsewhere, and the store had another name, before.
+    // Simulate moving the data directory and renaming the store.
     let elsewhere = tempfile::tempdir().unwrap();
     for folder in ["registry", "images", "manifests"] {
         let (from, to) = (dir.path().join(folder), elsewhere.path().join(folder));
@@ -241,7 +241,7 @@ async fn what_cannot_be_removed_keeps_nothing_else_waiting() {
     let (last, stuck) = images.split_last().unwrap();
     let images = rig.dir.path().join("images");
     for id in stuck {
-        // A directory in an object's place is not removed by any number of attempts.
+        // Replace the object with a directory, so that every attempt to delete it fails.
         std::fs::remove_file(images.join(id.to_string())).unwrap();
         std::fs::create_dir_all(images.join(id.to_string()).join("full")).unwrap();
         rig.app.registry.delete_image(*id, None).await.unwrap();
@@ -286,7 +286,7 @@ async fn what_a_failed_upload_left_keeps_no_later_one_out() {
     reaper.step().await.unwrap();
     rig.assert_untouched(id, "after the reaper").await;
     assert_eq!(rig.put(id, "data").await.unwrap().status(), 204);
-    // What was reported before and is data now stays.
+    // A stale leftover report must not delete what has since become the image's data.
     rig.app.data.report_leftover("local".to_owned(), id);
     reaper.step().await.unwrap();
     assert_eq!(bytes(rig.get(id, &[]).await.unwrap()).await, "data");
@@ -294,7 +294,7 @@ async fn what_a_failed_upload_left_keeps_no_later_one_out() {
     assert_eq!(rig.quarantined(), ["left"]);
 }
 
-/// Each delete meets the test twice before it is made.
+/// Makes each delete wait at a barrier twice, so that the test can act before it proceeds.
 struct Gate(Barrier);
 
 #[async_trait::async_trait]

@@ -1,5 +1,5 @@
-//! A node without its listener: a real registry, a real cache and a real file store, with the
-//! handlers called as the router calls them.
+//! A test node without a listener. It has a real registry, cache and file store, and calls the handlers as the router
+//! would.
 
 use std::{
     collections::BTreeSet,
@@ -47,7 +47,7 @@ use crate::{
 
 pub(super) const MIB: usize = 1 << 20;
 
-/// The host's, and seconds that it has jumped ahead.
+/// The host's clock, with an adjustable wall-clock offset in seconds.
 struct Clock(Instant, Arc<AtomicU64>);
 
 impl glimpse_replication::Clock for Clock {
@@ -77,7 +77,7 @@ impl Rig {
         Self::over(|store| store, change)
     }
 
-    /// With the file store behind something else.
+    /// Creates a node whose file store is wrapped by `wrap`.
     pub(super) fn over(
         wrap: impl FnOnce(Arc<dyn Store>) -> Arc<dyn Store>,
         change: impl FnOnce(&mut Config),
@@ -85,12 +85,12 @@ impl Rig {
         Self::open(TempDir::new().unwrap(), wrap, change)
     }
 
-    /// The next process on the same directory, with the plain file store.
+    /// Restarts the node on the same directory, with an unwrapped file store.
     pub(super) async fn restart(self) -> Self {
         self.restart_over(|store| store).await
     }
 
-    /// The same with the file store behind something else.
+    /// Restarts the node with its file store wrapped by `wrap`.
     pub(super) async fn restart_over(
         self,
         wrap: impl FnOnce(Arc<dyn Store>) -> Arc<dyn Store>,
@@ -98,7 +98,7 @@ impl Rig {
         Self::open(self.stop().await, wrap, |_| {})
     }
 
-    /// Ends the process; the directory stays.
+    /// Stops the node and returns its directory.
     pub(super) async fn stop(self) -> TempDir {
         let Self { app, dir, jump: _ } = self;
         assert!(app.data.settle(Duration::from_secs(30)).await);
@@ -114,7 +114,7 @@ impl Rig {
         Self::named("local", dir, wrap, change)
     }
 
-    /// With the store under another name.
+    /// Opens a node in `dir` whose store has the given name.
     pub(super) fn named(
         store: &str,
         dir: TempDir,
@@ -135,7 +135,7 @@ impl Rig {
         }
     }
 
-    /// Of these parts, with cache and manifests in the directory.
+    /// Builds a node from the given parts, with its cache and manifests in `dir`.
     pub(super) fn assemble(
         dir: TempDir,
         config: Config,
@@ -192,19 +192,19 @@ impl Rig {
         }
     }
 
-    /// With another store; before anything is done.
+    /// Adds a store. Must be called before the node is used.
     pub(super) fn and(mut self, store: NamedStore) -> Self {
         let stores = &mut Arc::get_mut(&mut self.app).unwrap().stores;
         stores.by_name.insert(store.name.clone(), store);
         self
     }
 
-    /// An image as it is saved.
+    /// Returns an image's stored record.
     pub(crate) fn record(&self, id: ImageId) -> Arc<Image> {
         self.app.registry.image_local(id).unwrap().unwrap()
     }
 
-    /// Makes it active at these stores and URLs, whatever they are.
+    /// Activates an image with the given stores and URLs, without validating them.
     pub(crate) async fn locate(&self, id: ImageId, locations: &[(&str, &str)]) {
         let image = self.record(id);
         let locations = locations.iter().map(|&(store, url)| Location {
@@ -332,7 +332,7 @@ impl Rig {
         files
     }
 
-    /// Nothing of an upload is left: no bytes, no row, no reservation; and the next one works.
+    /// Asserts that an upload left no data, upload row or reservation, and that the image can take another upload.
     pub(super) async fn assert_untouched(&self, id: ImageId, what: &str) {
         assert_eq!(self.files(), Vec::<PathBuf>::new(), "{what}");
         let view = self.app.registry.read().await.unwrap();
@@ -347,12 +347,12 @@ impl Rig {
             self.get(id, &[]).await.unwrap().status(),
             StatusCode::NO_CONTENT
         );
-        // The task lets go of its slot after it has answered.
+        // The task releases its slot only after it has responded.
         self.until(what, async || self.app.upload_slots.running() == 0)
             .await;
     }
 
-    /// Waits for `holds`.
+    /// Polls until `holds` returns true, and panics on timeout.
     pub(super) async fn until(&self, what: &str, mut holds: impl AsyncFnMut() -> bool) {
         let deadline = Instant::now() + Duration::from_secs(30);
         while !holds().await {
@@ -371,10 +371,10 @@ impl Rig {
     }
 }
 
-/// The settings of a node that is tested.
+/// Returns the configuration of a test node.
 pub(super) fn config() -> Config {
     let mut config = Config::default();
-    // Callers are of several projects.
+    // The tests use callers from several projects.
     config.auth.mode = AuthMode::TrustedHeaders;
     config.limits.image_size_cap = 1 << 30;
     config.limits.upload_idle_timeout = Duration::from_secs(60);
@@ -428,7 +428,7 @@ pub(crate) fn named_store(name: &str, store: Arc<dyn Store>) -> NamedStore {
     }
 }
 
-/// Of a raw image.
+/// Returns the attributes of a raw image.
 pub(crate) fn attributes(owner: &str, visibility: Visibility) -> Attributes {
     Attributes {
         name: None,
@@ -472,7 +472,7 @@ pub(super) fn random(seed: u64, length: usize) -> Bytes {
     data.into()
 }
 
-/// A body that is fed by the test; dropping the sender cuts it.
+/// Returns a body that the test feeds. Dropping the sender simulates a broken connection.
 pub(super) fn fed() -> (mpsc::Sender<Bytes>, Body) {
     let (sender, receiver) = mpsc::channel::<Bytes>(1);
     let frames = stream::unfold(receiver, |mut receiver| async move {
@@ -484,7 +484,7 @@ pub(super) fn fed() -> (mpsc::Sender<Bytes>, Body) {
     (sender, Body::from_stream(frames))
 }
 
-/// A body that is fed by the test; dropping the sender ends it well.
+/// Returns a body that the test feeds. Dropping the sender ends it normally.
 pub(super) fn open() -> (mpsc::Sender<Bytes>, Body) {
     let (sender, mut receiver) = mpsc::channel::<Bytes>(1);
     let frames = stream::poll_fn(move |cx| {

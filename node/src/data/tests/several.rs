@@ -1,4 +1,4 @@
-//! Two stores, of which one hangs.
+//! Tests with two stores, one of which hangs.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,7 +25,7 @@ use crate::{
     workers::spawn_all,
 };
 
-/// With a store `slow`, whose first call of that kind never ends.
+/// Adds a store named `slow` whose first call of `operation` never returns.
 fn hanging(rig: Rig, operation: Operation) -> (Rig, Arc<Faults>) {
     let files = FileStore::open(file::Config::new(rig.dir.path().join("slow"))).unwrap();
     let faults = Arc::<Faults>::default();
@@ -114,7 +114,7 @@ async fn a_store_whose_probe_has_failed_is_asked_last_also_by_downloads_that_hav
     );
 
     let slow = rig.app.stores.get("slow").unwrap();
-    // One probe, which fails at once.
+    // Run a single probe, which fails immediately.
     faults.plan(
         Operation::Stat,
         [Fault::Fails(StoreError::Unavailable("away".to_owned()))],

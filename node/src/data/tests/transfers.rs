@@ -1,4 +1,4 @@
-//! Uploads and downloads from end to end.
+//! End-to-end tests of uploads and downloads.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -59,7 +59,7 @@ async fn what_is_uploaded_is_downloaded_whole_and_by_range() {
         let whole = rig.get(id, &[]).await.unwrap();
         assert_eq!(whole.status(), StatusCode::OK);
         let mut headers = whole.headers().clone();
-        // By now the cache has it.
+        // This header differs in later responses, because the data is cached by then.
         headers.remove("cache-status");
         assert_eq!(headers["content-type"], "application/octet-stream");
         assert_eq!(headers["content-md5"], md5.as_str());
@@ -244,7 +244,7 @@ async fn an_image_deleted_during_its_upload_leaves_nothing() {
     assert_eq!(view.pending_deletes(0, 10).unwrap(), []);
 }
 
-/// As `DELETE` does it, while the client sends nothing more.
+/// Deletes the image as the `DELETE` handler does, while the uploading client is idle.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deletion_ends_the_upload_at_once() {
     let rig = Rig::new();
@@ -264,7 +264,7 @@ async fn a_deletion_ends_the_upload_at_once() {
             view.uploads(None, 10).unwrap().len() == 1
         })
         .await;
-        // No other upload is touched.
+        // The other upload is unaffected.
         drop(other_sender);
     };
     let both = async { tokio::join!(rig.put(id, body), rig.put(other, other_body), feeding) };
@@ -279,7 +279,7 @@ async fn a_deletion_ends_the_upload_at_once() {
     assert_eq!(view.usage("p").unwrap(), (2 * MIB as u64, 0));
 }
 
-/// What the handler has read of the image is out of date by the time the upload begins.
+/// The record that the handler read is stale by the time the upload begins.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_image_changed_just_before_its_upload_begins_is_judged_by_what_it_is() {
     let quota = 10;
@@ -334,7 +334,7 @@ async fn an_image_changed_just_before_its_upload_begins_is_judged_by_what_it_is(
 async fn the_quota_holds_under_concurrent_uploads_of_unknown_size() {
     let quota = 5 * MIB as u64;
     let rig = Rig::with(|config| config.limits.user_storage_quota = Some(quota));
-    // Each is 1.5 MiB: three fit.
+    // Each upload is 1.5 MiB, so three fit in the quota.
     let data = random(5, MIB + MIB / 2);
     let mut ids = Vec::new();
     for _ in 0..6 {
@@ -353,7 +353,7 @@ async fn the_quota_holds_under_concurrent_uploads_of_unknown_size() {
             );
         }
     }
-    // Each may have been refused for the sake of the others.
+    // Fewer than three may succeed, because any upload can be rejected due to the others' reservations.
     assert!(accepted <= 3, "{accepted} accepted");
     let usage = async || {
         let view = rig.app.registry.read().await.unwrap();
@@ -362,7 +362,7 @@ async fn the_quota_holds_under_concurrent_uploads_of_unknown_size() {
     assert_eq!(usage().await, ((accepted * data.len()) as u64, 0));
     assert_eq!(rig.files().len(), accepted);
 
-    // The last bytes can be had although a whole step does not fit.
+    // The last bytes of the quota are usable even though a full reservation step does not fit.
     let left = quota - usage().await.0;
     let id = rig.image().await;
     let rest = random(6, usize::try_from(left).unwrap());
@@ -392,7 +392,7 @@ async fn uploads_of_unknown_size_side_by_side_leave_each_other_room_in_the_quota
             let rig = Arc::clone(&rig);
             async move { rig.put(id, body).await.map(|response| response.status()) }
         });
-        // Until it has what it reserves.
+        // Send enough data for the upload to have made its reservation.
         for piece in data.chunks(MIB / 4) {
             sender.send(Bytes::copy_from_slice(piece)).await.unwrap();
         }
@@ -518,10 +518,10 @@ async fn a_flipped_byte_in_the_store_is_never_served() {
     assert_eq!(rig.app.data.counters.downloads_broken.get(), 1);
     drop(body);
     assert_eq!(rig.app.download_slots.running(), 0);
-    // Where it is the first chunk, there is still a status to give.
+    // If the corrupt chunk is the first one, the failure can still be reported with an HTTP status.
     let (status, _) = refused(rig.get(id, &[("range", "bytes=5242880-")]).await);
     assert_eq!(status, 503);
-    // What is sound is served.
+    // Intact ranges are still served.
     let part = rig.get(id, &[("range", "bytes=0-5242879")]).await.unwrap();
     assert!(bytes(part).await == data[..5 * MIB]);
 }

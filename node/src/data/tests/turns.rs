@@ -1,4 +1,4 @@
-//! Who is served first where chunks of the pool have to be verified.
+//! Tests the priority order for verifying chunks in the disk cache.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use super::rig::{MIB, Rig, bytes, random};
 use crate::data::{locations::Locations, places::Reader, source::ChunkSource};
 
-/// Chunks that the copy of the whole waits for.
+/// Number of chunks that the full download is waiting for.
 const WHOLE: usize = 6;
 
 #[tokio::test]
@@ -17,7 +17,7 @@ async fn a_range_is_verified_before_the_rest_of_a_copy_that_came_earlier() {
     let rig = Rig::with(|config| {
         config.cache.memory = 0;
         config.cache.max_fills = 1;
-        // Every read verifies.
+        // Verify the chunk on every read.
         config.cache.audit_interval = Duration::ZERO;
     });
     let id = rig.image().await;
@@ -29,10 +29,11 @@ async fn a_range_is_verified_before_the_rest_of_a_copy_that_came_earlier() {
     let image = app.registry.read().await.unwrap().image(id).unwrap();
     let locations = Locations::of(&image.unwrap(), &app.stores, &[]);
     let locations = Arc::new(locations.wanted_by(Reader::default()));
-    // Nothing is verified until all wait.
+    // Hold the only permit until all readers are queued.
     let copier = Reader::default();
     let busy = checks.take(&copier).await;
-    // The first of the copy keeps its place once it has it: the range gets through before it, or not at all.
+    // The full download's first waiter keeps its permit once granted, so the range request completes only if it goes
+    // first.
     let mut first = Box::pin(checks.take(&copier));
     assert!(first.as_mut().now_or_never().is_none());
     let mut copy = Vec::new();

@@ -1,4 +1,4 @@
-//! The auditor of the registry, the updater and the purger, step by step.
+//! Step-by-step tests of the registry auditor, the updater and the purger.
 
 use std::{
     sync::{Arc, atomic::Ordering::SeqCst},
@@ -39,7 +39,7 @@ async fn set_dry_run(rig: &Rig, worker: &str, dry_run: bool) {
     set.await.unwrap();
 }
 
-/// An image with that data, whose record is changed so.
+/// Uploads an image with `data` and then applies `change` to its record.
 async fn stored(rig: &Rig, data: &[u8], change: impl FnOnce(&mut ImageData)) -> ImageId {
     stored_as(rig, "docker", data, change).await
 }
@@ -108,7 +108,7 @@ async fn wrong_usage_metadata_dead_leases_and_notes_of_removed_nodes_are_repaire
         run(&mut auditor).await.found == 4
     })
     .await;
-    // The lease and the note are no illness.
+    // The expired lease and the stale key-value record do not count as health problems.
     let (ills, all) = (examine(&rig.app).await.unwrap(), auditor.report().findings);
     assert!(
         ills.len() == 2 && ills.iter().all(|ill| all.contains(ill)),
@@ -206,7 +206,7 @@ async fn data_that_is_away_unsafe_or_not_the_images_is_told_and_holds_up_no_othe
     qcow2[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
     let hostile = stored_as(&rig, "bare", &qcow2, bare).await;
     let sound = stored(&rig, b"data", bare).await;
-    // A backing file.
+    // A backing file makes the image unsafe.
     qcow2[14] = 2;
     for (id, data) in [(other, &b"date"[..]), (hostile, &qcow2)] {
         let mut files = rig.files().into_iter();
@@ -237,7 +237,7 @@ async fn a_pass_comes_by_itself_and_the_next_process_goes_on_with_it() {
     let second = stored(&rig, b"two", bare).await;
     rig.jump.store(2 * DAY, SeqCst);
     Updater::new(Arc::clone(&rig.app)).step().await.unwrap();
-    // Now none would begin.
+    // Reset the clock so that no new pass is due.
     rig.jump.store(0, SeqCst);
     let mut next = Updater::new(Arc::clone(&rig.app));
     next.step().await.unwrap();

@@ -1,5 +1,5 @@
-//! What clients see on the wire: refusals before and during a body, cut connections, broken
-//! transfers. Over hyper as the node serves it.
+//! Tests what clients see over real HTTP connections, served by hyper as in production: rejections before and during a
+//! body, dropped connections and aborted transfers.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -19,7 +19,7 @@ use crate::{
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// These clients send no identity.
+/// Creates a node without authentication, since these clients send no identity.
 fn open_to_all() -> Rig {
     Rig::with(|config| config.auth.mode = AuthMode::None)
 }
@@ -47,7 +47,7 @@ fn head(id: ImageId, more: &str) -> String {
     )
 }
 
-/// Everything until the server closes.
+/// Reads until the server closes the connection.
 async fn rest(stream: &mut TcpStream) -> (Vec<u8>, std::io::Result<()>) {
     let mut answer = Vec::new();
     let end = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut answer))
@@ -90,7 +90,7 @@ async fn a_client_that_waits_for_continue_is_refused_without_one() {
     let mut stream = connect(address, &head(unknown, more)).await;
     let (answer, _) = rest(&mut stream).await;
     starts(&answer, "HTTP/1.1 404");
-    // And is told to go on where all is well.
+    // An acceptable request gets `100 Continue`.
     let id = rig.image().await;
     let more = "Content-Length: 4\r\nExpect: 100-continue\r\nConnection: close\r\n";
     let mut stream = connect(address, &head(id, more)).await;
@@ -111,7 +111,7 @@ async fn a_connection_cut_within_a_body_leaves_nothing() {
     let data = random(2, 2 * MIB);
     for (more, prefix) in [
         ("Content-Length: 9999999\r\n", ""),
-        // Between two chunks: only the missing last chunk tells.
+        // The connection drops between two HTTP chunks, so only the missing final chunk reveals it.
         ("Transfer-Encoding: chunked\r\n", "200000\r\n"),
     ] {
         let mut stream = connect(address, &head(id, more)).await;
@@ -155,7 +155,7 @@ async fn a_deleted_image_ends_its_upload_while_the_client_is_silent() {
     let mut deletion = connect(address, &delete).await;
     let (answer, _) = rest(&mut deletion).await;
     starts(&answer, "HTTP/1.1 204");
-    // Long before the lease would tell.
+    // The upload ends long before a lease renewal would notice the deletion.
     let (answer, _) = rest(&mut upload).await;
     starts(&answer, "HTTP/1.1 410");
     assert_eq!(rig.files().len(), 0);
@@ -175,7 +175,7 @@ async fn a_download_that_cannot_go_on_is_a_broken_transfer() {
     let mut content = std::fs::read(&file).unwrap();
     content[4 * MIB] ^= 1;
     std::fs::write(&file, content).unwrap();
-    // Kept alive, so that only a close in the middle can end it.
+    // Use keep-alive, so that the connection closes only if the server aborts the response.
     let mut stream = connect(
         address,
         &format!("GET /v2/images/{id}/file HTTP/1.1\r\nHost: x\r\n\r\n"),

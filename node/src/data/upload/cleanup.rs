@@ -1,4 +1,4 @@
-//! What a failed upload undoes: its object, its row, its body.
+//! Cleans up after a failed upload: removes its object, aborts its registry row and drains its request body.
 
 use std::time::Duration;
 
@@ -8,19 +8,19 @@ use glimpse_store::StoreError;
 use super::{drain, task::Task};
 use crate::data::objects;
 
-// No keys: what these leave undone is the reaper's, whose pace has keys.
+// These limits are not configurable. Anything left undone falls to the reaper, whose schedule is configurable.
 
-/// Pauses between attempts to reach the registry or the store again: from this,
+/// Initial backoff between attempts to reach the registry or the store. It doubles after each attempt.
 pub(super) const RETRY_FIRST: Duration = Duration::from_millis(100);
-/// doubled up to this.
+/// Maximum backoff between attempts to reach the registry or the store.
 pub(super) const RETRY_MOST: Duration = Duration::from_secs(5);
-/// Attempts to remove an object before the client has its answer.
+/// Number of attempts to remove an object before responding to the client.
 const REMOVE_ATTEMPTS: u32 = 5;
-/// Attempts to give an upload up before it is left to the reaper.
+/// Number of attempts to abort an upload before leaving it to the reaper.
 const ABORT_ATTEMPTS: u32 = 20;
 
 impl Task {
-    /// Removes what we finished, by its URL or, where that is not known, by the key.
+    /// Removes the object that this upload wrote, by URL if known and otherwise by key.
     pub(super) async fn remove(&mut self, url: Option<&str>) {
         let mut pause = RETRY_FIRST;
         for _ in 0..REMOVE_ATTEMPTS {
@@ -46,9 +46,11 @@ impl Task {
         objects::remove_key(&self.job.store, &key).await.map(drop)
     }
 
-    /// Where the store was away when data was to be removed: goes on until it is back, so that the
-    /// image is not `saving` for longer than that. The lease is ours before each attempt, so nobody
-    /// else has begun anew under the key. Ends when the node does; the rest is the reaper's.
+    /// Keeps retrying a failed removal until the store is back, so that the image stays `saving` no longer than the
+    /// outage.
+    ///
+    /// The lease is renewed before each attempt, which guarantees that no other upload has started under the key. At
+    /// shutdown the rest is left to the reaper.
     pub(super) async fn remove_late(&mut self) {
         while self.stuck && !self.job.in_parts && !self.app.data.tasks.is_closed() {
             tokio::time::sleep(RETRY_MOST).await;
@@ -70,8 +72,8 @@ impl Task {
         }
     }
 
-    /// The image is queued again, the reservation gone. A refusal says that this is so already. An
-    /// upload in parts is `resumable`'s to give up.
+    /// Aborts the upload, which returns the image to `queued` and releases the reservation. A rejection means that this
+    /// has already happened. Resumable uploads are aborted by `resumable` instead.
     pub(super) async fn give_up(&mut self) {
         if self.stuck || self.job.in_parts {
             return;
@@ -93,7 +95,7 @@ impl Task {
         tracing::warn!(image.id = %self.lease.id, "giving an upload up failed; the reaper will");
     }
 
-    /// Lets go of what is left of the body.
+    /// Discards the rest of the request body, draining it unless the client sent `Expect: 100-continue`.
     pub(super) fn refuse_body(&mut self) {
         let body = std::mem::take(&mut self.job.body);
         if !self.job.expects_continue {

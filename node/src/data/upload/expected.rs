@@ -1,25 +1,27 @@
-//! What the whole of an upload in parts must hash to. Who goes on with one has not seen what came before, and so can
-//! still be sure that the image gets its data or none.
+//! The hashes that a client expects its complete resumable upload to have.
+//!
+//! A client that resumes an upload cannot see the earlier parts. By supplying hashes, it ensures that the image gets
+//! either exactly its data or none.
 
 use std::{collections::BTreeMap, fmt};
 
 use crate::data::hashes::{Algorithm, Digests};
 
-/// Hashes in hex, by the names of `os_hash_algo`. MD5 is among them, since every node computes that.
+/// Hex digests keyed by `os_hash_algo` name. MD5 is required, because every node computes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Expected(BTreeMap<String, String>);
 
 impl Expected {
-    /// The header that tells them, as `md5=HEX, sha512=HEX`.
+    /// The request header that carries the hashes, in the form `md5=HEX, sha512=HEX`.
     pub const HEADER: &str = "x-glimpse-hashes";
 
-    /// `None`: it is not of that form.
+    /// Parses the header value. Returns `None` if it is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         let pairs = text.split(',').map(|pair| pair.trim().split_once('='));
         Self::of(pairs.collect::<Option<Vec<_>>>()?)
     }
 
-    /// `None`: one is no hash, or MD5 is missing.
+    /// Builds the set from pairs of algorithm and digest. Returns `None` if a pair is invalid or MD5 is missing.
     pub fn of<'a>(hashes: impl IntoIterator<Item = (&'a str, &'a str)>) -> Option<Self> {
         let known = |(name, value): (&str, &str)| {
             let name = Algorithm::parse(name)?.as_str().to_owned();
@@ -29,7 +31,7 @@ impl Expected {
         all.contains_key("md5").then_some(Self(all))
     }
 
-    /// Whether all agree that were computed: MD5, and that of this algorithm.
+    /// Returns whether the computed MD5 and `algorithm` digests match. Expected hashes of other algorithms are ignored.
     pub(super) fn is_met_by(&self, digests: &Digests, algorithm: Algorithm) -> bool {
         let agrees = |name: &str, own: &String| self.0.get(name).is_none_or(|told| told == own);
         agrees("md5", &digests.md5) && agrees(algorithm.as_str(), &digests.hash)

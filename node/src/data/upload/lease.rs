@@ -1,4 +1,4 @@
-//! The lease of an upload: its sign of life, and the room that it holds in the owner's quota.
+//! The lease of an upload, which shows that the upload is alive and holds its reservation in the owner's quota.
 
 use std::{
     convert::Infallible,
@@ -23,35 +23,35 @@ use crate::{
     data::pipeline::{Broken, Room},
 };
 
-/// A lease is renewed at most so often, however short it is.
+/// Minimum interval between renewals, however short the lease is.
 const SHORTEST_PERIOD: Duration = Duration::from_millis(100);
 
-/// An upload of unknown size reserves ahead of what came, up to `limits.reserve_step`, but never more
-/// than this part of what the quota has left: uploads side by side shall all find room. No key: it
-/// only trades commands near the quota's end for room.
+/// An upload of unknown size reserves up to `limits.reserve_step` ahead, but at most the remaining quota divided by
+/// this value, to leave room for concurrent uploads. It is not configurable, since its only cost is extra registry
+/// commands when the quota is nearly full.
 const SHARE: u64 = 16;
 
-/// One upload's.
+/// The lease and quota reservation of one upload.
 pub(super) struct Lease {
     app: Arc<App>,
-    /// Each time that it is renewed.
+    /// How long the lease lasts after each renewal.
     lasts: Duration,
     pub(super) id: ImageId,
     pub(super) upload: UploadId,
     pub(super) quota: Option<u64>,
-    /// Of data that is staged: the owner's staged bytes at most.
+    /// The owner's limit on staged bytes, if the data is being staged.
     staged: Option<u64>,
     owner: Option<String>,
-    /// Bytes reserved in all.
+    /// Total bytes reserved.
     pub(super) reserved: AtomicU64,
-    /// One extension at a time: a renewal must not undo a growth.
+    /// Serializes extensions, so that a renewal cannot undo a concurrent increase of the reservation.
     extending: Mutex<()>,
-    /// The image is gone, or the lease.
+    /// Cancelled when the image is deleted or the lease is lost.
     pub(super) lost: CancellationToken,
 }
 
 impl Lease {
-    /// The lease that `begin_upload` will open with `reserved` bytes.
+    /// Creates the lease that `begin_upload` will open with `reserved` bytes.
     pub(super) fn new(app: &Arc<App>, image: &Image, upload: UploadId, reserved: u64) -> Self {
         Self {
             id: image.id,
@@ -67,7 +67,7 @@ impl Lease {
         }
     }
 
-    /// The same, renewed for so long each time, of a task that `lost` tells.
+    /// Sets the lease duration and the token that tells the upload's task about a loss.
     pub(super) fn lasting(self, lasts: Duration, lost: CancellationToken) -> Self {
         Self {
             lasts,
@@ -76,8 +76,8 @@ impl Lease {
         }
     }
 
-    /// The same lease by the record that the upload began on, whose owner is frozen, and what that
-    /// owner may have.
+    /// Returns a copy of the lease for the record on which the upload began, whose owner can no longer change, with
+    /// that owner's limits.
     pub(super) fn on(&self, image: &Image, quota: Option<u64>, staged: Option<u64>) -> Self {
         let reserved = self.reserved.load(Ordering::Relaxed);
         Self {
@@ -89,13 +89,13 @@ impl Lease {
         }
     }
 
-    /// Renews the lease by thirds for as long as it is polled.
+    /// Renews the lease every third of `limits.upload_lease` for as long as the future is polled.
     pub(super) async fn keep(&self) -> Infallible {
         let period = (self.app.config.limits.upload_lease / 3).max(SHORTEST_PERIOD);
         loop {
             tokio::time::sleep(period).await;
             let _one = self.extending.lock().await;
-            // Anything but a loss is tried again in time: there are two more thirds.
+            // Other errors are retried at the next renewal, while the lease is still valid.
             if let Err(Broken::Lost) = self.extend(self.reserved.load(Ordering::Relaxed)).await {
                 self.lost.cancel();
                 return std::future::pending().await;
@@ -103,7 +103,7 @@ impl Lease {
         }
     }
 
-    /// Bytes that the owner's quota has left.
+    /// Returns the bytes remaining in the owner's quota.
     fn left(&self) -> Result<u64, Broken> {
         let Some(owner) = &self.owner else {
             return Ok(u64::MAX);
@@ -114,7 +114,7 @@ impl Lease {
         Ok(stored.min(left(self.staged, has.staged)))
     }
 
-    /// The registry, which holds the upload to what may be staged.
+    /// Returns a registry handle that applies this upload's staging limit and lease duration.
     pub(super) fn registry(&self) -> Registry {
         let bounds = Bounds {
             staged: self.staged,
@@ -123,7 +123,7 @@ impl Lease {
         self.app.registry.within(bounds).leasing(self.lasts)
     }
 
-    /// Renews the lease now; fails where it is not ours any more. A clock that jumped may have ended it.
+    /// Renews the lease immediately, and fails if it has been lost. A clock jump may have made it expire.
     pub(super) async fn renew(&self) -> Result<(), Broken> {
         let _one = self.extending.lock().await;
         self.extend(self.reserved.load(Ordering::Relaxed)).await
@@ -157,7 +157,7 @@ impl Room for Lease {
         let ahead = self.left()? / SHARE;
         let target = total.saturating_add(ahead.min(self.app.config.limits.reserve_step));
         match self.extend(target).await {
-            // Others were faster; what is needed now may still fit.
+            // Other uploads took the room, but the bytes needed right now may still fit.
             Err(Broken::Registry(RegistryError::Rejected(
                 Rejection::StorageQuota { .. } | Rejection::CountQuota { .. },
             ))) => self.extend(total).await,

@@ -1,20 +1,19 @@
-//! One upload, from the first byte to the outcome.
+//! Runs one upload from its first byte to its outcome.
 //!
-//! It runs in a task of its own that owns body, writer, lease and clean-up: a client that goes away
-//! takes only the answer with it. The order is what makes it safe:
+//! The upload runs in its own task, which owns the body, the writer, the lease and the cleanup, so a client that
+//! disconnects loses only the response. Safety depends on the order of the steps:
 //!
-//! 1. `begin_upload` makes the image `saving`; from here on nobody else writes under its key.
-//! 2. The bytes; the verdict of the inspector comes before anything is visible in the store.
-//! 3. The object is finished and the manifest kept, both durable.
-//! 4. `finish_upload` makes the image active: one command, the only commit.
+//! 1. `begin_upload` makes the image `saving`. From then on nothing else writes under its key.
+//! 2. The data is received. The format inspection completes before anything is visible in the store.
+//! 3. The object and the manifest are made durable.
+//! 4. `finish_upload` makes the image active. This single command is the only commit point.
 //!
-//! Whatever fails before 4 removes the object first and gives the upload up last, so that no moment
-//! lets a second upload meet a leftover, and a crash between leaves the upload row for the reaper.
-//! When the answer to 4 is lost, the command may still be applied: nothing is removed before the
-//! registry has said what became of it.
+//! After a failure before step 4, the object is removed first and the upload is aborted last. That way a second upload
+//! never finds a leftover, and a crash in between leaves the upload row for the reaper. If the response to step 4 is
+//! lost, the command may still be applied, so nothing is removed until the registry has reported its outcome.
 //!
-//! Data that comes in parts (`resumable`) is collected in staging, and then goes the same way.
-//! `resolve` ends an upload that nobody will.
+//! A resumable upload (`resumable`) is collected in staging and then follows the same steps. `resolve` cleans up
+//! uploads that will never finish.
 
 mod cleanup;
 mod expected;
@@ -42,69 +41,69 @@ use crate::{
     signatures::Signature,
 };
 
-/// An upload that passed every check that needs no bytes.
+/// An upload that has passed all checks that do not need its data.
 pub struct Job {
     /// The queued image, as read by the handler.
     pub image: Arc<Image>,
-    /// The registry under the conditions of the request: only with them does it begin.
+    /// A registry handle that carries the request's preconditions. The upload begins only if they hold.
     pub registry: Registry,
-    /// Where the data goes: a store, or staging.
+    /// The destination, which is a store or the staging area.
     pub store: NamedStore,
-    /// The size that the client announced.
+    /// The size that the client declared.
     pub declared: Option<u64>,
-    /// What the data must fit, if the image is signed.
+    /// The signature to verify, if the image is signed.
     pub signature: Option<Arc<Signature>>,
-    /// What it must hash to, if the client has said so.
+    /// The hashes that the client expects, if it supplied any.
     pub expected: Option<Expected>,
-    /// The data.
+    /// The request body with the image data.
     pub body: Body,
-    /// Whether the client waits for `100 Continue`: then a refused body is not read.
+    /// Whether the client waits for `100 Continue`. If so, the body of a rejected request is not drained.
     pub expects_continue: bool,
-    /// Whether the data came in parts and all of it is in staging: the image has its upload already.
+    /// Whether this is a completed resumable upload read from staging. If so, it has already begun in the registry.
     pub in_parts: bool,
 }
 
 /// Why an upload did not make the image active.
 #[derive(Debug, thiserror::Error)]
 pub enum UploadError {
-    /// The registry refused to begin: nothing has been read.
+    /// The upload could not begin in the registry. No data has been read.
     #[error(transparent)]
     Begin(RegistryError),
-    /// Nobody can tell what the owner may have.
+    /// The owner's quota could not be determined.
     #[error(transparent)]
     Quota(crate::keystone::Error),
-    /// The data did not arrive whole, or must not be kept.
+    /// The data was incomplete or was rejected.
     #[error(transparent)]
     Broken(#[from] Broken),
-    /// The image was deleted meanwhile: 410.
+    /// The image was deleted during the upload (410).
     #[error("the image was deleted during the upload; its data was removed")]
     Gone,
-    /// Another node gave the upload up (its lease had run out): 409.
+    /// Another node aborted the upload because its lease had expired (409).
     #[error("the upload was abandoned because it gave no sign of life; upload again")]
     Abandoned,
-    /// The registry does not answer: 503. The image may become active, or queued again.
+    /// The registry did not respond (503). The image may end up either active or queued.
     #[error("the outcome of the upload is not known yet; look at the image's status")]
     Unknown,
 }
 
-/// Runs the upload in its own task and waits for the outcome, until which it has the slot.
+/// Runs the upload in its own task and waits for the outcome. The task holds `slot` until then.
 pub async fn run(app: Arc<App>, job: Job, slot: Slot) -> Result<(), UploadError> {
     let (answer, outcome) = oneshot::channel();
     let task = Task::new(Arc::clone(&app), job, answer);
     app.data.tasks.spawn(task.run(slot));
-    // The sender is dropped without a word only when the task panicked or the runtime ends.
+    // The sender is dropped unused only if the task panicked or the runtime is shutting down.
     outcome.await.unwrap_or(Err(UploadError::Unknown))
 }
 
-/// Reads on for a while after a refusal, in the background, so that a client that writes before it
-/// reads gets to see the answer; then the connection is closed.
+/// Reads and discards a rejected request's body in the background for a limited time, and then closes the connection.
+/// This lets a client that writes everything before reading see the response.
 pub fn drain(app: &App, body: Body) {
     app.data
         .tasks
         .spawn(Drain::of(&app.config.limits).read(body));
 }
 
-/// How much of a body that nobody wants is read, and for how long.
+/// The size and time limits for draining an unwanted request body.
 #[derive(Clone, Copy)]
 pub(crate) struct Drain {
     size: u64,
@@ -131,7 +130,7 @@ impl Drain {
                 }
             }
         };
-        // What is over time is dropped, which closes the connection.
+        // On timeout the body is dropped, which closes the connection.
         drop(tokio::time::timeout(time, reading).await);
     }
 }

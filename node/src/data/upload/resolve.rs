@@ -1,8 +1,8 @@
-//! The end of an upload that will never finish: what it left goes, then its row.
+//! Cleans up an upload that will never finish, by removing first its data and then its registry row.
 //!
-//! A live owner could still renew the lease, so first the upload is condemned: from then on the registry
-//! neither renews nor finishes it. A crash between leaves the row, and the image is not free for a second
-//! upload before all is done.
+//! The uploading process might still be alive and renew its lease, so the upload is first marked as condemned, after
+//! which the registry refuses to renew or finish it. A crash part-way leaves the row in place, and the image accepts no
+//! new upload until the cleanup is complete.
 
 use std::sync::{Arc, Weak};
 
@@ -18,20 +18,20 @@ use crate::{app::App, data::objects};
 
 /// An upload that will never finish.
 pub struct Dead {
-    /// To which image.
+    /// The image being uploaded.
     pub image: ImageId,
-    /// Which attempt.
+    /// The ID of the upload attempt.
     pub upload: UploadId,
-    /// The end of its lease when it was found dead: one that was renewed since is not.
+    /// The lease expiry when the upload was found dead. If the lease has been renewed since, the upload is alive.
     pub lease_until: Timestamp,
-    /// The store that was to have the data.
+    /// The destination store.
     pub store: String,
-    /// Whether what lies there under the image's key is the upload's.
+    /// Whether an object under the image's key in that store belongs to this upload.
     pub has_object: bool,
 }
 
 impl Dead {
-    /// As the registry has it.
+    /// Builds the description from an upload's registry row.
     pub(crate) fn of(row: &UploadRow, has_object: bool) -> Self {
         Self {
             image: row.image_id,
@@ -42,8 +42,8 @@ impl Dead {
         }
     }
 
-    /// Quarantines a complete object under the image's key, since the registry may have lost the end of this upload or of an
-    /// earlier one. An object that cannot be quarantined is no longer taken for the upload's, and stays.
+    /// Quarantines a complete object under the image's key, since the registry may have lost the commit of this or an
+    /// earlier upload. If that is refused, the object is no longer treated as this upload's and is left in place.
     pub(crate) async fn quarantine(&mut self, app: &App) -> Result<(), StoreError> {
         if let Some(named) = app.place(&self.store).filter(|_| self.has_object) {
             self.has_object = app.quarantine(named, self.image).await?;
@@ -52,26 +52,27 @@ impl Dead {
     }
 }
 
-/// It could not be done now; the upload stays until it can.
+/// Why an upload could not be cleaned up. It remains until a later attempt succeeds.
 #[derive(Debug, thiserror::Error)]
 pub enum Unresolved {
-    /// The registry gave no answer.
+    /// The registry did not respond.
     #[error(transparent)]
     Registry(#[from] RegistryError),
-    /// The store, or staging, gave none.
+    /// The store or the staging area failed.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// Ends it; nothing happens where it lives after all, or has ended by itself. `true`: it was there to be ended.
-/// After `until` it is another node's to do.
+/// Cleans up a dead upload and returns whether it did. Does nothing if the upload turns out to be alive or has already
+/// ended. After `until`, the cleanup is another node's responsibility.
 pub async fn resolve(app: &App, dead: &Dead, until: Option<Instant>) -> Result<bool, Unresolved> {
-    // The slower one of two would remove what the next upload puts under the same key.
+    // With two concurrent cleanups, the slower one could delete what the next upload writes under the same key.
     let _one = lock_of(app, dead.image).lock_owned().await;
     end(&app.registry, dead, until, remove(app, dead)).await
 }
 
-/// One for each image, for as long as somebody has it: a store that hangs keeps no other upload waiting.
+/// Returns the image's cleanup lock, which exists only while in use. Locks are per image so that a hung store does not
+/// delay other cleanups.
 fn lock_of(app: &App, image: ImageId) -> Arc<Mutex<()>> {
     let mut locks = app.data.resolving.lock();
     locks.retain(|_, lock| lock.strong_count() > 0);
@@ -88,7 +89,7 @@ async fn remove(app: &App, dead: &Dead) -> Result<(), StoreError> {
     app.staging.parts.forget(id, dead.upload).await?;
     match app.place(store) {
         _ if !dead.has_object => {}
-        // Its bytes are out of reach; the image need not wait for them.
+        // The data is unreachable, so the image need not wait for its removal.
         None => tracing::warn!(image.id = %id, store, "a dead upload went to a store that is gone"),
         Some(named) => {
             let removed = objects::remove_key_everywhere(named, &id.to_string()).await;
@@ -102,8 +103,8 @@ async fn remove(app: &App, dead: &Dead) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// The order of it. `remove` takes away what the upload left, but not after `until`: then this is another node's to do,
-/// and what lies under the key may be the next upload's.
+/// Condemns the upload, runs `remove` to delete its data, and aborts it. `remove` is not run past `until`, because
+/// another node is then responsible and the object under the key may belong to the next upload.
 pub(crate) async fn end(
     registry: &Registry,
     dead: &Dead,

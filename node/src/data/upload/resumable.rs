@@ -1,13 +1,13 @@
-//! Uploads in parts ("Resumable Uploads for HTTP"): each request brings some more of the data, and what
-//! the client is told of it is durable; the last one has the whole put into its store.
+//! Resumable uploads ("Resumable Uploads for HTTP"). Each request appends data, and every offset reported to the client
+//! is durable. The last request copies the complete data to its store.
 //!
-//! The parts are collected in staging (`parts`), not in the store: that works for every kind of store, and
-//! the whole then goes the way of any other upload, past inspector and hashes, without a state of theirs to
-//! keep. The image is `saving` meanwhile, and the lease of its upload says until when the parts are kept:
-//! it is renewed by each request, and the reaper ends what nobody goes on with.
+//! The parts are collected in staging (`parts`), not in the store. That works for every kind of store, and lets the
+//! complete data go through the normal upload path without persisting inspector or hash state. Meanwhile the image is
+//! `saving`, and the upload's lease determines how long the parts are kept. Each request renews the lease, and the
+//! reaper removes abandoned uploads.
 //!
-//! A part is taken in a task of its own, as a plain upload is. One request is at work at a time. Whoever
-//! asks how much is here ends that request first: the client has most likely lost it.
+//! Like a plain upload, each part is received in its own task. Only one request is active at a time. A query for the
+//! current offset first interrupts the active request, because the client has most likely lost that connection.
 
 use std::sync::Arc;
 
@@ -42,62 +42,62 @@ use crate::{
     signatures::Signature,
 };
 
-/// What one request says of the data that it brings.
+/// The parameters of a request that appends data.
 pub struct Append {
     /// Whether the client waits for `100 Continue`.
     pub expects_continue: bool,
-    /// Where it goes on.
+    /// The byte offset at which this part starts.
     pub offset: u64,
-    /// Whether the data is whole with it.
+    /// Whether this is the final part.
     pub complete: bool,
-    /// Bytes of the whole, where the client says so.
+    /// The total size in bytes, if the client declared it.
     pub length: Option<u64>,
-    /// Bytes of this part, where it says so.
+    /// The size of this part in bytes, if the client declared it.
     pub coming: Option<u64>,
-    /// What the whole must fit, if the image is signed.
+    /// The signature to verify against the complete data, if the image is signed.
     pub signature: Option<Arc<Signature>>,
-    /// What it must hash to, if the client says so.
+    /// The expected hashes of the complete data, if the client supplied any.
     pub expected: Option<Expected>,
-    /// Whether the data is what a delta comes to.
+    /// Whether the data was reconstructed from a delta.
     pub is_delta: bool,
-    /// How clients are told of errors: that is not known here.
+    /// Converts an error into a response for the client, which this module cannot do itself.
     pub tell: fn(UploadError) -> Told,
 }
 
-/// What a request came to.
+/// The result of an append request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// So many bytes are here, and more are to come.
+    /// The upload is still open and has this many bytes.
     Open(u64),
-    /// The upload is over: the image is active, or its data was refused and is gone.
+    /// The upload has ended: either the image is active, or the data was rejected and deleted.
     Ended(Told),
-    /// The request failed. What came of it is kept.
+    /// The request failed. The data received so far is kept.
     Failed(Told),
-    /// Another request is at work, or has taken this one's place.
+    /// Another request is active, or has interrupted this one.
     Busy,
-    /// The data goes on elsewhere, at this offset.
+    /// The request's offset is wrong. The upload continues at this offset.
     Elsewhere(u64),
-    /// It brings more than one request may. What came of it until there is kept.
+    /// The request exceeds the size limit for one append. The data received before that point is kept.
     TooMuch,
-    /// The client has told another length before, or sends more or less than it told.
+    /// The length conflicts with one declared earlier, or with the amount of data sent.
     Length,
-    /// It is the last part of an upload that [needs hashes](State::needs_hashes), and tells none.
+    /// The final part of an upload that [needs hashes](State::needs_hashes) did not supply any.
     NoHashes,
-    /// Nothing can be appended: the data is whole.
+    /// Nothing can be appended, because the upload is complete.
     Over,
-    /// There is no such upload any more.
+    /// The upload no longer exists.
     Gone,
 }
 
-/// An upload that is asked for, or what it came to.
+/// The result of looking up a resumable upload.
 pub enum Found {
-    /// More may come.
+    /// The upload accepts more data.
     Open(Arc<Part>),
-    /// It is over.
+    /// The upload has ended, with this final state.
     Ended(State),
 }
 
-/// The upload in parts to an image: this one, or where none is named that which it has, or had its data by.
+/// Finds an image's resumable upload by ID. Without an ID, returns its open upload or the one that supplied its data.
 pub async fn find(
     app: &App,
     image: &Image,
@@ -112,12 +112,12 @@ pub async fn find(
         if row.is_some_and(|row| row.id == part.upload) {
             return Ok(asked(part.upload).then_some(Found::Open(part)));
         }
-        // Its end was not written down, or is just now.
+        // The outcome was never recorded, or is being recorded right now.
         let settled = parts.settle(&part, image.as_deref()).await;
         settled.map_err(Broken::from)?;
     }
     let ended = parts.ended(image.id).await;
-    // One that was refused is nobody's who does not name it: the image waits for another.
+    // A rejected upload is found only by its ID, because the image is waiting for a new upload.
     let meant = |state: &State| match upload {
         Some(upload) => upload == state.upload,
         None => state.ended == Some(Told::done()),
@@ -125,8 +125,8 @@ pub async fn find(
     Ok(ended.filter(meant).map(Found::Ended))
 }
 
-/// Begins an upload to a queued image: takes the image, and room for `length` bytes where that is known.
-/// `registry` has the conditions of the request.
+/// Starts a resumable upload to a queued image, claiming the image and reserving `length` bytes if known. `registry`
+/// carries the request's preconditions.
 pub async fn begin(
     app: Arc<App>,
     registry: Registry,
@@ -136,14 +136,14 @@ pub async fn begin(
 ) -> Result<Arc<Part>, UploadError> {
     let (answer, begun) = oneshot::channel();
     let tasks = app.data.tasks.clone();
-    // Not left half done by a client that goes away.
+    // Run in a task, so that a client disconnect cannot leave this half done.
     tasks.spawn(
         async move { drop(answer.send(take(&app, &registry, &image, store, length).await)) },
     );
     begun.await.unwrap_or(Err(UploadError::Unknown))
 }
 
-/// Goes on with an upload.
+/// Appends a request body to an upload.
 pub async fn append(
     app: Arc<App>,
     part: Arc<Part>,
@@ -160,7 +160,7 @@ pub async fn append(
     outcome.await.map_err(|_| UploadError::Unknown)
 }
 
-/// What is here of an upload. A request that is at work ends before.
+/// Returns an upload's current state, first interrupting any request that is receiving data.
 pub async fn look(part: &Part) -> State {
     let mut moving = part.moving.subscribe();
     let whole = async {
@@ -169,7 +169,7 @@ pub async fn look(part: &Part) -> State {
     };
     tokio::select! {
         state = part.take() => state.clone(),
-        // Its store may take long to have it all.
+        // Copying to the store may take a long time, so report the full length without waiting for it.
         length = whole => State {
             upload: part.upload,
             owner: part.owner.clone(),
@@ -183,7 +183,7 @@ pub async fn look(part: &Part) -> State {
     }
 }
 
-/// Gives an upload up, with all that came; `false`: it had come to its end before.
+/// Cancels an upload and deletes its data. Returns `false` if it had already ended.
 pub async fn cancel(app: &App, part: &Part) -> Result<bool, UploadError> {
     app.data.end_upload(part.upload);
     let state = part.take().await;
@@ -206,19 +206,19 @@ async fn end(app: &App, part: &Part, state: &State) -> Result<bool, Unresolved> 
         has_object: true,
     };
     let image = app.registry.image_local(part.image)?;
-    // Otherwise the upload has ended already, and the object may be the image's.
+    // If the image has a location, the upload has already ended and the object may be the image's data.
     if image.is_some_and(|image| image.locations.is_empty()) {
         dead.quarantine(app).await?;
     }
     resolve(app, &dead, None).await
 }
 
-/// An id that says which node has the parts.
+/// Generates an upload ID whose upper 64 bits identify the node that holds the parts.
 fn new_id(node: u64) -> UploadId {
     UploadId(u128::from(node) << 64 | u128::from(rand::random::<u64>()))
 }
 
-/// The node that began an upload in parts.
+/// Returns the ID of the node that started a resumable upload.
 pub fn node_of(upload: UploadId) -> u64 {
     (upload.0 >> 64) as u64
 }
@@ -233,7 +233,8 @@ async fn take(
     let (id, upload) = (image.id, new_id(registry.node()));
     let allowed = app.allowed(image.attributes.owner.as_deref()).await;
     let allowed = allowed.map_err(UploadError::Quota)?;
-    // Longer ones with the parts: should the answer be lost, nobody would ask for them.
+    // Start with a short lease, which the parts extend. If this response is lost, no client would ever resume the
+    // upload.
     let limits = &app.config.limits;
     let lease = limits.upload_lease.min(limits.resumable_max_age);
     let registry = registry.within(allowed.bounds).leasing(lease);
@@ -254,14 +255,14 @@ async fn take(
     match app.staging.parts.begin(id, state).await {
         Ok(part) => Ok(part),
         Err(error) => {
-            // What this does not undo is the reaper's.
+            // If the abort fails, the reaper cleans up.
             drop(app.registry.abort_upload(id, upload).await);
             Err(Broken::from(error).into())
         }
     }
 }
 
-/// One request at work.
+/// An append request in progress.
 struct Work {
     app: Arc<App>,
     part: Arc<Part>,
@@ -269,7 +270,7 @@ struct Work {
 }
 
 impl Work {
-    /// `slot` is held until the outcome.
+    /// Processes the request, holding `slot` until the outcome is known.
     async fn run(self, mut body: Body, slot: Slot) -> Outcome {
         let outcome = self.work(&mut body, slot).await;
         if !self.request.expects_continue && !body.is_end_stream() {
@@ -280,7 +281,7 @@ impl Work {
 
     async fn work(&self, body: &mut Body, slot: Slot) -> Outcome {
         let (app, part) = (Arc::clone(&self.app), Arc::clone(&self.part));
-        // Who asks what the whole came to waits until that is known.
+        // A retry of the final request waits for the outcome of the copy to the store.
         let awaited = self.request.complete && part.moving.borrow().is_some();
         if app.data.is_live(part.upload) && !awaited {
             return Outcome::Busy;
@@ -325,7 +326,7 @@ impl Work {
         Outcome::Ended(Told::done())
     }
 
-    /// Why the request cannot go on from this state.
+    /// Returns the reason to reject the request in this state, if any.
     fn refused(&self, state: &State) -> Option<Outcome> {
         let request = &self.request;
         if request.offset != state.offset || state.ended.is_some() {
@@ -345,8 +346,8 @@ impl Work {
         (!agree).then_some(Outcome::Length)
     }
 
-    /// The image and the lease of its upload, renewed; `None`: it is not ours any more.
-    /// `lost` tells its task.
+    /// Returns the image and the upload's renewed lease, or `None` if the image no longer has this upload. `lost` tells
+    /// the task if the lease is lost later.
     async fn lease(
         &self,
         lost: CancellationToken,
@@ -368,7 +369,8 @@ impl Work {
         Ok(Some((image, lease)))
     }
 
-    /// Takes what comes. Whatever ends it, what came before is kept, and `state` says how much.
+    /// Appends the body to the staging file. However the request ends, the data received so far is kept and `state` has
+    /// its length.
     async fn receive(
         &self,
         body: &mut Body,
@@ -383,7 +385,7 @@ impl Work {
             idle: limits.upload_idle_timeout,
             min_rate: limits.upload_min_rate,
             window: limits.upload_window,
-            // Of the whole, when it goes to its store.
+            // Hashes and signature are checked later, when the complete data is copied to its store.
             algorithm: None,
             signature: None,
         };
@@ -391,7 +393,7 @@ impl Work {
         let mut file = parts.writer(image, begun).await?;
         let mut pace = Pace::default();
         let mut wanted = self.part.wanted.subscribe();
-        // What was written down last, and bytes that there is room for.
+        // The last durable offset and checksum, and the number of bytes reserved.
         let (mut saved, mut room) = ((begun, state.crc32), begun);
         let copied = async {
             loop {
@@ -432,13 +434,13 @@ impl Work {
             (state.offset, state.crc32) = saved;
             return Err(error.into());
         }
-        // What was taken ahead; to take less never fails for want of room.
+        // Release the space that was reserved ahead. Shrinking a reservation never fails for lack of room.
         let room = state.length.unwrap_or(state.offset);
         drop(parts.reserve(image, room, room).await);
         copied
     }
 
-    /// Puts the whole into its store and makes the image active.
+    /// Copies the complete data to its store and makes the image active.
     async fn store(&self, image: Arc<Image>, state: &State, slot: Slot) -> Result<(), UploadError> {
         let (app, key) = (&self.app, image.id.to_string());
         let named = app.stores.get(&state.store).ok_or_else(|| {
@@ -455,7 +457,7 @@ impl Work {
             let text = "the received parts are damaged on the node's disk: cancel the upload and start it again";
             return Err(Broken::Store(StoreError::Unavailable(text.to_owned())).into());
         }
-        // What a process that was killed has put there.
+        // A killed process may have left an object under the key.
         if !app
             .quarantine(named, image.id)
             .await
@@ -480,7 +482,7 @@ impl Work {
         let (answer, outcome) = oneshot::channel();
         Task::new(Arc::clone(app), job, answer).run(slot).await;
         match outcome.await.unwrap_or(Err(UploadError::Unknown)) {
-            // It is not the client that has sent too little here.
+            // The body is read from staging, so a short or slow body is not the client's fault.
             Err(UploadError::Broken(broken @ (Broken::Cut { .. } | Broken::Idle(_)))) => {
                 Err(Broken::Store(StoreError::Unavailable(broken.to_string())).into())
             }
@@ -488,8 +490,8 @@ impl Work {
         }
     }
 
-    /// What an error means: the client may go on where it, the network or this node failed; data that
-    /// must not be kept is not.
+    /// Converts an error into an outcome. The upload stays resumable if the client, the network or this node failed. If
+    /// the data was rejected, it is deleted.
     async fn failed(&self, state: &mut State, error: UploadError) -> Outcome {
         let kept = matches!(
             error,
@@ -504,7 +506,7 @@ impl Work {
         if let Err(error) = app.staging.parts.end(part, state).await {
             tracing::warn!(image.id = %part.image, %error, "the parts of an upload stay for now");
         }
-        // The reaper tries again.
+        // On failure, the reaper retries.
         if let Err(error) = end(app, part, state).await {
             tracing::warn!(image.id = %part.image, %error, "a refused upload stays for now");
         }
@@ -512,7 +514,8 @@ impl Work {
     }
 }
 
-/// What a request is told that comes once an upload is over: its outcome, if that is what it asks for.
+/// Returns the outcome for a request that has the wrong offset or arrives after the upload has ended. An empty final
+/// request gets the recorded outcome.
 pub fn again(request: &Append, state: &State) -> Outcome {
     match &state.ended {
         _ if request.offset != state.offset => Outcome::Elsewhere(state.offset),
@@ -522,24 +525,24 @@ pub fn again(request: &Append, state: &State) -> Outcome {
     }
 }
 
-/// How much of a request came.
+/// How reading a request body ended.
 enum Came {
-    /// All of it.
+    /// The whole body was received.
     All,
-    /// More than it may bring.
+    /// The body exceeds the size limit for one append.
     More,
-    /// Somebody wants the state before the rest comes.
+    /// Another request interrupted this one to get the state lock.
     Less,
 }
 
 async fn is_wanted(wanted: &mut watch::Receiver<usize>) {
-    // The sender is the part's.
+    // The upload owns the sender, so the channel should never close.
     if wanted.wait_for(|wanted| *wanted > 0).await.is_err() {
         std::future::pending::<()>().await;
     }
 }
 
-/// Says that a task of this process has the upload, for as long as it is there.
+/// A guard that registers an upload as running in this process until it is dropped.
 struct Live<'a> {
     app: &'a App,
     upload: UploadId,

@@ -1,4 +1,4 @@
-//! What a refused `finish_upload` means, from what the image is now.
+//! Determines what a rejected `finish_upload` means by examining the image's current record.
 
 use glimpse_registry::{
     command::UploadedData,
@@ -9,18 +9,18 @@ use glimpse_registry::{
 use super::UploadError;
 use crate::data::pipeline::Broken;
 
-/// What became of an upload whose finish was refused.
+/// The actual outcome of an upload whose commit was rejected.
 #[derive(Debug)]
 pub(crate) enum Settled {
-    /// An earlier finish, whose answer was lost, was applied.
+    /// An earlier commit was applied, but its response was lost.
     Applied,
-    /// It was not, and what lies under the key is ours to remove.
+    /// The upload failed, and this task must remove the object under the key.
     Ours(UploadError),
-    /// Another has given the upload up and may have begun anew: what lies under the key may be its.
+    /// The upload was aborted elsewhere. The object under the key may belong to a newer upload and must be kept.
     NotOurs(UploadError),
 }
 
-/// Reads it off the image as it is now.
+/// Derives the upload's outcome from the rejection and the image's current record.
 pub(crate) fn settled(
     rejection: Rejection,
     image: Option<&Image>,
@@ -28,7 +28,7 @@ pub(crate) fn settled(
     data: &UploadedData,
 ) -> Settled {
     let Some(image) = image else {
-        // Its id is never used again, nor is the key.
+        // The ID of a deleted image is never reused, so neither is its key.
         return Settled::Ours(UploadError::Gone);
     };
     let staged = image.import.as_ref().and_then(|i| i.staged.as_ref());
@@ -45,7 +45,7 @@ pub(crate) fn settled(
     {
         Settled::Ours(Broken::Registry(rejection.into()).into())
     } else {
-        // Also when the row is still ours but its lease is over: any reaper may be at it.
+        // This includes an expired lease on a row that is still ours, since any reaper may be cleaning it up.
         Settled::NotOurs(UploadError::Abandoned)
     }
 }
@@ -124,7 +124,7 @@ mod tests {
         }
     }
 
-    /// `ours`: the object may be removed; `kept`: it must not be.
+    /// In the table, `ours` means that the object may be removed, and `kept` that it must not be.
     #[test]
     fn a_refused_finish_is_settled_by_what_the_image_is_now() {
         let mine = data();
@@ -137,7 +137,7 @@ mod tests {
             limit: 2,
         };
         let table = [
-            // An earlier finish was applied; whatever happened to the image since.
+            // An earlier commit was applied, whatever has happened to the image since.
             (
                 &lost,
                 Some(image(Status::Active, None, Some(&mine))),
@@ -148,16 +148,16 @@ mod tests {
                 Some(image(Status::Deactivated, None, Some(&mine))),
                 "applied",
             ),
-            // Deleted, with or without the finish.
+            // The image was deleted, before or after the commit.
             (&lost, None, "ours"),
             (&Rejection::ImageNotFound, None, "ours"),
-            // Refused while it is still our upload.
+            // The commit was rejected while the upload was still ours.
             (
                 &quota,
                 Some(image(Status::Saving, Some(OURS), None)),
                 "ours",
             ),
-            // The lease is over: a reaper may be at it, and another upload may follow.
+            // The lease has expired, so a reaper may be cleaning up and another upload may follow.
             (&lost, Some(image(Status::Saving, Some(OURS), None)), "kept"),
             (&lost, Some(image(Status::Queued, None, None)), "kept"),
             (
@@ -165,7 +165,7 @@ mod tests {
                 Some(image(Status::Saving, Some(UploadId(2)), None)),
                 "kept",
             ),
-            // Another upload of other data was faster, under the same key.
+            // Another upload with different data finished first under the same key.
             (
                 &lost,
                 Some(image(Status::Active, None, Some(&other))),

@@ -1,4 +1,4 @@
-//! The task of one upload: the steps in order, and the clean-up after each of them.
+//! The task that runs the steps of one upload, as numbered in the parent module, and cleans up if one of them fails.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -34,19 +34,19 @@ use crate::{
     quotas::Allowed,
 };
 
-/// The client is told that the outcome is unknown after so long; the task goes on. No key: a few
-/// times what one attempt may take (`registry.timeout`), short of what clients wait for an answer.
+/// After this long the client is told that the outcome is unknown, while the task keeps trying. It is not configurable:
+/// it allows a few attempts (`registry.timeout`) and is shorter than clients' own timeouts.
 const OUTCOME_PATIENCE: Duration = Duration::from_secs(30);
 
 pub(super) type Answer = oneshot::Sender<Result<(), UploadError>>;
 
-/// What the task owns.
+/// The state of one upload task.
 pub(super) struct Task {
     pub(super) app: Arc<App>,
     pub(super) job: Job,
     pub(super) lease: Arc<Lease>,
     answer: Option<Answer>,
-    /// Data could not be removed: the upload row has to stay.
+    /// Whether removing the data failed, in which case the upload row must stay.
     pub(super) stuck: bool,
 }
 
@@ -66,12 +66,13 @@ impl Task {
         }
     }
 
-    /// `slot` is held until the outcome.
+    /// Runs the upload, holding `slot` until the outcome is known.
     pub(super) async fn run(mut self, slot: Slot) {
         let result = match self.begin().await {
             Ok(()) => {
                 let lease = Arc::clone(&self.lease);
-                // The lease is kept alive beside the work, which is never dropped half done.
+                // Renew the lease alongside the work. Renewal never completes, so the work is never cancelled
+                // part-way.
                 tokio::select! {
                     result = self.work() => result,
                     never = lease.keep() => match never {},
@@ -99,15 +100,15 @@ impl Task {
         self.remove_late().await;
     }
 
-    /// The first answer counts.
+    /// Sends the result to the client. Only the first call has an effect.
     fn tell(&mut self, result: Result<(), UploadError>) {
         if let Some(answer) = self.answer.take() {
-            // The client may be gone.
+            // The client may have disconnected.
             drop(answer.send(result));
         }
     }
 
-    /// Step 1.
+    /// Begins the upload in the registry (step 1).
     async fn begin(&mut self) -> Result<(), UploadError> {
         let owner = self.job.image.attributes.owner.clone();
         let allowed = match self.app.allowed(owner.as_deref()).await {
@@ -134,9 +135,8 @@ impl Task {
             )
             .await;
         match begun {
-            // The formats by which the data is judged and the owner whose quota it takes are those
-            // that can no longer be changed, not those that the handler read: a PATCH may have come
-            // in between.
+            // Use the formats and owner from this record, where they can no longer change. A PATCH may have changed
+            // them since the handler read the image.
             Ok(image) => {
                 let of_owner = match image.attributes.owner == owner {
                     true => Ok(allowed),
@@ -158,7 +158,7 @@ impl Task {
                 self.refuse_body();
                 Err(UploadError::Begin(error))
             }
-            // It may still be applied.
+            // The command may still be applied, so abort the upload explicitly.
             Err(error @ (RegistryError::Unavailable(_) | RegistryError::Fault(_))) => {
                 self.refuse_body();
                 self.tell(Err(UploadError::Begin(error)));
@@ -183,11 +183,12 @@ impl Task {
         }
     }
 
-    /// Steps 2 and 3. After an error nothing is left in the store, or we are `stuck`.
+    /// Receives the data and makes it durable (steps 2 and 3). After an error, either nothing is left in the store or
+    /// `stuck` is set.
     async fn store_data(&mut self) -> Result<(UploadedData, Manifest), Broken> {
         let key = self.job.image.id.to_string();
         let config = &self.app.config;
-        // Staged data is judged and hashed when it is imported.
+        // Staged data is inspected and hashed later, during the import.
         let staging = self.job.store.name == STAGING;
         let bounds = Bounds {
             declared: self.job.declared,
@@ -231,7 +232,7 @@ impl Task {
         self.finish_data(writer, received).await
     }
 
-    /// Step 3.
+    /// Makes the object and manifest durable (step 3), and removes the object on failure.
     async fn finish_data(
         &mut self,
         writer: Box<dyn glimpse_store::Write>,
@@ -252,7 +253,7 @@ impl Task {
         }
     }
 
-    /// Step 4, until the registry has said what became of it.
+    /// Commits the upload (step 4), retrying until the registry reports a definite outcome.
     async fn commit(&mut self, data: UploadedData, manifest: Manifest) -> Result<(), UploadError> {
         let (id, upload) = (self.lease.id, self.lease.upload);
         let since = tokio::time::Instant::now();
@@ -278,7 +279,7 @@ impl Task {
                     tracing::warn!(image.id = %id, %error, "the outcome of an upload is not known");
                     None
                 }
-                // The node stops; the next process finds the upload row or the active image.
+                // The node is stopping. The next process finds either the upload row or the active image.
                 Err(RegistryError::Fault(_)) => return Err(UploadError::Unknown),
             };
             if let Some(rejection) = rejection
@@ -308,7 +309,8 @@ impl Task {
         Ok(())
     }
 
-    /// What a refusal of step 4 means; `None`: the registry could not be asked, so try again.
+    /// Determines what a rejected commit means. Returns `None` if the registry could not be read and the caller should
+    /// retry.
     async fn settle(&mut self, rejection: Rejection, data: &UploadedData) -> Option<Settled> {
         let view = self.app.registry.read().await.ok()?;
         let image = view.image(self.lease.id).ok()?;
@@ -327,7 +329,7 @@ impl Drop for Task {
     }
 }
 
-/// How the data is judged.
+/// Returns the format inspection rules for an image's data.
 pub(crate) fn rules(image: &Image, config: &Config) -> Rules {
     let format = &config.image_format;
     Rules {

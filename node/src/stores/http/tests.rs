@@ -1,4 +1,4 @@
-//! The `http` driver as a node has it: against nginx, and against every fault of a server.
+//! Tests the `http` driver as a node configures it, against nginx and against every simulated server fault.
 
 use std::{fs::File, os::unix::fs::FileExt as _};
 
@@ -13,7 +13,8 @@ const SIZE: usize = 100_000;
 const PATIENT: Duration = Duration::from_secs(60);
 const AWAY: &str = "Err(Unavailable";
 
-/// A fault of `Origin::faulty`, how a download and a range end with it, and after how many requests.
+/// Each row has a fault of `Origin::faulty`, the expected result of a full or range download, and the expected number
+/// of requests.
 const FAULTS: &[(&str, &str, usize)] = &[
     ("chunked", "Ok", 1),
     ("nolength", "Ok", 1),
@@ -41,12 +42,12 @@ const FAULTS: &[(&str, &str, usize)] = &[
     ("status:503", AWAY, 3),
 ];
 
-/// Too long for a label: the resolver fails without asking anybody.
+/// Returns a host name whose label is too long, so that resolution fails without a DNS query.
 fn unknown_host() -> String {
     format!("{}.invalid", "x".repeat(64))
 }
 
-/// It begins three times, and resumes once.
+/// Opens a store that makes up to three attempts and resumes a transfer once.
 fn store(idle_timeout: Duration) -> Arc<dyn Store> {
     let mut config = Config::default();
     config.import.uri_filter.allowed_ports.clear();
@@ -60,7 +61,7 @@ fn store(idle_timeout: Duration) -> Arc<dyn Store> {
     open(&config, &store)
 }
 
-/// Holds a download and a range to an end, and what comes before it to the data.
+/// Asserts that a full download and a range download both end with `end`, and that all bytes received are correct.
 async fn both_end(store: &dyn Store, url: &str, end: &str) {
     let data = sample(SIZE, 0);
     for range in [0..SIZE, 30_000..SIZE - 7] {

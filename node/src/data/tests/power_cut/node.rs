@@ -1,4 +1,5 @@
-//! One process of a node: how it starts, what it is asked, and what must hold after its start.
+//! One process of the simulated node: its startup, the requests it receives, and the invariants checked after each
+//! start.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -24,7 +25,7 @@ use super::{
 };
 use crate::{api::error::ApiError, config::Config, data::quarantine::Quarantined, workers::Worker};
 
-/// What reapers found to do after power cuts.
+/// Counts what the reapers cleaned up after power cuts.
 #[derive(Debug, Default)]
 pub(super) struct Reaped {
     pub(super) uploads: u64,
@@ -38,18 +39,18 @@ impl Reaped {
     }
 }
 
-/// A process while it lives.
+/// A running process.
 pub(super) struct Life {
     rig: Rig,
     power: Arc<Power>,
     known: Known,
 }
 
-/// The power is off: what comes next is for the next process.
+/// Signals that the power is off and this process can do nothing more.
 struct Off;
 
 impl Life {
-    /// Starts on what the disks hold; `None` if the power goes before it runs.
+    /// Starts a process on the machine's disks. Returns `None` if the power fails during startup.
     pub(super) fn begin(machine: &mut Machine, power: &Arc<Power>) -> Option<Self> {
         let mut config = rig::config();
         config.limits.user_storage_quota = Some(1 << 30);
@@ -62,7 +63,7 @@ impl Life {
                 return None;
             }
         };
-        // Only the store can tell what the store has.
+        // Delete the cache so that reads really check the store.
         drop(std::fs::remove_dir_all(dir.path().join("cache")));
         let images = Arc::new(power::images(power, &machine.images));
         let images = FileStore::with_disk(glimpse_store::file::Config::new("/images"), images);
@@ -74,29 +75,28 @@ impl Life {
         })
     }
 
-    /// What is handed on to the next one.
+    /// Hands the state on to the next process.
     pub(super) fn end(self, machine: &mut Machine) {
         let counters = &self.rig.app.data.counters;
         machine.reaped.uploads += counters.uploads_reaped.get();
         machine.reaped.objects += counters.objects_reaped.get();
-        // Whatever an upload leaves has a row, and whatever a deletion leaves is in the queue.
+        // There must be no orphans: an upload's leftovers have an upload row, and a deletion's leftovers are queued.
         assert_eq!(counters.orphans_reaped.get(), 0, "an orphan");
         machine.known = self.known;
         machine.dir = Some(self.rig.dir);
     }
 
-    /// Puts things in order, looks at everything, and works through the script; with the power gone
-    /// it never returns.
+    /// Recovers, checks the invariants and executes the script. Never returns if the power fails.
     pub(super) async fn live(&self, script: &Script) {
         if let Err(Off) = self.work(script).await {
-            // Nothing happens any more; whoever waits for the end of the power sees it.
+            // Hang here; the caller detects the power cut itself.
             std::future::pending::<()>().await;
         }
     }
 
     async fn work(&self, script: &Script) -> Result<(), Off> {
         let mut reaper = self.rig.reaper();
-        // An orphan is removed when it is seen again.
+        // An orphan is removed only when a later pass sees it again.
         for _ in 0..3 {
             self.answered("the reaper", reaper.step().await)?;
         }
@@ -105,7 +105,7 @@ impl Life {
         for id in self.known.queued().into_iter().take(2) {
             self.act(Action::Upload(id, Data::again(id))).await?;
         }
-        // With its usual grace, beside uploads: without one it would take their manifests.
+        // Use the default grace period while uploads run. Without it the reaper would delete their manifests.
         let mut reaper = crate::workers::reaper::Reaper::new(
             Arc::clone(&self.rig.app),
             crate::config::ReaperConfig::default(),
@@ -119,7 +119,7 @@ impl Life {
         Ok(())
     }
 
-    /// An error is in order only without power.
+    /// Unwraps a result, allowing an error only if the power is off.
     fn answered<T, E: std::fmt::Display>(
         &self,
         what: &str,
@@ -153,7 +153,7 @@ impl Life {
             Action::Refused(id) => {
                 let mut qcow2 = vec![0; 5000];
                 qcow2[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
-                // It names a backing file.
+                // A backing file makes the image unsafe.
                 qcow2[15] = 1;
                 self.refused(self.rig.put(id, Bytes::from(qcow2)).await, 415)
             }
@@ -196,7 +196,7 @@ impl Life {
         self.acknowledged(id, Fact::Absent, deleted)
     }
 
-    /// What was answered holds, whatever becomes of the power.
+    /// Records `fact` if the call succeeded. An acknowledged change must survive any power cut.
     fn acknowledged<T, E: std::fmt::Display>(
         &self,
         id: ImageId,
@@ -219,7 +219,7 @@ impl Life {
         self.answered("a refusal", Err(text(error)))
     }
 
-    /// Everything that was acknowledged is there, and nothing else.
+    /// Checks that everything acknowledged is present, and nothing else.
     async fn check(&self) -> Result<(), Off> {
         let app = &self.rig.app;
         let view = self.answered("reading", app.registry.read().await)?;
@@ -254,14 +254,14 @@ impl Life {
             .map(|one| (one.key, one.size))
             .collect();
         assert_eq!(found, objects, "in the store, and of active images");
-        // A real directory, which has no power to lose.
+        // Manifests are in a real directory, which power cuts do not affect.
         let bodies = app.manifests.list(None, 1000).unwrap();
         let bodies: BTreeSet<_> = bodies.into_iter().map(|(name, _)| name).collect();
         assert_eq!(bodies, manifests, "manifests held, and of active images");
         Ok(())
     }
 
-    /// The data is what was uploaded, chunk by chunk as the manifest has it.
+    /// Checks that a download, verified against the manifest, returns the uploaded data.
     async fn read_back(&self, id: ImageId, data: Data) -> Result<(), Off> {
         let got = self.rig.get(id, &[]).await.map_err(text);
         let got = self.answered("a download", got)?;
@@ -279,7 +279,7 @@ fn start(
 ) -> Result<Registry, glimpse_registry::OpenError> {
     let tables = power::registry(power, &machine.tables);
     let mut registry = rig::registry_config(dir, config);
-    // Some of each in every life.
+    // Use small sizes so that every run includes checkpoints and new log segments.
     registry.replication.checkpoint_bytes = 6 << 10;
     registry.replication.segment_bytes = 16 << 10;
     let tables = Tables::open_on(&tables, "tables.redb", 1 << 20, Remember::STANDARD)?;

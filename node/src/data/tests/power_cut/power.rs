@@ -1,4 +1,4 @@
-//! One power supply for all disks of a node: it goes at the Nth change, whichever disk that is on.
+//! A simulated power supply shared by all disks of a node. It fails at the Nth change, whichever disk that is on.
 
 use std::{io, sync::Arc};
 
@@ -10,7 +10,7 @@ use glimpse_store::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// What one process runs on. When it is off it stays off: the next process has another.
+/// The power supply of one process. Once off it stays off; the next process gets a new one.
 pub(super) struct Power {
     state: Mutex<State>,
     gone: Notify,
@@ -23,7 +23,7 @@ struct State {
 }
 
 impl Power {
-    /// Goes off during the change with that number, counted over all disks.
+    /// Creates a supply that fails during change number `cut_at`, counted across all disks.
     pub(super) fn new(cut_at: Option<u64>) -> Arc<Self> {
         Arc::new(Self {
             state: Mutex::new(State {
@@ -39,23 +39,23 @@ impl Power {
         self.state.lock().off
     }
 
-    /// Changes so far.
+    /// Returns the number of changes so far.
     pub(super) fn changes(&self) -> u64 {
         self.state.lock().changes
     }
 
-    /// Goes off now, between two changes.
+    /// Cuts the power now, between two changes.
     pub(super) fn cut(&self) {
         self.state.lock().off = true;
     }
 
-    /// Resolves, once, when a change has met the end.
+    /// Resolves, for a single waiter, when the power fails during a change.
     pub(super) async fn gone(&self) {
         self.gone.notified().await;
     }
 
-    /// A change. If the power goes with it, its disk is told by `arm`; nothing that comes later,
-    /// on any disk, happens. One at a time, so that all disks agree on what came later.
+    /// Performs one disk change. If the power fails during it, `arm` tells that disk, and all later changes on any disk
+    /// fail. Changes are serialized so that all disks agree on their order.
     fn change<T>(
         &self,
         arm: impl FnOnce(),
@@ -88,7 +88,7 @@ impl State {
     }
 }
 
-/// A disk or a file that needs the power.
+/// A disk or file connected to the power supply.
 #[derive(Clone)]
 pub(super) struct On<D, I> {
     pub(super) power: Arc<Power>,
@@ -103,7 +103,7 @@ impl<I> On<registry_disk::SimDisk, I> {
     }
 }
 
-/// The log or the tables.
+/// Connects a registry disk (the log or the tables) to the power supply.
 pub(super) fn registry(power: &Arc<Power>, disk: &registry_disk::SimDisk) -> RegistryDisk {
     On {
         power: Arc::clone(power),
@@ -175,7 +175,7 @@ impl registry::File for On<registry_disk::SimDisk, Box<dyn registry::File>> {
     }
 }
 
-/// The store.
+/// Connects the image store's disk to the power supply.
 pub(super) fn images(power: &Arc<Power>, disk: &images_disk::SimDisk) -> ImagesDisk {
     On {
         power: Arc::clone(power),

@@ -1,4 +1,4 @@
-//! What is done to a node, and what is known of its images by the answers.
+//! The random workload for the power cut tests, and a model of the images based on the node's responses.
 
 use std::{cell::RefCell, collections::BTreeMap};
 
@@ -12,7 +12,7 @@ use rand::{RngExt as _, SeedableRng, rngs::StdRng};
 
 use super::super::rig::random;
 
-/// Data of images, by which it is made.
+/// The seed and length from which an image's data is generated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Data {
     seed: u64,
@@ -20,7 +20,7 @@ pub(super) struct Data {
 }
 
 impl Data {
-    /// Small, of a sector or several; at times the data of another image.
+    /// Picks small data of one or a few sectors, sometimes identical to another image's.
     pub(super) fn any(rng: &mut StdRng) -> Self {
         Self {
             seed: rng.random_range(0..40),
@@ -30,7 +30,7 @@ impl Data {
         }
     }
 
-    /// For an image that was queued when the process started.
+    /// Returns the data for an image that was still queued when the process started.
     pub(super) fn again(id: ImageId) -> Self {
         Self {
             seed: id.0[0].into(),
@@ -52,10 +52,10 @@ impl Data {
     }
 }
 
-/// What an image is.
+/// The state of an image in the model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fact {
-    /// Not made, or deleted.
+    /// Never created, or deleted.
     Absent,
     Queued,
     Active(Data),
@@ -76,20 +76,20 @@ impl Fact {
     }
 }
 
-/// What the answers say.
+/// The model: the possible states of each image, given the responses so far.
 #[derive(Debug, Default)]
 pub(super) struct Known(RefCell<BTreeMap<ImageId, Belief>>);
 
 #[derive(Debug, Clone)]
 struct Belief {
-    /// By the last answer.
+    /// The state according to the last response.
     sure: Fact,
-    /// What calls without an answer may have made of it.
+    /// States that unanswered calls may have produced.
     maybe: Vec<Fact>,
 }
 
 impl Known {
-    /// A call begins that may make this of the image.
+    /// Records the start of a call that may put the image in this state.
     pub(super) fn may_be(&self, id: ImageId, fact: Fact) {
         let mut all = self.0.borrow_mut();
         let belief = all.entry(id).or_insert(Belief {
@@ -99,7 +99,7 @@ impl Known {
         belief.maybe.push(fact);
     }
 
-    /// It was answered, or seen.
+    /// Records a state that was acknowledged or observed.
     pub(super) fn is(&self, id: ImageId, fact: Fact) {
         let belief = Belief {
             sure: fact,
@@ -108,7 +108,7 @@ impl Known {
         self.0.borrow_mut().insert(id, belief);
     }
 
-    /// Compares with what a new process shows; from then on that is the truth.
+    /// Checks the state found after a restart against the model, and adopts it as certain.
     pub(super) fn settle(&self, id: ImageId, found: Option<&Image>) -> Fact {
         let belief = self.0.borrow()[&id].clone();
         let fact = std::iter::once(&belief.sure)
@@ -125,7 +125,7 @@ impl Known {
         self.0.borrow().keys().copied().collect()
     }
 
-    /// Images about which there is no doubt.
+    /// Returns the images whose state is certain and satisfies `of`.
     fn sure(&self, of: impl Fn(Fact) -> bool) -> Vec<ImageId> {
         let all = self.0.borrow();
         let sure = all.iter().filter(|(_, b)| b.maybe.is_empty() && of(b.sure));
@@ -141,28 +141,28 @@ impl Known {
     }
 }
 
-/// One thing done to a node.
+/// One operation on the node.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Action {
     Create(ImageId),
     Upload(ImageId, Data),
-    /// The inspector refuses it.
+    /// An upload that the format inspector rejects.
     Refused(ImageId),
-    /// The client goes away before the end.
+    /// An upload whose client disconnects before the end.
     Cut(ImageId, Data),
-    /// The image is deleted meanwhile.
+    /// An upload during which the image is deleted.
     Overtaken(ImageId, Data),
     Delete(ImageId),
 }
 
-/// So many waves of actions that are under way at once, made from a seed as the answers come.
+/// A number of waves of concurrent actions, generated from a seed and the responses so far.
 #[derive(Default)]
 pub(super) struct Script {
     seed: u64,
     waves: usize,
 }
 
-/// Images present at a time at most.
+/// Maximum number of images that exist at once.
 const MOST: usize = 10;
 
 impl Script {
@@ -170,14 +170,14 @@ impl Script {
         Self { seed, waves }
     }
 
-    /// The waves in order; each must be done before the next is asked for.
+    /// Generates the waves lazily. Each must be complete before the next is requested.
     pub(super) fn waves<'a>(&self, known: &'a Known) -> impl Iterator<Item = Vec<Action>> + 'a {
         let mut rng = StdRng::seed_from_u64(self.seed);
         (0..self.waves).map(move |_| wave(&mut rng, known))
     }
 }
 
-/// One to four actions, each on an image of its own.
+/// Generates one to four actions, each on a different image.
 fn wave(rng: &mut StdRng, known: &Known) -> Vec<Action> {
     let (mut queued, mut present) = (known.queued(), known.present());
     let mut actions = Vec::new();
