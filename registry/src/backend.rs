@@ -1,4 +1,4 @@
-//! What redb stores its tables on.
+//! Storage backends for redb: one that paces writes to a real file, and one for simulated disks.
 
 use std::{
     collections::BTreeSet,
@@ -17,25 +17,26 @@ use glimpse_replication::disk;
 use parking_lot::Mutex;
 use redb::{BackendError, StorageBackend};
 
-/// Bytes that go to the disk at once: so few that a sync of the log, which may wait for them, hardly does.
+/// Number of bytes flushed to disk at once. It is small so that a log sync queued behind the flush is barely delayed.
 const PIECE: u64 = 256 << 10;
 
-/// Bytes that may wait for that.
+/// Number of unflushed bytes that triggers a flush.
 const MOST_WAITING: usize = 32 << 20;
 
-/// Times a piece takes that lie between two of them: the rest of the disk is the log's.
+/// The pause after flushing a piece, as a multiple of the time the flush took. The pauses leave the disk free for the
+/// log.
 const PAUSES: u32 = 4;
 const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 
-/// A file whose pages go to the disk in their order, so that neighbours go together, and piece by piece with pauses: all
-/// at once would keep the log from its own syncs for as long as that takes.
+/// A backend that flushes dirty pages in file order, in small pieces with pauses between them. File order lets adjacent
+/// pages be written together. Flushing everything at once would block the log's syncs until the flush ends.
 ///
-/// redb writes them in the order of its locks, in which no two neighbours follow each other.
+/// redb itself writes pages in the order of its locks, in which adjacent pages never follow each other.
 #[derive(Debug)]
 pub(crate) struct InPieces<B> {
     backend: B,
-    /// Opened for itself: a page that the disk does not take is told once to each who opened the file, and must be told
-    /// to the syncs of `backend`, since redb goes on where writing ahead of them fails.
+    /// A separately opened handle to the same file. The kernel reports a write error once per open file, and the error
+    /// must reach the syncs of `backend`, because redb carries on if an early flush fails.
     file: File,
     waiting: Mutex<Waiting>,
     hurry: Arc<AtomicBool>,
@@ -48,7 +49,7 @@ struct Waiting {
 }
 
 impl<B> InPieces<B> {
-    /// `file`: that of the backend. While somebody is in a `hurry` for the tables, there are no pauses.
+    /// Wraps `backend`. `file` is a second handle to the backend's file. Pauses are skipped while `hurry` is set.
     pub(crate) fn new(backend: B, file: File, hurry: Arc<AtomicBool>) -> Self {
         Self {
             backend,
@@ -115,19 +116,19 @@ impl<B: StorageBackend> StorageBackend for InPieces<B> {
     }
 }
 
-/// Has the pages of a part of a file written, and waits for that. Whether they are there says only a sync.
+/// Starts writeback of a range of the file and waits for it. Only a later sync guarantees that the range is durable.
 #[expect(unsafe_code, reason = "one system call that rustix does not have")]
 fn write_range(file: &File, offset: u64, bytes: u64) {
     let whole = libc::SYNC_FILE_RANGE_WAIT_BEFORE
         | libc::SYNC_FILE_RANGE_WRITE
         | libc::SYNC_FILE_RANGE_WAIT_AFTER;
     let (offset, bytes) = (offset.cast_signed(), bytes.cast_signed());
-    // SAFETY: a system call on a descriptor that is open, with no memory of ours.
+    // SAFETY: the descriptor is open, and the system call accesses none of our memory.
     unsafe { libc::sync_file_range(file.as_raw_fd(), offset, bytes, whole) };
 }
 
-/// A file of [`glimpse_replication::disk`], so that one simulated disk holds the log and the tables and a power cut hits
-/// both. Reads take turns.
+/// A backend on a [`glimpse_replication::disk`] file, so that one simulated disk holds both the log and the tables and
+/// a power cut affects both. Reads are serialized.
 pub(crate) struct OnFile(Mutex<Box<dyn disk::File>>);
 
 impl OnFile {

@@ -1,4 +1,4 @@
-//! The tables as they were last written.
+//! Read access to the tables as of the last checkpoint. Newer changes are kept in memory and layered on top.
 
 use std::sync::Arc;
 
@@ -17,16 +17,16 @@ use crate::{
 
 type Table = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
-/// All tables at one moment, open for reading.
+/// A read-only snapshot of all tables on disk.
 pub(crate) struct Base {
-    /// By their numbers. They keep the state that they read from being overwritten.
+    /// The tables, indexed by table number. While they are open, redb does not overwrite the pages they read.
     tables: Vec<Table>,
     meta: Meta,
     cache: Arc<ReadCache>,
 }
 
 impl Base {
-    /// Opens what is there now.
+    /// Opens the most recently committed state of the tables.
     pub(crate) fn open(database: &Database, cache: &Arc<ReadCache>) -> Result<Self, Fault> {
         const WHAT: &str = "opening the tables";
         let transaction = database.begin_read().map_err(fault(WHAT))?;
@@ -43,12 +43,12 @@ impl Base {
         Ok(base)
     }
 
-    /// Where it stands.
+    /// Returns the applied index and the counters of this checkpoint.
     pub(crate) const fn meta(&self) -> Meta {
         self.meta
     }
 
-    /// The last entry that it has.
+    /// Returns the index of the last log entry in this checkpoint.
     pub(crate) const fn applied(&self) -> LogIndex {
         self.meta.applied
     }
@@ -59,7 +59,7 @@ impl Base {
         Ok(found.map(Value::Written))
     }
 
-    /// Rows in one direction.
+    /// Iterates over a key range of a table in the given direction.
     pub(crate) fn rows(
         &self,
         table: Definition,
@@ -78,12 +78,12 @@ impl Base {
         })))
     }
 
-    /// How many rows a table has.
+    /// Returns the number of rows in a table.
     pub(crate) fn count(&self, table: Definition) -> Result<u64, Fault> {
         self.table(table)?.len().map_err(fault(table.reading()))
     }
 
-    /// Row of an image.
+    /// Returns an image's row number, using the read cache.
     pub(crate) fn row_of(&self, id: ImageId) -> Result<Option<u32>, Fault> {
         if let Some(row) = self.cache.row(self.applied(), id) {
             return Ok(Some(row));
@@ -96,7 +96,7 @@ impl Base {
         Ok(Some(row))
     }
 
-    /// What a record says that is not in the tables yet.
+    /// Decodes an image record that has not been checkpointed yet, using the read cache.
     pub(crate) fn changed_record(&self, row: u32, record: &Value) -> Result<Arc<Image>, Fault> {
         let decode = || tables::decode_record(record);
         match record {
@@ -105,7 +105,7 @@ impl Base {
         }
     }
 
-    /// The record of a row, without its upload.
+    /// Returns the image in a row, without its upload, using the read cache.
     pub(crate) fn record(&self, row: u32) -> Result<Option<Arc<Image>>, Fault> {
         if let Some(image) = self.cache.record(self.applied(), row) {
             return Ok(Some(image));

@@ -1,7 +1,7 @@
-//! What has changed since the tables were last written: rows of tables, and sets of the indexes.
+//! In-memory changes to table rows and index bitmaps since the last checkpoint.
 //!
-//! It lies in maps whose copies share what they have in common: to look at it as it is now costs no more when there is
-//! much of it.
+//! The changes are kept in persistent maps, whose clones share structure. Taking a view therefore costs the same
+//! however many changes there are.
 
 use std::{ops::Bound, sync::Arc};
 
@@ -14,44 +14,44 @@ use crate::{
     tables::{Definition, TABLES},
 };
 
-/// Keys from where to where.
+/// A range of keys.
 pub(crate) type Span<'k> = (Bound<&'k [u8]>, Bound<&'k [u8]>);
 
-/// All keys.
+/// The range that covers all keys.
 pub(crate) const ALL: Span<'static> = (Bound::Unbounded, Bound::Unbounded);
 
 type Bytes = Arc<[u8]>;
 
-/// A key. Most are short, and lie where they are compared.
+/// A table key. Most keys are short and are stored inline, so comparing them follows no pointer.
 pub(crate) type Key = SmallVec<[u8; 36]>;
 
-/// About what an entry takes beside its key and its value.
+/// Approximate memory overhead of a map entry in bytes, excluding its key and value.
 const ENTRY: usize = 72;
 
-/// Changes since some moment.
+/// A set of changes that has not been written to the tables yet.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Changes {
-    /// Of each table; `None`: there is no such row any more.
+    /// The changed rows of each table. `None` marks a deleted row.
     rows: [OrdMap<Key, Option<Bytes>>; TABLES],
-    /// By posting key, but for the bits of numbers.
+    /// The changes to each bitmap, by posting key. Bit slices are tracked separately, in `numbers`.
     moves: OrdMap<Key, Moves>,
-    /// Numbers that are posted as bits, by kind and row, as they are now.
+    /// The current value of each changed number that is indexed as bit slices, by kind and row.
     numbers: OrdMap<(Kind, u32), u128>,
     bytes: usize,
 }
 
 impl Changes {
-    /// About how many bytes they take.
+    /// Returns the approximate memory used by the changes, in bytes.
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Rows and sets that have changed.
+    /// Returns the number of changed rows and bitmaps.
     pub(crate) fn count(&self) -> usize {
         self.rows.iter().map(OrdMap::len).sum::<usize>() + self.moves.len()
     }
 
-    /// Makes a row, replaces it, or removes it.
+    /// Inserts or replaces a row, or deletes it if `value` is `None`.
     pub(crate) fn put(&mut self, table: Definition, key: &[u8], value: Option<Vec<u8>>) {
         let Some(rows) = self.rows.get_mut(table.number()) else {
             return;
@@ -63,13 +63,13 @@ impl Changes {
         }
     }
 
-    /// What became of a row. `None`: nothing.
+    /// Returns the change to a row: `None` if it is unchanged, `Some(None)` if it was deleted.
     pub(crate) fn row(&self, table: Definition, key: &[u8]) -> Option<Option<&Bytes>> {
         let row = self.rows.get(table.number())?.get(key)?;
         Some(row.as_ref())
     }
 
-    /// What became of the rows of a table.
+    /// Iterates over the changed rows in a key range of a table.
     pub(crate) fn rows<'s>(
         &'s self,
         table: Definition,
@@ -80,19 +80,20 @@ impl Changes {
         rows.into_iter().flatten()
     }
 
-    /// Puts a row into the set of a posting where it is not, or takes it out.
+    /// Adds a row to a posting's bitmap that does not contain it yet, or removes it if `is_in` is false.
     pub(crate) fn post(&mut self, posting: &Posting, row: u32, is_in: bool) {
         let key = posting.chunk(chunk_of(row));
-        // Of two values that share a key one may stay where the other one goes.
+        // Two long values may share a key, and a row may keep one of them while it loses the other.
         let is_exact = key.len() < SHORTEST_CUT;
         match self.moves.get_mut(&key) {
-            // Most sets that change have one row.
+            // Most changed bitmaps have only one changed row.
             None => {
                 self.bytes += ENTRY + key.len();
                 self.moves.insert(key, Moves::One(row, is_in));
             }
             Some(Moves::One(same, was_in)) if is_exact && *same == row && *was_in != is_in => {
-                // It is back where it was: an image that changes often leaves nothing of what it was meanwhile.
+                // The two changes cancel out, so a frequently updated image leaves no entries for its intermediate
+                // states.
                 self.moves.remove(&key);
                 self.bytes -= ENTRY + key.len();
             }
@@ -103,12 +104,12 @@ impl Changes {
         }
     }
 
-    /// What became of the set under a posting key.
+    /// Returns the changes to the bitmap with this posting key.
     pub(crate) fn moves_of(&self, key: &[u8]) -> Option<&Moves> {
         self.moves.get(key)
     }
 
-    /// What became of sets, but for the bits of numbers.
+    /// Iterates over the changed bitmaps in a key range, excluding bit slices.
     pub(crate) fn moves<'s>(
         &'s self,
         span: Span<'_>,
@@ -116,14 +117,14 @@ impl Changes {
         self.moves.range::<_, [u8]>(span)
     }
 
-    /// Notes a number of an image, as its bits are posted.
+    /// Records the new value of an image's number that is indexed as bit slices.
     pub(crate) fn put_number(&mut self, kind: Kind, row: u32, number: u128) {
         if self.numbers.insert((kind, row), number).is_none() {
             self.bytes += ENTRY;
         }
     }
 
-    /// Numbers of a kind that have changed in a chunk, by row.
+    /// Iterates, in row order, over the changed numbers of one kind in a chunk.
     pub(crate) fn numbers(&self, kind: Kind, chunk: u16) -> impl Iterator<Item = (u32, u128)> {
         let rows = chunk_rows(chunk);
         let span = (kind, *rows.start())..=(kind, *rows.end());
@@ -131,8 +132,8 @@ impl Changes {
         found.map(|((_, row), number)| (*row, *number))
     }
 
-    /// The same, where the bits of numbers are sets like others. Which bits a number had before is not known here, so
-    /// each row is put into or taken out of all sets of its kind.
+    /// Returns a copy in which changed numbers are expanded into ordinary changes to their bit slices. A number's
+    /// previous bits are unknown here, so its row is added to or removed from every slice of its kind.
     pub(crate) fn with_bits(&self) -> Self {
         let mut all = self.clone();
         let numbers: Vec<_> = self.numbers.iter().collect();
@@ -146,13 +147,13 @@ impl Changes {
             for ((_, row), number) in numbers {
                 changed.push(*row);
                 let mut rest = **number;
-                // Zero has 128 trailing zeros, for which there is no set: that ends it.
+                // Zero has 128 trailing zeros and there is no such slice, which ends the loop.
                 while let Some(rows) = ones.get_mut(rest.trailing_zeros() as usize) {
                     rows.push(*row);
                     rest &= rest - 1;
                 }
             }
-            // They are sorted.
+            // The rows are already sorted.
             let set = |rows| RoaringBitmap::from_sorted_iter(rows).unwrap_or_default();
             let changed = set(changed);
             for (bit, rows) in (0..).zip(ones) {
@@ -168,16 +169,16 @@ impl Changes {
     }
 }
 
-/// What became of a set: rows that are in it or out of it now, whether or not they were before.
+/// The changes to one bitmap: rows that must end up in it or out of it, whatever it contained before.
 #[derive(Debug, Clone)]
 pub(crate) enum Moves {
-    /// One row is in it, or out of it.
+    /// One row was added (`true`) or removed (`false`).
     One(u32, bool),
-    /// Any rows are.
+    /// Several rows were added or removed.
     Many(Arc<Moved>),
 }
 
-/// Rows that are in a set, and others that are out of it.
+/// The rows added to a bitmap and the rows removed from it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Moved {
     into: RoaringBitmap,
@@ -198,7 +199,7 @@ impl Moves {
         }
     }
 
-    /// Makes the set what it is now.
+    /// Applies the changes to `rows`.
     pub(crate) fn apply(&self, rows: &mut RoaringBitmap) {
         match self {
             Self::One(row, true) => drop(rows.insert(*row)),

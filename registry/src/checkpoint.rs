@@ -1,5 +1,5 @@
-//! Writes what has changed to the tables: all at once, in the order of its keys, so that a page that many changes
-//! concern is written once for them.
+//! Writes the in-memory changes to the tables. They are written in one transaction and in key order, so a page that
+//! many changes affect is written only once.
 
 use glimpse_replication::Fault;
 use redb::{Database, ReadableTable as _, WriteTransaction};
@@ -15,7 +15,7 @@ const WRITING: &str = "writing the tables";
 
 type Table<'t> = redb::Table<'t, &'static [u8], &'static [u8]>;
 
-/// Writes what has changed; durable on return.
+/// Writes `changes` to the tables. They are durable when this returns.
 pub(crate) fn write(database: &Database, changes: &Changes) -> Result<(), Fault> {
     let transaction = begin(database)?;
     for table in tables::ALL {
@@ -56,14 +56,14 @@ fn put(stored: &mut Table<'_>, key: &[u8], value: Option<&[u8]>) -> Result<(), F
     before.map(drop).map_err(fault(WRITING))
 }
 
-/// Begins to write.
+/// Begins a write transaction.
 pub(crate) fn begin(database: &Database) -> Result<WriteTransaction, Fault> {
     database
         .begin_write()
         .map_err(fault("beginning a transaction"))
 }
 
-/// Makes what was written durable, and the next start a matter of milliseconds.
+/// Commits durably, with redb's quick repair enabled so that the next start takes only milliseconds.
 pub(crate) fn commit(mut transaction: WriteTransaction) -> Result<(), Fault> {
     transaction.set_quick_repair(true);
     transaction.commit().map_err(fault("checkpointing"))

@@ -1,120 +1,124 @@
-//! The nodes of a cluster as all of them know them, and who of them does what only one may do.
+//! The replicated description of a cluster: its nodes, its feature level, and the leases on singleton tasks (work that
+//! only one node may do at a time).
 
 use serde::{Deserialize, Serialize};
 
 use crate::image::Timestamp;
 
-/// What this program knows of the registry: greater by one where there is a command, or a value in one, that a program of
-/// before cannot read.
+/// The registry feature level of this version. It increases by one whenever a command, or a value in a command, is
+/// added that earlier versions cannot read.
 ///
-/// Nodes of a cluster are updated one by one, so something new may be proposed only once [`Cluster::features`] says that
-/// all of them know it.
+/// Nodes are upgraded one at a time, so a new feature may be proposed only once [`Cluster::features`] shows that all
+/// nodes support it.
 pub const FEATURES: u32 = KEPT_COPIES;
 
-/// From these [`FEATURES`] on there is [`ClusterCommand::PutNote`].
+/// The [`FEATURES`] level that adds [`ClusterCommand::PutNote`].
 pub(crate) const NOTES: u32 = 2;
 
-/// From these on there are [`crate::command::Command::Upkeep`] and [`crate::command::Command::Copies`].
+/// The level that adds [`crate::command::Command::Upkeep`] and [`crate::command::Command::Copies`].
 pub(crate) const UPKEEP: u32 = 3;
 
-/// From these on there is [`crate::upkeep::UpkeepCommand::Mend`].
+/// The level that adds [`crate::upkeep::UpkeepCommand::Mend`].
 pub(crate) const MENDING: u32 = 4;
 
-/// From these on the machine heeds the note [`crate::moving::CLOSED`].
+/// The level from which the state machine honors the [`crate::moving::CLOSED`] record.
 pub(crate) const CLOSING: u32 = 5;
 
-/// The level at which every program removes an image's [`crate::moving::REMAINS`] note on
-/// [`crate::upkeep::UpkeepCommand::Purge`]. Some programs of level 5 keep it.
+/// The level at which every version removes an image's [`crate::moving::REMAINS`] record on
+/// [`crate::upkeep::UpkeepCommand::Purge`]. Some versions at level 5 keep it.
 pub(crate) const PURGED_REMAINS: u32 = 6;
 
 /// The level that adds [`crate::command::CopyCommand::SetKept`].
 pub(crate) const KEPT_COPIES: u32 = 6;
 
-/// A node.
+/// A current or former node of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// Its id in the group. Never used again once it was removed.
+    /// The node's id in the Raft group. The id of a removed node is never reused.
     pub raft_id: u64,
-    /// `node.name`; that of one node at a time.
+    /// The node's `node.name`. It is unique among the nodes that have not been removed.
     pub name: String,
-    /// Where the others reach it, `host:port`.
+    /// The address at which peers reach the node, as `host:port`.
     pub address: String,
-    /// The mark of its data directory. Another one is another node: it has not what this one acknowledged.
+    /// Identifies the node's data directory. A different directory means a different node, because it lacks the entries
+    /// that this node acknowledged.
     pub disk: String,
-    /// Of its program.
+    /// The software version that the node runs.
     pub version: String,
-    /// It is no member any more, and is not let in again.
+    /// True if the node was removed. It cannot rejoin.
     pub removed: bool,
-    /// The [`FEATURES`] of its program.
+    /// The [`FEATURES`] level of the node's software.
     pub features: u32,
 }
 
-/// Something that one node does at a time, for as long as its lease.
+/// The lease on a singleton task: work that only one node may do at a time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Duty {
-    /// What.
+    /// The name of the singleton task.
     pub name: String,
-    /// Whose it is: raft id;
+    /// Raft id of the node that holds the lease.
     pub node: u64,
-    /// and process.
+    /// Identifies the process that holds the lease.
     pub incarnation: u128,
-    /// In the machine's time. Each renewal moves it.
+    /// When the lease expires, in state machine time. Every renewal changes it.
     pub lease_until: Timestamp,
 }
 
-/// What the registry knows of its cluster. A node that is alone has nothing of it.
+/// The registry's description of its cluster. It is empty on a standalone node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cluster {
-    /// Those that were removed included.
+    /// All nodes, including removed ones.
     pub nodes: Vec<Node>,
-    /// Each with its last owner.
+    /// The latest lease on each singleton task.
     pub duties: Vec<Duty>,
-    /// What every node knows. It never falls: a program that knows less is not let in any more.
+    /// The feature level that every node supports. It never decreases: a node with a lower level is rejected.
     pub features: u32,
 }
 
 impl Cluster {
-    /// Those that are members, or are to be.
+    /// Iterates over the nodes that are members or are joining.
     pub fn live(&self) -> impl Iterator<Item = &Node> {
         self.nodes.iter().filter(|node| !node.removed)
     }
 }
 
-/// A change of it. Variants are only ever appended.
+/// A change to the cluster description. New variants must be appended at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterCommand {
-    /// Makes a node known, or changes what is known of it.
+    /// Registers a node or updates its details.
     PutNode {
-        /// As it is now.
+        /// The node's current details.
         node: Node,
-        /// Whether it takes the place of another one of that name, which is removed.
+        /// Whether the node may replace another node with the same name, which is then removed.
         replaces: bool,
     },
-    /// Ends a node's membership.
+    /// Removes a node from the cluster.
     RemoveNode {
-        /// Which.
+        /// Raft id of the node to remove.
         raft_id: u64,
     },
-    /// Takes a duty that is nobody's, or renews its lease.
+    /// Acquires the lease on a singleton task that has no holder, or renews it.
     TakeDuty {
-        /// As it is to be.
+        /// The requested lease.
         duty: Duty,
-        /// Another one's lease that was seen to stand still for as long as it lasts: it may be taken from that one.
-        /// No clock says so, since one that jumps would end the leases of all.
+        /// The expiry time of another holder's lease that the proposer saw go unrenewed for a full lease period. If it
+        /// still matches, the lease is taken over. No clock is consulted, because a clock jump would expire every
+        /// lease.
         stood_still: Option<Timestamp>,
     },
-    /// Gives a duty back.
+    /// Releases the lease on a singleton task.
     LeaveDuty {
-        /// Which.
+        /// The name of the singleton task.
         name: String,
-        /// Whose it is.
+        /// The process that holds the lease.
         incarnation: u128,
     },
-    /// Keeps what a worker has to remember. It means nothing to the registry.
+    /// Stores an internal key-value record, in which a worker keeps its state. The registry does not interpret a
+    /// worker's records.
     PutNote {
-        /// What it is found by.
+        /// The record's key.
         key: String,
-        /// `None` removes it.
+        /// The new value, or `None` to remove the record.
         note: Option<String>,
     },
 }

@@ -16,10 +16,10 @@ use crate::{
     view::View,
 };
 
-/// For each character that equals others, all of them in ascending order.
+/// Maps each character that has equivalents under the collation to its whole group, in ascending order.
 ///
-/// Each word of `collation.txt` is a group of characters for which MariaDB's `WEIGHT_STRING()` returns
-/// the same weight. Unicode normalization of that file would change its meaning.
+/// Each word of `collation.txt` is a group of characters for which MariaDB's `WEIGHT_STRING()` returns the same weight.
+/// Unicode normalization of that file would change its meaning.
 static GROUPS: LazyLock<HashMap<char, &'static str>> = LazyLock::new(|| {
     let groups = include_str!("collation.txt").split_ascii_whitespace();
     groups
@@ -53,7 +53,7 @@ pub(crate) fn postings(view: &View, wanted: &str) -> Result<Vec<Posting>> {
         let Some((key, _)) = sets.next().transpose()? else {
             break;
         };
-        // A damaged key that sorts before `from` would make the scan go on for ever.
+        // A damaged key that sorts before `from` would make the scan loop forever.
         let name = Posting::text_in(&key).filter(|name| *name >= from);
         let name = name.ok_or_else(|| fault("reading a key of an index")("it holds no name"))?;
         if names_equal(&name, wanted) {
@@ -64,7 +64,7 @@ pub(crate) fn postings(view: &View, wanted: &str) -> Result<Vec<Posting>> {
     Ok(found)
 }
 
-/// The lowest text above `name` that a spelling of `wanted` can start with.
+/// Returns the lowest string greater than `name` that a spelling of `wanted` can start with.
 fn next_prefix(name: &str, wanted: &str) -> Option<String> {
     let padded = wanted.chars().chain(std::iter::repeat(' '));
     // `None` is the end of the name, which sorts before every character.
@@ -72,7 +72,7 @@ fn next_prefix(name: &str, wanted: &str) -> Option<String> {
         .char_indices()
         .map(|(at, character)| (at, Some(character)));
     let characters = characters.chain([(name.len(), None)]);
-    // The last position, up to the first mismatch, at which a higher character would match.
+    // Find the last position, up to the first mismatch, at which a higher character would match.
     let mut last = None;
     for ((at, character), expected) in characters.zip(padded) {
         if let Some(higher) = equivalents(expected).find(|other| Some(*other) > character) {

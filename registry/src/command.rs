@@ -1,4 +1,6 @@
-//! Every change as a value: the envelope that travels in the log, and the commands within.
+//! The commands that change the registry, and the envelope that carries a command in the log.
+//!
+//! These types are a stored format: the order of their fields and variants determines the encoding.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,251 +15,257 @@ use crate::{
     upkeep::UpkeepCommand,
 };
 
-/// The version of the encoding of [`Envelope`]; a node refuses to apply what it does not know.
+/// The encoding version of [`Envelope`]. A node refuses to apply a version that it does not know.
 pub const COMMAND_FORMAT: u8 = 1;
 
-/// A command's unique id. Proposing the same id again applies nothing and answers the same.
+/// A command's unique id. A command proposed again with the same id is not applied twice, and returns the outcome of
+/// the first attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CommandId {
-    /// The proposing process (its incarnation).
+    /// The incarnation (random id) of the proposing process.
     pub client: u128,
-    /// Grows by one per command of that process.
+    /// Increases by one for each command that the process proposes.
     pub sequence: u64,
 }
 
-/// What travels in the log.
+/// A log entry: a command with its id, time and preconditions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Envelope {
-    /// Unique.
+    /// The command's unique id, used for deduplication.
     pub id: CommandId,
     /// Raft id of the proposer.
     pub proposer: u64,
-    /// The proposer's wall clock. The machine's time is the largest it has seen.
+    /// The proposer's wall-clock time. State machine time is the largest such time seen so far.
     pub time: Timestamp,
-    /// What to do.
+    /// The change to make.
     pub command: Command,
-    /// What owners may have at most, if it makes more of it.
+    /// Per-owner limits, enforced if the command increases an owner's usage.
     pub bounds: Bounds,
-    /// `Some`: only while that image is at that version.
+    /// If set, the command is rejected unless this image is at this version.
     pub only_at: Option<(ImageId, Version)>,
 }
 
-/// What an owner may have at most after a command that makes more of it; `None`: as much as it likes.
+/// Limits on an owner's usage, checked after any command that increases it. `None` means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bounds {
-    // Closed: it stands in the middle of an envelope. Another bound is a field at the envelope's end.
-    /// Images.
+    // Add no fields here: this struct is encoded in the middle of an envelope. Append a new limit to the envelope
+    // instead.
+    /// Maximum number of images.
     pub images: Option<u64>,
-    /// Images that take data in.
+    /// Maximum number of images that are receiving data.
     pub transfers: Option<u64>,
-    /// Bytes that are staged ([`crate::tables::Usage::staged`]).
+    /// Maximum number of staged bytes ([`crate::tables::Usage::staged`]).
     pub staged: Option<u64>,
 }
 
-/// One change. Variants are only ever appended: their order is the encoding.
+/// A change to the registry. New variants must be appended at the end, because their order determines the encoding.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Makes a queued image.
+    /// Creates an image in status `queued`.
     CreateImage {
-        /// Chosen by the client or the proposer.
+        /// The new image's id, chosen by the client or the proposer.
         id: ImageId,
-        /// As validated by the proposer.
+        /// The image's attributes, already validated by the proposer.
         attributes: Attributes,
     },
-    /// Replaces all attributes of an image, if it is still at `expected`.
+    /// Replaces all attributes of an image, if it is still at version `expected`.
     UpdateImage {
-        /// Which.
+        /// The image.
         id: ImageId,
         /// The version that the proposer read.
         expected: Version,
-        /// The whole new set.
+        /// The complete new attributes.
         attributes: Attributes,
     },
-    /// Removes the record, queues its data for the reaper, keeps the id taken.
+    /// Deletes an image's record and queues its data for the reaper. The id stays reserved.
     DeleteImage {
-        /// Which.
+        /// The image.
         id: ImageId,
-        /// `Some`: only if it is still at this version.
+        /// If set, the image must still be at this version.
         expected: Option<Version>,
     },
-    /// Moves between active and deactivated; a move to where it is already is no error.
+    /// Deactivates or reactivates an image. Succeeds if the image already has the requested status.
     SetStatus {
-        /// Which.
+        /// The image.
         id: ImageId,
-        /// `Active` or `Deactivated`.
+        /// The new status: `Active` or `Deactivated`.
         to: Status,
     },
-    /// Adds a tag; present already is no error.
+    /// Adds a tag to an image. Succeeds if the image already has the tag.
     AddTag {
-        /// Which.
+        /// The image.
         id: ImageId,
-        /// The tag.
+        /// The tag to add.
         tag: String,
-        /// Tags at most; `None`: unlimited.
+        /// Maximum number of tags on the image, or `None` for unlimited.
         quota: Option<u64>,
     },
-    /// Removes a tag.
+    /// Removes a tag from an image.
     RemoveTag {
-        /// Which.
+        /// The image.
         id: ImageId,
-        /// The tag.
+        /// The tag to remove.
         tag: String,
     },
-    /// Shares a shared image with a project (pending).
+    /// Adds a project as a `pending` member of an image whose visibility is `shared`.
     AddMember {
-        /// Which.
+        /// The image.
         id: ImageId,
-        /// The project.
+        /// The member's project id.
         member: String,
-        /// Members at most; `None`: unlimited.
+        /// Maximum number of members of the image, or `None` for unlimited.
         quota: Option<u64>,
     },
-    /// Answers for a project.
+    /// Sets the status of an image member.
     SetMemberStatus {
-        /// Which.
+        /// The image.
         id: ImageId,
-        /// The project.
+        /// The member's project id.
         member: String,
-        /// Its answer.
+        /// The member's new status.
         status: MemberStatus,
     },
-    /// Ends the sharing with a project.
+    /// Stops sharing an image with a project.
     RemoveMember {
-        /// Which.
+        /// The image.
         id: ImageId,
-        /// The project.
+        /// The member's project id.
         member: String,
     },
-    /// queued → saving, with a reservation.
+    /// Starts an upload and reserves quota for it. The image moves from `queued` to `saving`, or to `uploading` if the
+    /// data goes to staging.
     BeginUpload {
-        /// Which.
+        /// The image.
         id: ImageId,
-        /// This attempt.
+        /// The id of this upload attempt.
         upload: UploadId,
-        /// The receiving node.
+        /// Raft id of the node that receives the data.
         node: u64,
-        /// Its process.
+        /// Identifies the process that receives the data.
         incarnation: u128,
-        /// The receiving store.
+        /// The store that receives the data.
         store: String,
         /// Bytes to reserve: the declared size, or 0.
         reserve: u64,
-        /// The owner's bytes at most, this reservation included; `None`: unlimited.
+        /// The owner's storage quota in bytes, which must cover this reservation, or `None` for unlimited.
         quota: Option<u64>,
-        /// Lease.
+        /// When the upload's lease expires.
         lease_until: Timestamp,
     },
-    /// Raises the reservation and renews the lease, also one that is over, unless it is condemned.
+    /// Increases an upload's reservation and renews its lease. An expired lease can be renewed unless `CondemnUpload`
+    /// has revoked it.
     ExtendUpload {
-        /// Which.
+        /// The image.
         id: ImageId,
-        /// This attempt.
+        /// The id of the upload attempt.
         upload: UploadId,
-        /// Bytes reserved in all.
+        /// The total number of bytes to reserve.
         reserve: u64,
-        /// As in `BeginUpload`.
+        /// The owner's storage quota in bytes, as in `BeginUpload`.
         quota: Option<u64>,
-        /// Lease.
+        /// When the renewed lease expires.
         lease_until: Timestamp,
     },
-    /// saving → active, once the data is durable in the store.
+    /// Completes an upload once its data is durable in the store. A `saving` image becomes `active`.
     FinishUpload {
-        /// Which.
+        /// The image.
         id: ImageId,
-        /// This attempt.
+        /// The id of the upload attempt.
         upload: UploadId,
-        /// What was stored.
+        /// The size, hashes and location of the stored data.
         data: UploadedData,
-        /// The owner's bytes at most; checked against the true size.
+        /// The owner's storage quota in bytes, checked against the actual size.
         quota: Option<u64>,
     },
-    /// saving → queued; the proposer has removed the data.
+    /// Aborts an upload and returns the image to `queued`. The proposer has already removed the data.
     AbortUpload {
-        /// Which.
+        /// The image.
         id: ImageId,
-        /// This attempt.
+        /// The id of the upload attempt.
         upload: UploadId,
     },
-    /// The reaper removed this data from its store.
+    /// Removes pending deletes from the queue after the reaper has deleted their data.
     DataReaped {
-        /// [`crate::image::PendingDelete::sequence`]
+        /// The [`crate::image::PendingDelete::sequence`] of each completed delete.
         sequences: Vec<u64>,
     },
-    /// From now on the upload can only be aborted, unless its lease was renewed meanwhile.
+    /// Revokes an upload's lease, after which the upload can only be aborted. Rejected if the lease has been renewed in
+    /// the meantime.
     CondemnUpload {
-        /// Which.
+        /// The image.
         id: ImageId,
-        /// This attempt.
+        /// The id of the upload attempt.
         upload: UploadId,
-        /// The end of its lease as the proposer saw it.
+        /// The lease expiry that the proposer observed.
         lease_seen: Timestamp,
     },
     /// Changes metadata definitions.
     Metadef(MetadefCommand),
-    /// Something about a task.
+    /// Creates, updates or removes a task.
     Task {
-        /// Which.
+        /// The task.
         id: TaskId,
-        /// What.
+        /// The operation on the task.
         command: TaskCommand,
     },
-    /// Replaces all attributes of an image and what is known of its data, if it is still at `expected`.
-    /// What locations no longer name is removed by the reaper.
+    /// Replaces an image's attributes and the description of its data, if the image is still at version `expected`.
+    /// Locations that are no longer listed are queued for the reaper.
     SetData {
-        /// Which.
+        /// The image.
         id: ImageId,
         /// The version that the proposer read.
         expected: Version,
-        /// The whole new set.
+        /// The complete new attributes.
         attributes: Attributes,
-        /// Likewise.
+        /// The complete new description of the data.
         data: ImageData,
-        /// The owner's bytes at most, each location's counted; `None`: unlimited.
+        /// The owner's storage quota in bytes, or `None` for unlimited. The data counts once per location.
         quota: Option<u64>,
     },
-    /// active → pending_delete: nobody sees the image any more, but its data stays until it is deleted at
-    /// that version, or restored. An image that is not active is deleted.
+    /// Moves an `active` image to `pending_delete`. Clients no longer see it, but its data is kept until the image is
+    /// restored or is deleted at its resulting version. An image that is not active is deleted immediately.
     DelayDelete {
-        /// Which.
+        /// The image.
         id: ImageId,
-        /// `Some`: only if it is still at this version.
+        /// If set, the image must still be at this version.
         expected: Option<Version>,
     },
-    /// pending_delete → active.
+    /// Moves an image from `pending_delete` back to `active`.
     RestoreImage {
-        /// Which.
+        /// The image.
         id: ImageId,
     },
-    /// Changes what is known of the cluster.
+    /// Changes the cluster description.
     Cluster(ClusterCommand),
-    /// Repairs or purges the registry itself.
+    /// Repairs or purges the registry's own tables.
     Upkeep(UpkeepCommand),
-    /// Changes what is known of stored copies.
+    /// Changes the records of an image's stored copies.
     Copies(CopyCommand),
 }
 
-/// What workers record of stored copies. Variants are only ever appended.
+/// A worker's change to the records of stored copies. New variants must be appended at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CopyCommand {
-    /// Replaces the locations of an image with data that is still at `expected`, and that no task has.
+    /// Replaces an image's locations. The image must have data, still be at version `expected`, and not be locked by a
+    /// task.
     Set {
-        /// Which.
+        /// The image.
         id: ImageId,
         /// The version that the proposer read.
         expected: Version,
-        /// The whole new set. What it no longer names is not removed for that.
+        /// The complete new list of locations. Omitting a location does not delete its data.
         locations: Vec<Location>,
-        /// For the reaper, whether `locations` names them or not.
+        /// Copies for the reaper to delete, whether or not `locations` lists them.
         discarded: Vec<Location>,
     },
-    /// As [`Command::DataReaped`], while that process has that duty. So the word of an owner of before cannot come
-    /// late, and let a new copy be made where the present one is about to remove.
+    /// Like [`Command::DataReaped`], but accepted only from the process that holds the named lease. Otherwise a late
+    /// report from a previous holder could allow a new copy to be written where the current holder is about to delete.
     Reaped {
-        /// [`crate::cluster::Duty::name`]
+        /// The [`crate::cluster::Duty::name`] of the lease.
         duty: String,
-        /// Who has removed it.
+        /// The process that deleted the data.
         incarnation: u128,
-        /// [`crate::image::PendingDelete::sequence`]
+        /// The [`crate::image::PendingDelete::sequence`] of each completed delete.
         sequences: Vec<u64>,
     },
     /// [`CopyCommand::Set`] for an image that is deleted but can still be restored. Its time of deletion does not change.
@@ -274,8 +282,8 @@ pub enum CopyCommand {
 }
 
 impl Command {
-    /// Whether it takes room that no later step gives back: such commands are refused where the disk
-    /// is full, so that images can still be deleted and running uploads ended.
+    /// Returns true if the command uses disk space that no later step frees. Only such commands are refused when the
+    /// disk is nearly full, so that images can still be deleted and running uploads can end.
     pub const fn grows(&self) -> bool {
         match self {
             Self::Metadef(command) => command.grows(),
@@ -305,27 +313,28 @@ impl Command {
     }
 }
 
-/// What is known of an image's data. `virtual_size` stays as it is.
+/// A description of an image's data. It omits `virtual_size`, which setting the data leaves unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageData {
-    /// With data or without.
+    /// The image's status, which says whether it has data.
     pub status: Status,
-    /// Bytes.
+    /// Size of the data in bytes.
     pub size: Option<u64>,
-    /// MD5, hex.
+    /// MD5 of the data, in hex.
     pub checksum: Option<String>,
-    /// Name of the other hash.
+    /// Name of the algorithm used for `os_hash_value`.
     pub os_hash_algo: Option<String>,
-    /// That hash, hex.
+    /// Hash of the data, in hex.
     pub os_hash_value: Option<String>,
-    /// Where it lies.
+    /// Where the data is stored.
     pub locations: Vec<Location>,
-    /// Chunk names.
+    /// The manifest that lists the data's chunk digests.
     pub manifest: Option<ManifestRef>,
 }
 
 impl ImageData {
-    /// As the record has it. A location that is left on a queued image leads to none of its data.
+    /// Extracts the data description from an image. Locations left on a `queued` image are omitted, because they do not
+    /// hold its data.
     pub fn of(image: &Image) -> Self {
         let locations = match image.status == Status::Queued {
             true => Vec::new(),
@@ -343,21 +352,21 @@ impl ImageData {
     }
 }
 
-/// What an upload put in the store.
+/// A description of the data that an upload wrote to a store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UploadedData {
-    /// Bytes.
+    /// Size of the data in bytes.
     pub size: u64,
-    /// From inspection.
+    /// Size of the virtual disk in bytes, as found by format inspection.
     pub virtual_size: Option<u64>,
-    /// MD5, hex.
+    /// MD5 of the data, in hex.
     pub checksum: String,
-    /// Name of the configured hash.
+    /// Name of the configured hash algorithm.
     pub os_hash_algo: String,
-    /// That hash, hex.
+    /// Hash of the data with that algorithm, in hex.
     pub os_hash_value: String,
-    /// Chunk names.
+    /// The manifest that lists the data's chunk digests.
     pub manifest: ManifestRef,
-    /// Where it lies.
+    /// Where the data is stored.
     pub location: Location,
 }

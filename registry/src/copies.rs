@@ -1,8 +1,8 @@
-//! The copies behind a location.
+//! Tracks the physical copies that make up a location.
 //!
-//! For clients an image has one location in a store. Where each node has a part of that store on its own disk, several
-//! nodes may hold a copy, and any copy may be known to be defective. Both stand in the location's metadata, under keys
-//! that clients neither see nor set. [`Location::copies`] gives a location of its own for each.
+//! Clients see one location per store. If the store is on each node's local disk, several nodes may hold a copy, and
+//! any copy may be marked as defective. The holders and defects are recorded in the location's metadata, under keys
+//! that clients can neither see nor set. [`Location::copies`] expands a location into one location per copy.
 
 use std::collections::BTreeMap;
 
@@ -14,20 +14,21 @@ use crate::{
     status::Status,
 };
 
-/// What the keys begin with that are the service's own.
+/// Prefix of the metadata keys that are reserved for the service.
 const INTERNAL: &str = "os_glance_";
-/// The name of the node that has the data at the location's URL.
+/// Metadata key for the name of the node that holds the data at the location's URL.
 pub const HOLDER: &str = "os_glance_node";
-/// What is wrong with that copy.
+/// Metadata key for the defect of the copy at the location's URL.
 const DEFECT: &str = "os_glance_defect";
-/// With the name of a further holder behind it: the URL of its copy,
+/// Key prefix for the URL of an additional copy. The holder's name follows the prefix.
 const URL_AT: &str = "os_glance_url@";
-/// and what is wrong with that.
+/// Key prefix for the defect of an additional copy. The holder's name follows the prefix.
 const DEFECT_AT: &str = "os_glance_defect@";
-/// The location means the holder's copy and no other, though other nodes may have one at the same URL.
+/// Metadata key that restricts a location to the holder's copy, even if other nodes have a copy at the same URL.
 const EXACT: &str = "os_glance_exact";
 
-/// The key of a note that changes whenever the copies of a deleted image do. Such a change does not move `updated_at`.
+/// Key of an internal record that changes whenever the copies of a deleted image change. It is needed because such
+/// changes do not advance `updated_at`.
 pub const KEPT_COPIES_CHANGED: &str = "kept-copies-changed";
 
 /// Whether a key of a location's metadata is hidden from clients.
@@ -36,17 +37,18 @@ pub fn is_internal(key: &str) -> bool {
 }
 
 impl Location {
-    /// The node that has put the data there; `None` on servers, and of a node that was alone.
+    /// Returns the name of the node that wrote the data. Returns `None` for remote stores and for data written by a
+    /// standalone node.
     pub fn holder(&self) -> Option<&str> {
         self.metadata.get(HOLDER).map(String::as_str)
     }
 
-    /// What two looks have found to be wrong with this copy.
+    /// Returns the defect of this copy, if two checks have found one.
     pub fn defect(&self) -> Option<&str> {
         self.metadata.get(DEFECT).map(String::as_str)
     }
 
-    /// The same copy with that defect, or with none.
+    /// Sets or clears the defect of this copy.
     pub fn with_defect(mut self, defect: Option<&str>) -> Self {
         self.metadata.remove(DEFECT);
         let defect = defect.map(|defect| (DEFECT.to_owned(), defect.to_owned()));
@@ -54,28 +56,29 @@ impl Location {
         self
     }
 
-    /// Whether nothing but the holder's own disk is meant.
+    /// Returns true if the location refers only to the copy on the holder's own disk.
     pub fn is_exact(&self) -> bool {
         self.metadata.contains_key(EXACT)
     }
 
-    /// The same copy, for which no other node's may be taken.
+    /// Restricts the location to the holder's copy, so that no other node's copy may be used instead.
     pub fn exact(mut self) -> Self {
         self.metadata.insert(EXACT.to_owned(), String::new());
         self
     }
 
-    /// Whether both name one copy, whatever is known of it.
+    /// Returns true if both locations refer to the same copy, ignoring defects and other metadata.
     pub fn is_same_copy(&self, other: &Self) -> bool {
         (&self.store, &self.url, self.holder()) == (&other.store, &other.url, other.holder())
     }
 
-    /// Whether there is only the copy at its URL.
+    /// Returns true if the location has no copies besides the one at its URL.
     pub fn is_one_copy(&self) -> bool {
         !self.metadata.keys().any(|key| key.starts_with(URL_AT))
     }
 
-    /// Each copy as a location of its own, this one's URL first. Where there are several, each is exact.
+    /// Returns one location per copy, starting with the copy at this location's URL. If there are several, each is
+    /// restricted to its holder.
     pub fn copies(&self) -> Vec<Self> {
         if self.is_one_copy() {
             return vec![self.clone()];
@@ -97,8 +100,8 @@ impl Location {
         std::iter::once(first).chain(further).collect()
     }
 
-    /// The reverse of [`Location::copies`], for copies in one store; `None`: there are none. Only the first can be
-    /// without a holder.
+    /// Merges copies in one store into a single location: the inverse of [`Location::copies`]. Returns `None` if there
+    /// are no copies, or if any but the first has no holder.
     pub fn of_copies(copies: &[Self]) -> Option<Self> {
         let (first, further) = copies.split_first()?;
         let mut metadata: BTreeMap<_, _> = first.metadata.clone();
@@ -117,12 +120,13 @@ impl Location {
 }
 
 impl Image {
-    /// The copies behind all of its locations.
+    /// Iterates over the copies of all of the image's locations.
     pub fn copies(&self) -> impl Iterator<Item = Location> {
         self.locations.iter().flat_map(Location::copies)
     }
 
-    /// Its locations with the copy `new` in place of the copy `old`, or with one more or less.
+    /// Returns the image's locations with the copy `old` replaced by `new`. With only `new`, adds a copy; with only
+    /// `old`, removes one.
     pub fn locations_with(
         &self,
         old: Option<&Location>,
@@ -146,15 +150,15 @@ impl Image {
         locations
     }
 
-    /// Whether workers may touch its copies: it has its data, is not deleted, and no task works on it.
+    /// Returns true if workers may change the image's copies: it has data, is not deleted, and is not locked by a task.
     pub fn is_at_rest(&self) -> bool {
         matches!(self.status, Status::Active | Status::Deactivated)
             && self.import.as_ref().is_none_or(|it| it.task.is_none())
     }
 
-    /// Whether it has copies, and each is known to be defective.
+    /// Returns true if the image has copies and all of them are marked as defective.
     pub fn is_lost(&self) -> bool {
-        // Asked for each image of each list.
+        // This runs for every image in every listing, so do the cheap check first.
         let mut firsts = self.locations.iter();
         !self.locations.is_empty()
             && firsts.all(|first| first.defect().is_some())
@@ -163,17 +167,17 @@ impl Image {
 }
 
 impl Registry {
-    /// Whether all nodes know [`CopyCommand`], as far as this one has heard.
+    /// Returns true if all nodes support [`CopyCommand`], according to this node's local state.
     pub fn has_upkeep(&self) -> Result<bool> {
         Ok(self.all_know(UPKEEP, &self.read_local().cluster()?))
     }
 
-    /// Whether all nodes know [`CopyCommand::SetKept`], as far as this one has heard.
+    /// Returns true if all nodes support [`CopyCommand::SetKept`], according to this node's local state.
     pub fn can_change_kept_copies(&self) -> Result<bool> {
         Ok(self.all_know(KEPT_COPIES, &self.read_local().cluster()?))
     }
 
-    /// Replaces the locations of an image that is still as given. See [`CopyCommand::Set`].
+    /// Replaces the locations of an image, if it is still at the version of `image`. See [`CopyCommand::Set`].
     pub async fn set_copies(
         &self,
         image: &Image,
@@ -206,9 +210,10 @@ impl Registry {
         Ok(())
     }
 
-    /// [`Registry::data_reaped`] for who has removed the data under a duty. `DutyHeld`: that is another's by now.
+    /// Like [`Registry::data_reaped`], for a process that deleted the data under the named lease. Fails with `DutyHeld`
+    /// if the process no longer holds the lease.
     pub async fn data_reaped_on_duty(&self, duty: &str, sequences: Vec<u64>) -> Result<()> {
-        // Before that no copy is made anew either.
+        // Below this feature level no copies are rebuilt either, so the lease check is not needed.
         if self.read_local().cluster()?.features < UPKEEP {
             return self.data_reaped(sequences).await;
         }

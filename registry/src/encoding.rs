@@ -1,9 +1,10 @@
-//! The encodings of everything the registry writes: a version byte, then postcard; in the tables
-//! with a CRC-32 behind it (little-endian), since a table's pages are not verified when they are
-//! read, and a record of which one bit has changed may well decode.
+//! Encodes and decodes everything that the registry writes.
 //!
-//! A value of an unknown version is a fault, never a guess: it was written by a newer node. So is
-//! one that is not what was written.
+//! A value is a version byte followed by postcard. Values in the tables also end with a little-endian CRC-32, because
+//! redb does not verify pages on read and a record with a flipped bit may still decode.
+//!
+//! An unknown version is always a fault, because it means that a newer node wrote the value. A checksum mismatch is a
+//! fault too.
 
 use std::fmt::Display;
 
@@ -12,15 +13,14 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::command::{COMMAND_FORMAT, Envelope};
 
-/// The version of records, the values in the tables, that this program writes, and the only one it
-/// reads.
+/// The encoding version of the values in the tables. It is the only version that this build writes or reads.
 pub const RECORD_FORMAT: u8 = 1;
 
-/// What stands for the fields that were appended since the first version: at the very end of a type, where
-/// values of before stop. They are read as nothing: zero, none, empty.
+/// Padding that stands in for fields appended to a type since its first version. Older values end before those fields,
+/// which then decode as zero, `None` or empty.
 const APPENDED: [u8; 2] = [0; 2];
 
-/// Makes a fault of an error: `.map_err(fault("what was being done"))`.
+/// Returns a closure that converts an error into a fault: `.map_err(fault("what was being done"))`.
 pub(crate) fn fault<E: Display>(what: &'static str) -> impl Fn(E) -> Fault {
     move |error| Fault {
         what,
@@ -28,24 +28,24 @@ pub(crate) fn fault<E: Display>(what: &'static str) -> impl Fn(E) -> Fault {
     }
 }
 
-/// Encodes a value for a table.
+/// Encodes a table value, with a version byte and a checksum.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, Fault> {
     versioned(RECORD_FORMAT, value).map(sealed)
 }
 
-/// Decodes a value of a table.
+/// Verifies and decodes a table value.
 pub(crate) fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, Fault> {
     unversioned(RECORD_FORMAT, what, unsealed(what, bytes)?)
 }
 
-/// Puts its checksum behind a value.
+/// Appends a CRC-32 to a value.
 pub(crate) fn sealed(mut value: Vec<u8>) -> Vec<u8> {
     let sum = crc32fast::hash(&value);
     value.extend_from_slice(&sum.to_le_bytes());
     value
 }
 
-/// The value without its checksum, if that is right.
+/// Verifies a value's CRC-32 and returns the value without it.
 pub(crate) fn unsealed<'a>(what: &'static str, bytes: &'a [u8]) -> Result<&'a [u8], Fault> {
     let damaged = || fault(what)("the value in the tables is damaged");
     let (value, sum) = bytes.split_last_chunk().ok_or_else(damaged)?;
@@ -60,7 +60,7 @@ pub(crate) fn encode_envelope(envelope: &Envelope) -> Result<Vec<u8>, Fault> {
     versioned(COMMAND_FORMAT, envelope)
 }
 
-/// Decodes a command of the log.
+/// Decodes a command from the log.
 pub(crate) fn decode_envelope(bytes: &[u8]) -> Result<Envelope, Fault> {
     unversioned(COMMAND_FORMAT, "decoding a command of the log", bytes)
 }
@@ -83,7 +83,7 @@ fn unversioned<T: DeserializeOwned>(
         )));
     }
     let (value, rest) = match postcard::take_from_bytes::<T>(body) {
-        // Checksums have told that nothing is cut off.
+        // Checksums have already ruled out truncation, so this value predates the appended fields.
         Err(postcard::Error::DeserializeUnexpectedEnd) => {
             let longer = [body, &APPENDED].concat();
             return postcard::from_bytes(&longer).map_err(fault(what));

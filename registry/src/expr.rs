@@ -1,5 +1,7 @@
-//! A set of rows as an expression over postings, evaluated one chunk of 65,536 rows at a time, so
-//! that a page looks only at the chunks that it needs.
+//! Describes a set of rows as an expression over the bitmap indexes.
+//!
+//! An expression is evaluated one chunk of 65,536 rows at a time, so a page of a listing reads only the chunks that it
+//! needs.
 
 use std::{cell::RefCell, collections::HashMap, ops::Range, rc::Rc};
 
@@ -11,43 +13,43 @@ use crate::{
     view::View,
 };
 
-/// A set of rows.
+/// An expression that selects image rows.
 #[derive(Debug, Clone)]
 pub(crate) enum Expr {
-    /// Those with this posting.
+    /// The rows in this posting's bitmap.
     Posting(Posting),
-    /// Those in all of these; the cheapest and most selective first.
+    /// The intersection of the operands. Put the cheapest and most selective operand first.
     And(Vec<Expr>),
-    /// Those in any of these.
+    /// The union of the operands.
     Or(Vec<Expr>),
-    /// Those not in this.
+    /// The complement of the operand.
     Not(Box<Expr>),
-    /// Those in this range of rows.
+    /// The rows in this range of row numbers.
     Rows(Range<u64>),
-    /// These.
+    /// An explicit set of rows.
     Set(RoaringBitmap),
-    /// Those whose number, posted as bit slices, lies within the bounds, both included.
+    /// The rows whose value in a bit-sliced index is between `low` and `high`, inclusive.
     Between {
-        /// Where the slices are.
+        /// The bit-sliced index to search.
         kind: Kind,
         /// Whether the number may be null.
         nullable: bool,
-        /// Smallest.
+        /// The inclusive lower bound.
         low: u64,
-        /// Largest.
+        /// The inclusive upper bound.
         high: u64,
     },
-    /// None.
+    /// The empty set.
     Nothing,
 }
 
 impl Expr {
-    /// Those not in this.
+    /// Returns the complement of this expression.
     pub(crate) fn not(self) -> Self {
         Self::Not(Box::new(self))
     }
 
-    /// The rows of `within`, all of one chunk, that are in the set.
+    /// Returns the rows of `within` that match. All rows of `within` must belong to `chunk`.
     fn eval(
         &self,
         view: &View,
@@ -98,8 +100,10 @@ fn clamp(row: u64) -> u32 {
     u32::try_from(row).unwrap_or(u32::MAX)
 }
 
-/// Those whose number lies within the bounds, both included. Of the numbers as they were written it compares the bits
-/// from the highest down: what equals a bound so far stays in play, what differs is decided.
+/// Returns the rows of `within` whose number is between `low` and `high`, inclusive.
+///
+/// Checkpointed numbers are compared one bit slice at a time, from the highest bit down. A row stays undecided while
+/// its bits equal those of a bound, and is decided at the first bit that differs.
 fn between(
     view: &View,
     chunk: u16,
@@ -157,7 +161,7 @@ fn between(
     if check_high {
         rows &= below | at_high;
     }
-    // Numbers that have changed since are looked at one by one.
+    // Numbers that changed since the last checkpoint are checked individually.
     for (row, number) in view.state().numbers(kind, chunk) {
         let is_present = !nullable || number >> PRESENT & 1 == 1;
         match is_present && (low..=high).contains(&(number as u64)) {
@@ -168,7 +172,7 @@ fn between(
     Ok(rows & within)
 }
 
-/// An expression over a view that remembers the chunks it has worked out.
+/// Evaluates an expression on a view and caches the result for each chunk.
 pub(crate) struct Candidates<'v> {
     view: &'v View,
     expr: Expr,
@@ -184,13 +188,13 @@ impl<'v> Candidates<'v> {
         }
     }
 
-    /// The same, and with this posting.
+    /// Returns the candidates that also have `posting`.
     pub(crate) fn narrowed(&self, posting: &Posting) -> Self {
         let expr = Expr::And(vec![Expr::Posting(posting.clone()), self.expr.clone()]);
         Self::new(self.view, expr)
     }
 
-    /// The rows of one chunk.
+    /// Returns the matching rows in one chunk.
     pub(crate) fn chunk(&self, chunk: u16) -> Result<Rc<RoaringBitmap>, Fault> {
         if let Some(rows) = self.known.borrow().get(&chunk) {
             return Ok(Rc::clone(rows));
@@ -205,7 +209,7 @@ impl<'v> Candidates<'v> {
         Ok(rows)
     }
 
-    /// Whether a row is among them.
+    /// Returns true if the row matches the expression.
     pub(crate) fn contain(&self, row: u32) -> Result<bool, Fault> {
         Ok(self.chunk(chunk_of(row))?.contains(row))
     }

@@ -1,31 +1,35 @@
-//! Where a registry is kept: in a Raft group (`replicated`), or in a database that others write to as well.
+//! The interface to a registry's metadata backend: either a Raft group (`replicated`) or a database that other services
+//! also write to.
 //!
-//! A home orders commands, makes what follows from them durable, and keeps the tables of this node up to date. It knows no
-//! rule of images: [`crate::machine`] decides in all of them, and every [`crate::View`] is one of those tables.
+//! A backend orders commands, makes their effects durable, and keeps this node's tables up to date. It contains no
+//! image logic: with every backend, [`crate::machine`] makes the decisions and every [`crate::View`] reads the local
+//! tables.
 
 use async_trait::async_trait;
 use glimpse_replication::{LogIndex, Status, Unavailable};
 
 use crate::{Result, command::Envelope, outcome::Outcome};
 
-/// What a [`crate::Registry`] needs of the place where it is kept.
+/// The operations that a [`crate::Registry`] needs from its metadata backend.
 #[async_trait]
 pub trait Home: Send + Sync {
-    /// Has the machine decide on a command, once. On return what it changed is durable, and in the tables of this node.
+    /// Runs a command through the state machine, at most once. On return, its changes are durable and visible in this
+    /// node's tables.
     ///
     /// # Errors
-    /// After [`Unavailable::Timeout`] and [`Unavailable::Stopped`] it may be applied all the same, after no other.
+    /// After [`Unavailable::Timeout`] or [`Unavailable::Stopped`], the command may still be applied. After any other
+    /// error it is not.
     async fn apply(&self, envelope: Envelope) -> Result<Outcome>;
 
-    /// An index up to which the tables of this node are, and behind which nothing was acknowledged before this call.
+    /// Returns a log index that this node has applied and that covers every write acknowledged before this call.
     async fn read_index(&self) -> Result<LogIndex, Unavailable>;
 
-    /// What it says of itself.
+    /// Returns the backend's current status.
     fn status(&self) -> Status;
 
-    /// Ends it in order.
+    /// Shuts the backend down gracefully.
     async fn stop(&self) -> Result<()>;
 
-    /// Resolves when it has stopped on a fault, with the reason.
+    /// Resolves with the reason once the backend has stopped because of a fault.
     async fn faulted(&self) -> String;
 }

@@ -11,13 +11,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::{query::Scope, status::Status, task::Import};
 
-/// The id of an image: a UUID, kept as 16 bytes. Clients may write it in any case; it is shown in
-/// lower case with hyphens.
+/// The id of an image: a UUID, stored as 16 bytes. It is parsed case-insensitively and displayed in lower case with
+/// hyphens.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ImageId(pub [u8; 16]);
 
 impl ImageId {
-    /// A new random (version 4) id from 16 bytes of randomness.
+    /// Builds a random (version 4) id from 16 random bytes.
     pub fn from_random(bytes: [u8; 16]) -> Self {
         Self(*uuid::Builder::from_random_bytes(bytes).as_uuid().as_bytes())
     }
@@ -60,10 +60,10 @@ impl FromStr for ImageId {
 pub struct Timestamp(pub u64);
 
 impl Timestamp {
-    /// Stands for a time that a database leaves null.
+    /// Represents a time that is null in a database.
     pub const NEVER: Self = Self(0);
 
-    /// So much later, or the end of time.
+    /// Adds a duration, saturating at the largest timestamp.
     pub fn plus(self, time: Duration) -> Self {
         Self(
             self.0
@@ -71,36 +71,36 @@ impl Timestamp {
         )
     }
 
-    /// So much earlier, or the epoch.
+    /// Subtracts a duration, saturating at the epoch.
     pub fn minus(self, time: Duration) -> Self {
         Self(self.0.saturating_sub(Self(0).plus(time).0))
     }
 
-    /// How long ago that is; no time if it is later.
+    /// Returns the time elapsed from `then` to `self`, or zero if `then` is later.
     pub fn since(self, then: Self) -> Duration {
         Duration::from_micros(self.0.saturating_sub(then.0))
     }
 }
 
-/// The version of a record: the log index of the command that last changed it. Grows with every
-/// change and is never reused; it is the strong `ETag` of the image record.
+/// The version of a record: the log index of the command that last changed it. It increases with every change, is never
+/// reused, and serves as the image record's strong `ETag`.
 pub type Version = u64;
 
-/// Who sees an image (image-api 4.3).
+/// Determines which projects can see an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Visibility {
-    /// Everyone.
+    /// Visible to everyone.
     Public,
-    /// Everyone who asks for it by id or by `visibility=community`.
+    /// Visible to everyone who asks for the image by id or lists with `visibility=community`.
     Community,
-    /// The owner and the members.
+    /// Visible to the owner and the image's members.
     Shared,
-    /// The owner.
+    /// Visible to the owner.
     Private,
 }
 
 impl Visibility {
-    /// The name on the wire.
+    /// Returns the name used in the API.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Public => "public",
@@ -110,7 +110,7 @@ impl Visibility {
         }
     }
 
-    /// Reads the name on the wire.
+    /// Parses the name used in the API.
     pub fn parse(text: &str) -> Option<Self> {
         [Self::Public, Self::Community, Self::Shared, Self::Private]
             .into_iter()
@@ -118,19 +118,19 @@ impl Visibility {
     }
 }
 
-/// Where data of an image lies.
+/// A place where an image's data is stored.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Location {
-    /// URL in the form of the driver (image-api 7.3); may hold secrets, so never logged.
+    /// The URL in the store driver's format. It may contain secrets, so it must never be logged.
     pub url: String,
     /// Name of the configured store.
     pub store: String,
-    /// Metadata shown beside the URL.
+    /// Metadata shown alongside the URL.
     pub metadata: BTreeMap<String, String>,
 }
 
 impl Location {
-    /// Whether one of them is in the store of that name.
+    /// Returns true if any of `locations` is in the named store.
     pub fn any_in(locations: &[Self], store: &str) -> bool {
         locations.iter().any(|location| location.store == store)
     }
@@ -144,109 +144,110 @@ impl fmt::Debug for Location {
     }
 }
 
-/// The name of an image's manifest; the body is a blob beside the log.
+/// A reference to an image's manifest. The manifest itself is stored as a blob outside the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManifestRef {
-    /// BLAKE3 of the body in the manifest context.
+    /// BLAKE3 digest of the manifest, computed with the manifest context.
     pub name: [u8; 32],
-    /// Bytes of the image.
+    /// Size of the image in bytes.
     pub length: u64,
-    /// Bytes of a chunk.
+    /// Size of a chunk in bytes.
     pub chunk_size: u32,
 }
 
-/// The id of one upload attempt; random.
+/// The random id of one upload attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct UploadId(pub u128);
 
-/// An upload in progress. While it stands, the image is `saving` (`uploading` where it goes to staging)
-/// and the reservation counts against the owner's quota.
+/// An upload in progress. While it exists, the image is `saving` (or `uploading` if the data goes to staging), and the
+/// reservation counts against the owner's quota.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Upload {
-    /// This attempt.
+    /// The id of this upload attempt.
     pub id: UploadId,
     /// Raft id of the node that receives the bytes.
     pub node: u64,
-    /// Start of that node's process that receives the bytes: after a restart it differs, and the
-    /// upload is known to be dead.
+    /// Identifies the process that receives the bytes. It changes when the node restarts, which shows that the upload
+    /// is dead.
     pub incarnation: u128,
-    /// Store that receives the bytes; [`crate::task::STAGING`]: they are staged.
+    /// The store that receives the bytes, or [`crate::task::STAGING`] if they are being staged.
     pub store: String,
     /// Bytes reserved so far.
     pub reserved: u64,
-    /// The upload is dead once the time in the log passes this.
+    /// When the lease expires. The upload counts as dead once state machine time passes this.
     pub lease_until: Timestamp,
 }
 
 /// The attributes of an image that clients set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attributes {
-    /// At most 255 characters.
+    /// The image's name, at most 255 characters.
     pub name: Option<String>,
-    /// Who sees it.
+    /// Which projects can see the image.
     pub visibility: Visibility,
-    /// Blocks deletion.
+    /// If true, the image cannot be deleted.
     pub protected: bool,
-    /// Left out of default lists.
+    /// If true, the image is omitted from listings by default.
     pub os_hidden: bool,
-    /// A project id; `None`: visible to all.
+    /// The owner's project id. An image without an owner is visible to everyone.
     pub owner: Option<String>,
     /// One of the configured disk formats.
     pub disk_format: Option<String>,
     /// One of the configured container formats.
     pub container_format: Option<String>,
-    /// GiB.
+    /// Minimum disk size needed to boot the image, in GiB.
     pub min_disk: u32,
-    /// MiB.
+    /// Minimum RAM needed to boot the image, in MiB.
     pub min_ram: u32,
-    /// At most 255 characters each.
+    /// The image's tags, at most 255 characters each.
     pub tags: BTreeSet<String>,
-    /// Custom properties; `None` only for those that the image schema lets be null.
+    /// Custom properties. A value is `None` only if the image schema allows that property to be null.
     pub properties: BTreeMap<String, Option<String>>,
 }
 
 /// The record of one image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
-    /// Never changes, never reused.
+    /// The image's id, which never changes and is never reused.
     pub id: ImageId,
-    /// Position in creation order; the key of the bitmap indexes.
+    /// The image's position in creation order. The bitmap indexes identify images by this row number.
     pub row: u32,
     /// Log index of the last change.
     pub version: Version,
-    /// Where it stands in its life (image-api 2.4).
+    /// The image's lifecycle status.
     pub status: Status,
-    /// What clients set.
+    /// The attributes that clients set.
     pub attributes: Attributes,
-    /// Bytes of data.
+    /// Size of the data in bytes.
     pub size: Option<u64>,
-    /// Bytes of the disk within, from inspection.
+    /// Size of the virtual disk in bytes, as found by format inspection.
     pub virtual_size: Option<u64>,
-    /// MD5, hex.
+    /// MD5 of the data, in hex.
     pub checksum: Option<String>,
-    /// Name of the configured hash.
+    /// Name of the configured hash algorithm.
     pub os_hash_algo: Option<String>,
-    /// That hash, hex.
+    /// Hash of the data with that algorithm, in hex.
     pub os_hash_value: Option<String>,
-    /// Grows from image to image as `row` does; but see [`crate::record::ImageRecord::out_of_order`].
+    /// The creation time. It increases with `row`, except for images marked
+    /// [`crate::record::ImageRecord::out_of_order`].
     pub created_at: Timestamp,
-    /// Moves on every change.
+    /// The time of the last change.
     pub updated_at: Timestamp,
-    /// Where the data lies. While queued: where data was refused that a location was added for; shown, as
-    /// in the reference, and read by nobody.
+    /// Where the data is stored. A `queued` image may still list an added location whose data was rejected. That
+    /// location is shown, as in Glance, but is never read.
     pub locations: Vec<Location>,
-    /// Chunk names of the data; `None` until known.
+    /// The manifest that lists the data's chunk digests, or `None` until it is known.
     pub manifest: Option<ManifestRef>,
     /// The upload in progress, if any.
     pub upload: Option<Upload>,
-    /// What imports have left; `None` where there was none.
+    /// The state of the current or last import, or `None` if there has been none.
     pub import: Option<Box<Import>>,
 }
 
 impl Image {
-    /// The same image with other attributes.
+    /// Returns a copy of the image with different attributes.
     pub(crate) fn with(&self, attributes: Attributes) -> Self {
-        // Each field by name: to copy the old attributes would cost more than all of the rest.
+        // Fields are copied one by one, because cloning the old attributes would cost more than all the rest.
         Self {
             id: self.id,
             row: self.row,
@@ -267,7 +268,7 @@ impl Image {
         }
     }
 
-    /// Whether the caller may see it whoever its members are, unless it is deleted.
+    /// Returns true if `scope` may see the image without being a member. Does not check whether the image is deleted.
     pub fn is_open_to(&self, scope: &Scope) -> bool {
         let Attributes {
             owner, visibility, ..
@@ -281,20 +282,19 @@ impl Image {
         }
     }
 
-    /// Whether it was deleted and only waits for its data to go (`pending_delete`): for clients there is no
-    /// such image.
+    /// Returns true if the image is in `pending_delete`. It still has its data, but clients cannot see it.
     pub fn is_deleted(&self) -> bool {
         self.status == Status::PendingDelete
     }
 
-    /// Whether it has a copy in the store of that name.
+    /// Returns true if the image has a copy in the named store.
     pub fn is_in(&self, store: &str) -> bool {
         Location::any_in(&self.locations, store)
     }
 
-    /// About how many bytes the record takes in memory: what bounds a page of a listing.
+    /// Returns the record's approximate size in memory, in bytes. Used to limit the size of a listing page.
     pub fn weight(&self) -> usize {
-        /// Of what has a bound of its own.
+        /// Allowance in bytes for the fields whose size is already limited.
         const REST: usize = 512;
         let attributes = &self.attributes;
         let length = |text: &Option<String>| text.as_ref().map_or(0, String::len);
@@ -308,19 +308,19 @@ impl Image {
     }
 }
 
-/// The answer of a project to a shared image.
+/// A project's response to an image that is shared with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum MemberStatus {
-    /// Not yet answered.
+    /// The project has not responded yet.
     Pending,
-    /// Shown in that project's default list.
+    /// The image appears in the project's default listing.
     Accepted,
-    /// Not shown.
+    /// The project has declined the image, which stays out of its default listing.
     Rejected,
 }
 
 impl MemberStatus {
-    /// The name on the wire.
+    /// Returns the name used in the API.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Pending => "pending",
@@ -329,7 +329,7 @@ impl MemberStatus {
         }
     }
 
-    /// Reads the name on the wire.
+    /// Parses the name used in the API.
     pub fn parse(text: &str) -> Option<Self> {
         [Self::Pending, Self::Accepted, Self::Rejected]
             .into_iter()
@@ -340,39 +340,39 @@ impl MemberStatus {
 /// A project that an image is shared with.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// The image.
+    /// The shared image.
     pub image_id: ImageId,
-    /// The project.
+    /// The member's project id.
     pub member_id: String,
-    /// Its answer.
+    /// Whether the project has accepted the image.
     pub status: MemberStatus,
-    /// When it was added.
+    /// When the member was added.
     pub created_at: Timestamp,
-    /// When it last changed.
+    /// When the membership last changed.
     pub updated_at: Timestamp,
 }
 
-/// Data that no record names any more and that the reaper has to remove from its store.
+/// Data that no record refers to any more, queued for the reaper to delete from its store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingDelete {
-    /// Queue position; the key for [`crate::Registry::data_reaped`].
+    /// The position in the queue. Identifies this entry in [`crate::Registry::data_reaped`].
     pub sequence: u64,
-    /// The image it belonged to.
+    /// The image that the data belonged to.
     pub image_id: ImageId,
-    /// Where it lies.
+    /// Where the data is stored.
     pub location: Location,
-    /// When it was queued.
+    /// When the deletion was queued.
     pub queued_at: Timestamp,
 }
 
-/// An upload in progress as the reaper sees it.
+/// An upload in progress, as listed for the reaper.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UploadRow {
-    /// The image it is for.
+    /// The image that receives the upload.
     pub image_id: ImageId,
-    /// The upload.
+    /// The upload's process, reservation and lease.
     pub upload: Upload,
-    /// Whether the image is still there; if not, the upload will never finish and its bytes are to be
-    /// removed once nobody writes them any more.
+    /// Whether the image still exists. If not, the upload can never finish, and its data must be deleted once nothing
+    /// writes to it any more.
     pub image_exists: bool,
 }

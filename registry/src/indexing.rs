@@ -1,4 +1,4 @@
-//! Keeps the bitmap indexes (`postings`): what a change of an image means for them.
+//! Updates the bitmap indexes (see `postings`) when an image is created, changed or deleted.
 
 use crate::{
     changes::Changes,
@@ -9,7 +9,7 @@ use crate::{
 };
 
 impl Changes {
-    /// Moves an image from its old sets to its new ones.
+    /// Removes an image's row from the bitmaps that no longer apply and adds it to the new ones.
     pub(crate) fn index(&mut self, before: Option<&Image>, after: Option<&Image>) {
         let Some(row) = after.or(before).map(|image| image.row) else {
             return;
@@ -28,7 +28,7 @@ impl Changes {
     }
 }
 
-/// All postings of an image but those of its members.
+/// Returns all postings of an image except those for its members.
 pub(crate) fn all_postings(image: &Image) -> Vec<Posting> {
     let mut all = postings(image, None);
     for (kind, number) in numbers(Some(image)) {
@@ -38,8 +38,8 @@ pub(crate) fn all_postings(image: &Image) -> Vec<Posting> {
     all
 }
 
-/// The postings that an image has and `other` has not, but its numbers' bits and those of its members. What both have in
-/// common is most of them when one is the other's next state, and is only compared.
+/// Returns the postings that `image` has and `other` lacks, excluding bit slices and members. Consecutive versions of
+/// an image share most values, so those are only compared and no postings are built for them.
 fn postings(image: &Image, other: Option<&Image>) -> Vec<Posting> {
     let a = &image.attributes;
     let b = other.map(|other| &other.attributes);
@@ -125,7 +125,8 @@ fn postings(image: &Image, other: Option<&Image>) -> Vec<Posting> {
     all
 }
 
-/// The numbers of an image by which it is found, with bit [`PRESENT`] where the number can be null and is not.
+/// Returns the image's numbers that are indexed as bit slices. Bit [`PRESENT`] is set for a nullable number that is not
+/// null.
 pub(crate) fn numbers(image: Option<&Image>) -> [(Kind, u128); 5] {
     let always = |number: fn(&Image) -> u64| image.map_or(0, |image| number(image).into());
     let nullable = |number: fn(&Image) -> Option<u64>| {

@@ -1,4 +1,5 @@
-//! Reads a table that lies in layers, what has changed over what was written, as if it were one.
+//! Merges the checkpointed rows of a table with the in-memory changes layered over them, so that they read as one
+//! table.
 
 use std::{iter::Peekable, ops::Deref, sync::Arc};
 
@@ -12,13 +13,13 @@ use crate::{
     query::Direction,
 };
 
-/// Bytes of a table.
+/// The bytes of a key or value from any layer of a table.
 pub(crate) enum Value {
-    /// As they were written.
+    /// Bytes read from the checkpointed tables.
     Written(AccessGuard<'static, &'static [u8]>),
-    /// As they are to be written.
+    /// A changed value that has not been checkpointed yet.
     Changed(Arc<[u8]>),
-    /// A key of a changed row or set.
+    /// The key of a changed row or bitmap.
     Key(Key),
 }
 
@@ -34,19 +35,19 @@ impl Deref for Value {
     }
 }
 
-/// What a layer has, in one direction.
+/// An iterator over the entries of one layer, sorted by key in either direction.
 pub(crate) type Layer<'v, T> = Box<dyn Iterator<Item = Result<(Value, T), Fault>> + 'v>;
 
-/// Layers that are read in step: each key once.
+/// Merges sorted layers and yields each key once.
 pub(crate) struct Layers<'v, T> {
     layers: Vec<Peekable<Layer<'v, T>>>,
     direction: Direction,
-    /// Combines what two layers say of one key, the older one's first.
+    /// Combines the entries that two layers have for one key. The first argument comes from the older layer.
     join: fn(T, T) -> T,
 }
 
 impl<'v, T> Layers<'v, T> {
-    /// Of layers that are all read in this direction, the oldest first.
+    /// Merges `layers`, given oldest first. All must be sorted in `direction`.
     pub(crate) fn new(
         layers: impl IntoIterator<Item = Layer<'v, T>>,
         direction: Direction,
@@ -77,7 +78,7 @@ impl<T> Iterator for Layers<'_, T> {
             Direction::Ascending => keys.min(),
             Direction::Descending => keys.max(),
         };
-        // A failure is told at once.
+        // An error from any layer is returned immediately.
         let takes = |head: &Option<&Result<(Value, T), Fault>>| match head {
             Some(Ok((key, _))) => Some(&**key) == next,
             Some(Err(_)) => true,
@@ -103,16 +104,16 @@ impl<T> Iterator for Layers<'_, T> {
     }
 }
 
-/// A set of the indexes, in its layers.
+/// One index bitmap: its checkpointed contents plus the changes since.
 #[derive(Default)]
 pub(crate) struct Set<'v> {
     pub(crate) written: Option<Value>,
-    /// What became of it since, the older first.
+    /// The changes since the checkpoint, older layer first.
     pub(crate) moves: [Option<&'v Moves>; 2],
 }
 
 impl Set<'_> {
-    /// What two layers know of it.
+    /// Combines what two layers hold for the same bitmap.
     pub(crate) fn join(older: Self, newer: Self) -> Self {
         let ([first, second], [third, fourth]) = (older.moves, newer.moves);
         Self {
@@ -121,7 +122,7 @@ impl Set<'_> {
         }
     }
 
-    /// Its rows; there may be none.
+    /// Returns the bitmap's current rows, which may be empty.
     pub(crate) fn rows(&self) -> Result<RoaringBitmap, Fault> {
         let written = self.written.as_deref().map(decode_rows).transpose()?;
         let mut rows = written.unwrap_or_default();

@@ -1,15 +1,17 @@
-//! The registry: what Glimpse knows of images, as a pure state machine over a replicated log, with
-//! redb tables as its state and every index that listing needs.
+//! The registry holds Glimpse's image metadata. It is a pure state machine over a replicated log, and keeps its state,
+//! including every index that listings need, in redb tables.
 //!
-//! Writing: a [`Registry`] method makes a [`command::Command`], `replication` makes it durable and
-//! ordered, [`machine`] decides, [`store`] notes the changes over the tables, and the [`outcome::Outcome`] comes back. Reading: [`Registry::read`] gives a [`View`] that is at
-//! least as new as every write acknowledged before the call.
+//! To write, a [`Registry`] method builds a [`command::Command`], and the replication layer orders it and makes it
+//! durable. Then [`machine`] decides its effect, [`store`] records the changes on top of the tables, and the caller
+//! receives an [`outcome::Outcome`]. To read, [`Registry::read`] returns a [`View`] that includes every write
+//! acknowledged before the call.
 //!
-//! That is one [`home::Home`]. In another one a database has the [`record`]s, and the tables are its [`mirror`].
-//! From one home to another a registry is [`moving`].
+//! The replicated log is one metadata backend ([`home::Home`]). With the other, a database stores the [`record`]s, and
+//! the tables are a local [`mirror`] of it. The [`moving`] module supports migration between backends.
 //!
-//! A simulation passes its own clock, log disk and transport as [`glimpse_replication::Seams`], and tables on a file of
-//! the same disk ([`store::Store::open_on`]), to [`Registry::start`]; or it drives a [`store::Store`] itself.
+//! A simulation calls [`Registry::start`] with its own clock, log disk and transport ([`glimpse_replication::Seams`]),
+//! and with tables in a file on the same disk ([`store::Store::open_on`]). It can also drive a [`store::Store`]
+//! directly.
 
 pub mod audit;
 mod backend;
@@ -69,24 +71,24 @@ pub use crate::{
     view::View,
 };
 
-/// The file of the tables, in the directory of a replicated registry.
+/// Name of the file that holds the tables, in the directory of a replicated registry.
 pub const TABLES: &str = "tables.redb";
 
-/// Why a registry call has no result.
+/// The error returned by registry calls.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
-    /// The machine refused the command: the same everywhere, final.
+    /// The state machine rejected the command. The rejection is final and is the same on every node.
     #[error(transparent)]
     Rejected(#[from] Rejection),
-    /// No answer now; a write may still be applied later (it will be applied once at most).
+    /// The registry cannot respond at the moment. A write may still be applied later, but at most once.
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
-    /// The local tables failed.
+    /// Reading or writing the local tables failed.
     #[error(transparent)]
     Fault(#[from] Fault),
 }
 
-/// Shorthand.
+/// The result of a registry call.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Settings of the registry.
@@ -94,44 +96,45 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 pub struct Config {
     /// Directory of the log and the tables.
     pub dir: std::path::PathBuf,
-    /// The group below.
+    /// Settings of the underlying Raft group.
     pub replication: glimpse_replication::Config,
-    /// How long an upload stays alive without a sign of life, in the log's time.
+    /// How long an upload stays alive without renewing its lease, in state machine time.
     pub upload_lease: std::time::Duration,
-    /// Bytes of memory for the tables. Decoded records take up to a fifth of that again, mostly far less.
+    /// Memory budget for the tables, in bytes. Decoded records use up to a fifth of this in addition, and usually far
+    /// less.
     pub table_cache_bytes: usize,
-    /// This process: random, never used before.
+    /// A random id for this process that has never been used before.
     pub incarnation: u128,
 }
 
-/// Why the registry does not open.
+/// The error returned when the registry cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The group or its log.
+    /// The Raft group or its log could not be started.
     #[error(transparent)]
     Replication(#[from] glimpse_replication::StartError),
-    /// A file or directory.
+    /// A file or directory could not be accessed.
     #[error("{}: {error}", path.display())]
     Io {
-        /// Which.
+        /// The file or directory.
         path: std::path::PathBuf,
-        /// Why.
+        /// The underlying error.
         error: std::io::Error,
     },
-    /// The tables.
+    /// The tables could not be opened or read.
     #[error("{TABLES}: {0}")]
     Tables(String),
-    /// The tables are of a format that this program does not know; untouched.
+    /// The tables have a format that this version does not know. They are left unchanged.
     #[error("table format version {found} is unknown (this program knows {known})")]
     Format {
-        /// On disk.
+        /// The format found on disk.
         found: u32,
-        /// Known.
+        /// The format that this version supports.
         known: u32,
     },
 }
 
-/// A command as it stands in the log; for those who drive a [`store::Store`] without a [`Registry`].
+/// Encodes a command as a log entry, for callers that drive a [`store::Store`] without a [`Registry`].
 pub fn encode_command(envelope: &command::Envelope) -> Result<Vec<u8>, Fault> {
     encoding::encode_envelope(envelope)
 }

@@ -1,9 +1,10 @@
-//! One page of a listing: candidate rows in the order asked for, from the marker on.
+//! Builds one page of an image listing: the matching rows after the marker, in the requested order.
 //!
-//! Newest first, the default, is row order backwards: chunks are worked out from the marker down
-//! until the page is full, so a page costs the same among a million images as among a thousand. For
-//! another order, few candidates are sorted in memory; many are met by walking the postings of the
-//! sort key in order, which are many as well, so that the page fills soon.
+//! The default order, newest first, is descending row order. Chunks are evaluated from the marker downwards until the
+//! page is full, so a page costs the same with a million images as with a thousand.
+//!
+//! For any other order, a small set of candidates is sorted in memory. A large set is found by scanning the sort key's
+//! index in order, where matches are then frequent enough to fill the page quickly.
 
 use std::{cmp::Ordering, ops::Bound, sync::Arc};
 
@@ -21,11 +22,12 @@ use crate::{
     view::View,
 };
 
-/// `sort_key` and `sort_dir`, in order of weight.
+/// Pairs of `sort_key` and `sort_dir`, most significant first.
 type Keys = [(SortKey, Direction)];
 
 impl View {
-    /// One page. `Err(Rejected(ImageNotFound))` when the marker is unknown or not visible.
+    /// Returns one page of images. Fails with `Rejected(ImageNotFound)` if the marker is unknown or not visible to the
+    /// caller.
     pub fn list(&self, query: &ListQuery) -> Result<Vec<Arc<Image>>> {
         let marker = match query.marker {
             None => None,
@@ -53,17 +55,17 @@ struct Page<'v> {
     view: &'v View,
     query: &'v ListQuery,
     images: Vec<Arc<Image>>,
-    /// Of the images.
+    /// Approximate memory used by `images`, in bytes.
     weight: usize,
 }
 
-/// Candidates that are sorted in memory weigh so many pages at most.
+/// Memory limit for the candidates that are sorted in memory, as a multiple of a page's size limit.
 const SORTED_PAGES: usize = 4;
 
 impl Page<'_> {
-    /// Candidates that are sorted in memory at most. Sorting costs one record each; walking costs
-    /// about a quarter of one for each of the images between two candidates, until the page is
-    /// full. Where both cost the same lies this.
+    /// Returns the maximum number of candidates to sort in memory. Sorting costs one record read per candidate.
+    /// Scanning the index costs about a quarter of a read for each image between two candidates, until the page is
+    /// full. The result is the point where both cost the same.
     fn few(&self) -> u64 {
         let limit = self.query.limit as u64;
         let images = self.view.image_count();
@@ -80,8 +82,7 @@ impl Page<'_> {
         self.images.push(image);
     }
 
-    /// Adds the candidates with the posting `driver`, in the order of `keys`, those after the
-    /// marker only, until the page is full.
+    /// Fills the page with the candidates that have the posting `driver` and come after the marker, ordered by `keys`.
     fn fill(
         &mut self,
         keys: &Keys,
@@ -112,7 +113,7 @@ impl Page<'_> {
         }
     }
 
-    /// In row order, which is the order of creation.
+    /// Fills the page in row order, which is creation order.
     fn fill_by_row(
         &mut self,
         direction: Direction,
@@ -120,7 +121,7 @@ impl Page<'_> {
         driver: &Posting,
         marker: Option<&Image>,
     ) -> Result<()> {
-        // Rows still to come: `from..=to`.
+        // The rows still to visit are `from..=to`.
         let (mut from, mut to) = (0, u32::MAX);
         if let Some(marker) = marker {
             let bound = match direction {
@@ -161,7 +162,7 @@ impl Page<'_> {
         Ok(())
     }
 
-    /// In the order of ids.
+    /// Fills the page in image id order.
     fn fill_by_id(
         &mut self,
         direction: Direction,
@@ -186,7 +187,7 @@ impl Page<'_> {
         Ok(())
     }
 
-    /// In the order of the values posted under `kind`; within a value in the order of `rest`.
+    /// Fills the page in the order of the values indexed under `kind`. Ties are ordered by `rest`.
     fn fill_by_value(
         &mut self,
         kind: Kind,
@@ -196,7 +197,8 @@ impl Page<'_> {
         marker: Option<&Image>,
     ) -> Result<()> {
         let at = marker.map(|marker| sort_posting(kind, marker));
-        // Keys of the kind, from the marker's value (its other rows may follow the marker) on.
+        // Scan the keys of this kind from the marker's value on. That value is included, because other rows that have
+        // it may follow the marker.
         let mut first = Key::from_slice(&[kind as u8]);
         let mut last = Key::from_slice(&[kind as u8 + 1]);
         match (&at, direction) {
@@ -210,7 +212,7 @@ impl Page<'_> {
         loop {
             let span = (Bound::Included(&*first), Bound::Excluded(&*last));
             let mut entries = self.view.state().sets(span, direction)?;
-            // Values without a candidate are stepped over; the first with one is looked at whole.
+            // Skip values that have no candidate, then process all rows of the first value that has one.
             let value = loop {
                 let Some((key, set)) = entries.next().transpose()? else {
                     return Ok(());
@@ -238,7 +240,8 @@ impl Page<'_> {
         }
     }
 
-    /// All candidates with the posting `driver`, if they are few and not too large.
+    /// Loads all candidates that have the posting `driver`, or returns `None` if they are too many or too large to sort
+    /// in memory.
     fn gather(
         &self,
         candidates: &Candidates<'_>,
@@ -283,7 +286,7 @@ impl Page<'_> {
     }
 }
 
-/// Null is smaller than everything, as `None` is.
+/// Compares two images by `keys`. Null sorts before every value, as `None` does.
 fn compare(keys: &Keys, a: &Image, b: &Image) -> Ordering {
     keys.iter()
         .map(|(key, direction)| {

@@ -1,8 +1,8 @@
-//! The pure machine: a view of the state and a command give changes and an outcome.
+//! The pure state machine: given a view of the state and a command, it returns the changes to make and the outcome.
 //!
-//! No clock, no randomness, no IO but reading the view, no hash order: every node that applies the
-//! same log comes to the same state and the same answers. A refusal is an outcome; only a view that
-//! cannot be read, or a log that ends its number space, is a fault.
+//! It uses no clock, randomness or hash iteration order, and does no I/O except reading the view. Every node that
+//! applies the same log therefore reaches the same state and the same outcomes. A rejection is an ordinary outcome. The
+//! only faults are an unreadable view and running out of row or sequence numbers.
 
 mod cluster;
 mod copies;
@@ -34,117 +34,118 @@ use crate::{
     task::{Import, Task, TaskId},
 };
 
-/// The state as the machine reads it.
+/// The state machine's read access to the registry's state.
 pub trait StateView {
-    /// What the machine counts.
+    /// Returns the global counters.
     fn counters(&self) -> Counters;
-    /// Why it is closed ([`crate::moving`]).
+    /// Returns the reason if the registry is closed (see [`crate::moving`]).
     fn closed(&self) -> Option<&str>;
-    /// What is remembered of a command that was applied before.
+    /// Returns the deduplication entry for a command that was already applied.
     fn remembered(&self, id: CommandId) -> Result<Option<Remembered>, Fault>;
-    /// A live image, without its upload.
+    /// Returns an image's record, without its upload.
     fn image(&self, id: ImageId) -> Result<Option<Arc<Image>>, Fault>;
-    /// Whether the id belonged to an image that is deleted.
+    /// Returns true if the id belongs to a deleted image.
     fn deleted(&self, id: ImageId) -> Result<bool, Fault>;
-    /// A member of the image in this row.
+    /// Returns one member of the image in this row.
     fn member(&self, row: u32, member: &str) -> Result<Option<Member>, Fault>;
-    /// All members of the image in this row, by id.
+    /// Returns all members of the image in this row, ordered by member id.
     fn members(&self, row: u32) -> Result<Vec<Member>, Fault>;
-    /// The upload to this image, also if the image is deleted.
+    /// Returns the image's upload in progress, even if the image has been deleted.
     fn upload(&self, id: ImageId) -> Result<Option<UploadState>, Fault>;
-    /// Whether data of the image is still to be removed from that store.
+    /// Returns true if data of the image is still queued for deletion from `store`.
     fn is_leaving(&self, id: ImageId, store: &str) -> Result<bool, Fault>;
-    /// A task.
+    /// Returns the task with this id.
     fn task(&self, id: TaskId) -> Result<Option<Task>, Fault>;
-    /// What an owner has.
+    /// Returns an owner's usage counters.
     fn usage(&self, owner: Option<&str>) -> Result<Usage, Fault>;
-    /// The metadata definitions.
+    /// Returns a view of the metadata definitions.
     fn metadefs(&self) -> &dyn MetadefView;
-    /// Whether there is a note under that key.
+    /// Returns true if an internal key-value record exists under `key`.
     fn has_note(&self, key: &str) -> Result<bool, Fault>;
-    /// Nodes and duties.
+    /// Returns the cluster's nodes and singleton task leases.
     fn cluster(&self) -> Result<Cluster, Fault>;
-    /// What an owner has by its records; `None`: more than `most` images.
+    /// Recomputes an owner's usage from its records. Returns `None` if the owner has more than `most` images.
     fn recounted_usage(&self, owner: Option<&str>, most: u64) -> Result<Option<Usage>, Fault>;
-    /// The counters by the records.
+    /// Recomputes the global counters from the records.
     fn recounted_totals(&self) -> Result<Counters, Fault>;
-    /// Whether the image was deleted before that time, and nothing is left of it but its id.
+    /// Returns true if the image was deleted earlier than `before` and only its tombstone remains.
     fn may_purge(&self, id: ImageId, before: Timestamp) -> Result<bool, Fault>;
 }
 
-/// One change to the state.
+/// A single change to the state, produced by the state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Makes or replaces an image and its indexes.
+    /// Creates or replaces an image and updates its indexes.
     PutImage {
-        /// As it was; `None`: new.
+        /// The previous record, or `None` for a new image.
         before: Option<Arc<Image>>,
-        /// As it is now, without its upload.
+        /// The new record, without its upload.
         after: Arc<Image>,
     },
-    /// Removes an image, its members and indexes, and leaves a tombstone.
+    /// Removes an image with its members and index entries, and leaves a tombstone.
     RemoveImage {
-        /// As it was.
+        /// The record to remove.
         image: Arc<Image>,
-        /// As they were.
+        /// The members to remove.
         members: Vec<Member>,
-        /// When.
+        /// The time of deletion.
         at: Timestamp,
     },
-    /// Makes or replaces a member.
+    /// Creates or replaces an image member.
     PutMember {
-        /// Of the image.
+        /// The image's row number.
         row: u32,
-        /// As it was; `None`: new.
+        /// The previous member record, or `None` for a new member.
         before: Option<Member>,
-        /// As it is now.
+        /// The new member record.
         after: Member,
     },
-    /// Removes a member.
+    /// Removes an image member.
     RemoveMember {
-        /// Of the image.
+        /// The image's row number.
         row: u32,
-        /// As it was.
+        /// The member to remove.
         member: Member,
     },
-    /// Makes or replaces the upload to an image.
+    /// Creates or replaces an image's upload record.
     PutUpload(ImageId, UploadState),
-    /// Ends the upload to an image.
+    /// Removes an image's upload record.
     RemoveUpload(ImageId),
-    /// Makes or replaces a task and its indexes.
+    /// Creates or replaces a task and updates its indexes.
     PutTask {
-        /// As it was; `None`: new.
+        /// The previous record, or `None` for a new task.
         before: Option<Box<Task>>,
-        /// As it is now.
+        /// The new record.
         after: Box<Task>,
     },
-    /// Removes a task and its indexes.
+    /// Removes a task and its index entries.
     RemoveTask(Box<Task>),
-    /// Sets what an owner has.
+    /// Sets an owner's usage counters.
     PutUsage(Option<String>, Usage),
-    /// Queues data for the reaper.
+    /// Queues data for the reaper to delete.
     PutPendingDelete(PendingDelete),
-    /// The reaper is done with this one; absent already is fine.
+    /// Removes the pending delete with this sequence number. Does nothing if it is already gone.
     RemovePendingDelete(u64),
     /// Changes metadata definitions.
     Metadef(MetadefChange),
-    /// Replaces nodes and duties.
+    /// Replaces the cluster's nodes and singleton task leases.
     PutCluster(Cluster),
-    /// Replaces or removes the note under a key.
+    /// Sets or removes an internal key-value record.
     PutNote(String, Option<String>),
-    /// Indexes a row anew, and takes it out of the set under a key unless it belongs there.
+    /// Rebuilds a row's bitmap entries. If a posting key is given, also removes the row from that bitmap unless it
+    /// belongs there.
     Reindex(u32, Option<Vec<u8>>),
-    /// Mends the row under a key in the table of that number.
+    /// Repairs a table row, identified by table number and key.
     Mend(usize, Vec<u8>),
     /// Frees the id of a deleted image.
     RemoveTombstone(ImageId),
-    /// Sets the counters.
+    /// Sets the global counters.
     PutCounters(Counters),
-    /// Remembers a command.
+    /// Records a command's outcome for deduplication.
     Remember(CommandId, Remembered),
 }
 
-/// Decides what a command does to the state.
+/// Computes the changes and the outcome of the command at log position `index`. Does not modify the state.
 pub fn decide(
     view: &impl StateView,
     index: LogIndex,
@@ -207,7 +208,8 @@ pub fn decide(
     Ok((changes, outcome))
 }
 
-/// Whether a command opens a registry that is closed for that reason, or closes it once more for the same.
+/// Returns true if a command is allowed while the registry is closed for the reason `why`. It must reopen the registry
+/// or close it again for the same reason.
 fn passes(command: &Command, why: &str) -> bool {
     let Command::Cluster(ClusterCommand::PutNote { key, note }) = command else {
         return false;
@@ -215,7 +217,7 @@ fn passes(command: &Command, why: &str) -> bool {
     key == CLOSED && note.as_deref().is_none_or(|note| note == why)
 }
 
-/// An image as it is now, with its upload.
+/// Builds the outcome that returns an image together with its upload.
 fn shown(image: Arc<Image>, upload: Option<Upload>) -> Outcome {
     Outcome::Image(match upload {
         None => image,
@@ -226,7 +228,7 @@ fn shown(image: Arc<Image>, upload: Option<Upload>) -> Outcome {
     })
 }
 
-/// The answer to a repeated command: what the first time changed, as it is now.
+/// Builds the outcome of a repeated command: the current state of the item that the first attempt changed.
 fn again(view: &impl StateView, remembered: Remembered) -> Result<Outcome, Fault> {
     Ok(match remembered {
         Remembered::Image(id) => match view.image(id)? {
@@ -266,7 +268,7 @@ fn again(view: &impl StateView, remembered: Remembered) -> Result<Outcome, Fault
     })
 }
 
-/// Why a command does not run to its end.
+/// The reason why a command stopped early.
 enum Refusal {
     Rejected(Rejection),
     Fault(Fault),
@@ -286,14 +288,14 @@ impl From<Fault> for Refusal {
 
 type Step<T = Outcome> = Result<T, Refusal>;
 
-/// One command on its way: what it read and what it will change.
+/// The working state of one command, including the changes it has produced so far.
 struct Draft<'v, V> {
     view: &'v V,
     index: LogIndex,
     now: Timestamp,
     counters: Counters,
     changes: Vec<Change>,
-    /// What owners had and will have, of those that the command concerns.
+    /// The usage before and after the command, for each affected owner.
     usages: BTreeMap<Option<String>, (Usage, Usage)>,
 }
 
@@ -380,13 +382,13 @@ impl<V: StateView> Draft<'_, V> {
         }
     }
 
-    /// The image, or the refusal that there is none; one that waits for its deletion is none.
+    /// Returns the image, or rejects the command if it does not exist or is in `pending_delete`.
     fn image(&self, id: ImageId) -> Step<Arc<Image>> {
         let image = self.view.image(id)?.filter(|image| !image.is_deleted());
         Ok(image.ok_or(Rejection::ImageNotFound)?)
     }
 
-    /// Writes a changed image under a new version, and gives it back.
+    /// Records a changed image with a new version and update time, and returns it.
     fn put_image(&mut self, before: Arc<Image>, mut after: Image) -> Step<Arc<Image>> {
         after.version = self.index;
         after.updated_at = self.now;
@@ -418,7 +420,7 @@ impl<V: StateView> Draft<'_, V> {
         Ok(())
     }
 
-    /// Changes what an owner has.
+    /// Applies `change` to an owner's usage counters.
     fn put_usage(&mut self, owner: Option<&str>, change: impl FnOnce(&mut Usage)) -> Step<()> {
         let owner = owner.map(str::to_owned);
         let (_, usage) = match self.usages.entry(owner) {
@@ -432,7 +434,8 @@ impl<V: StateView> Draft<'_, V> {
         Ok(())
     }
 
-    /// Counts an image that comes, goes, or changes its owner, status or staged bytes, with its owner's.
+    /// Updates the owners' image, transfer and staging counters when an image is created or deleted, or changes its
+    /// owner, status or staged size.
     fn recount(&mut self, before: Option<&Image>, after: Option<&Image>) -> Step<()> {
         let counted = |image: &Image| {
             let transfers = u64::from(image.status.transfers() || is_copied(image));
@@ -460,8 +463,8 @@ impl<V: StateView> Draft<'_, V> {
         Ok(())
     }
 
-    /// Refuses a command after which an owner has more than it may. What it had already is not held
-    /// against it, and those without an owner count against nobody.
+    /// Rejects the command if it raises an owner's usage and the result exceeds `bounds`. Existing usage above a limit
+    /// is tolerated, and images without an owner are exempt.
     fn within(&self, bounds: Bounds) -> Step<()> {
         let owners = self.usages.iter().filter(|(owner, _)| owner.is_some());
         for (_, (before, after)) in owners {
@@ -499,8 +502,8 @@ impl<V: StateView> Draft<'_, V> {
     }
 }
 
-/// Bytes of an image that are on their way through staging, or from one store to others. Data at a location that
-/// is added moves nowhere: its task shows no progress.
+/// Returns the bytes of an image that count as staged: data passing through staging or being copied between stores.
+/// Adding a location moves no data and does not count; such a task has no progress record.
 fn staged(image: &Image) -> u64 {
     let comes = matches!(image.status, Status::Uploading | Status::Importing);
     let passes = comes && image.locations.is_empty();
@@ -510,14 +513,14 @@ fn staged(image: &Image) -> u64 {
     }
 }
 
-/// Whether a task moves the image's data.
+/// Returns true if a running task is transferring the image's data.
 fn is_copied(image: &Image) -> bool {
     let copies = |import: &Import| import.task.is_some() && import.progress.is_some();
     image.import.as_deref().is_some_and(copies)
 }
 
-/// Bytes that an image counts against its owner's quota: its data, once per location; nothing once it waits
-/// for its deletion.
+/// Returns the bytes that an image counts against its owner's quota: its size once per location, or zero in
+/// `pending_delete`.
 fn charged(image: &Image) -> u64 {
     if image.is_deleted() {
         return 0;

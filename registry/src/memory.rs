@@ -1,9 +1,9 @@
-//! The commands that were applied lately, and what came of them: so a command that comes again is answered and not
-//! applied again.
+//! Deduplicates commands. The outcomes of recently applied commands are kept, so that a repeated command gets a
+//! response without being applied again.
 //!
-//! In the tables they lie in groups, those of [`GROUP`] log entries in one row, and whole groups are forgotten, the
-//! oldest first: a row for each would cost as much as all the rest of a small change. Known without the tables are the
-//! newest group and in which one each command is.
+//! The commands of [`GROUP`] consecutive log entries share one table row, because a row per command would cost as much
+//! as all the rest of a small change. Whole groups are evicted, oldest first. The newest group, and a map from each
+//! command to its group, are kept in memory.
 
 use std::{collections::HashMap, ops::Bound};
 
@@ -20,55 +20,54 @@ use crate::{
     tables::REMEMBERED,
 };
 
-/// Log entries of a group.
+/// Number of log entries per group.
 pub(crate) const GROUP: u64 = 64;
 
 const WHAT: &str = "remembering commands";
 
-/// How much is remembered for deduplication; the oldest is forgotten first.
+/// Limits on the deduplication history. The oldest commands are evicted first.
 ///
-/// What is still remembered decides what a repeated command does, so this is part of the machine
-/// like [`crate::command::COMMAND_FORMAT`], and no setting: nodes that differed would come to
-/// different tables.
+/// The history determines what a repeated command does, so these limits are part of the state machine, like
+/// [`crate::command::COMMAND_FORMAT`], and are not configurable. Nodes with different limits would diverge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Remember {
-    /// Commands at most, beside those of the newest group.
+    /// Maximum number of commands, excluding those in the newest group.
     pub entries: u64,
-    /// Bytes of their rows at most.
+    /// Maximum total size of the history's rows, in bytes.
     pub bytes: u64,
 }
 
 impl Remember {
-    /// What every node remembers.
+    /// The limits that every node uses.
     pub const STANDARD: Self = Self {
         entries: 100_000,
         bytes: 16 << 20,
     };
 }
 
-/// A row of the table: commands in the order of the log.
+/// One row of the deduplication table: commands and their outcomes, in log order.
 pub(crate) type Group = Vec<(CommandId, Remembered)>;
 
-/// The newest group, which is no row yet. It does not count against the bounds.
+/// The newest group, which is still being filled in memory. It does not count toward the limits.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Newest {
-    /// Its key.
+    /// The group's number, which is its key in the table.
     pub(crate) place: u64,
     pub(crate) commands: Group,
 }
 
-/// What is remembered.
+/// The in-memory index of the deduplication history.
 #[derive(Debug, Clone)]
 pub(crate) struct Memory {
     bounds: Remember,
-    /// In which group a command is, if it is in any.
+    /// The group number of each command in the history.
     groups: HashMap<CommandId, u64>,
-    /// Groups before this one are forgotten.
+    /// All groups before this one have been evicted.
     oldest: u64,
 }
 
 impl Memory {
-    /// What the tables remember; of the newest group `state` knows as well then.
+    /// Builds the index from the tables, and loads the newest group into `state`.
     pub(crate) fn load(state: &mut State, bounds: Remember) -> Result<Self, Fault> {
         let mut groups = HashMap::new();
         let mut newest = Newest::default();
@@ -89,7 +88,7 @@ impl Memory {
         })
     }
 
-    /// Of nothing.
+    /// Returns an empty history.
     pub(crate) fn empty() -> Self {
         Self {
             bounds: Remember::STANDARD,
@@ -98,12 +97,12 @@ impl Memory {
         }
     }
 
-    /// How much is remembered.
+    /// Returns the limits on the history.
     pub(crate) const fn bounds(&self) -> Remember {
         self.bounds
     }
 
-    /// What came of a command, if it is known.
+    /// Returns a command's recorded outcome, if it is still in the history.
     pub(crate) fn find(&self, state: &State, id: CommandId) -> Result<Option<Remembered>, Fault> {
         let Some(place) = self.groups.get(&id) else {
             return Ok(None);
@@ -119,7 +118,7 @@ impl Memory {
         Ok(group.as_ref().and_then(in_group))
     }
 
-    /// Remembers the command of the entry at `index`.
+    /// Adds the command of the log entry at `index` to the history.
     pub(crate) fn put(
         &mut self,
         state: &mut State,
@@ -137,7 +136,8 @@ impl Memory {
         Ok(())
     }
 
-    /// The newest group is whole: counts it, and forgets the oldest beyond the bounds.
+    /// Stores the completed newest group as a row, then evicts the oldest groups until the history is within its
+    /// limits.
     fn close(&mut self, state: &mut State) -> Result<(), Fault> {
         let newest = std::mem::take(state.newest_commands_mut());
         let value = encode(&newest.commands)?;
@@ -167,7 +167,7 @@ impl Memory {
     }
 }
 
-/// The first row from that group on: to step over all that were removed takes long.
+/// Returns the first row at or after group `place`. Starting there avoids a slow scan over the evicted rows.
 fn first_from(state: &State, place: u64) -> Result<Option<(Value, Value)>, Fault> {
     let place = place.to_be_bytes();
     let span = (Bound::Included(place.as_slice()), Bound::Unbounded);

@@ -1,6 +1,8 @@
-//! The rows by which images, tasks and pending deletes are found, and rows that have outlived what they belong to.
+//! Detects and repairs missing lookup index entries for images, tasks and pending deletes, and rows whose parent record
+//! is gone.
 //!
-//! The audit and its repair ask the same questions, so a repair does nothing where the answer has changed since.
+//! The audit and the repair use the same checks, so a repair does nothing if the problem has disappeared since the
+//! audit.
 
 use glimpse_replication::Fault;
 
@@ -17,10 +19,11 @@ use crate::{
     task::Task,
 };
 
-/// Of an index: which, key and value.
+/// An index entry: the index table, the key and the value.
 type Entry = (Definition, Vec<u8>, Vec<u8>);
 
-/// The entry that a record lacks. An id that leads elsewhere or was deleted is not taken: which is right, nothing says.
+/// Returns the id index entry that an image record is missing. Returns `None` if the id points to another row or has a
+/// tombstone, because there is no way to tell which is right.
 pub(crate) fn lacking_id(state: &State, key: &[u8], image: &Image) -> Result<Option<Entry>, Fault> {
     let id = image.id.0;
     let is_lacking = key == tables::row_key(image.row)
@@ -29,7 +32,7 @@ pub(crate) fn lacking_id(state: &State, key: &[u8], image: &Image) -> Result<Opt
     Ok(is_lacking.then(|| (IDS, id.to_vec(), sealed(key.to_vec()))))
 }
 
-/// The entries that should lead to a row, and do not.
+/// Returns the index entries that should point to a row but are missing or wrong.
 pub(crate) fn lacking(
     state: &State,
     table: Definition,
@@ -61,8 +64,8 @@ pub(crate) fn lacking(
     Ok(lacking)
 }
 
-/// Whether a row is of no more use. What is of an image is so only by its tombstone: without one, it may be the record
-/// that is lost.
+/// Returns true if a row is orphaned. A row that belongs to an image is orphaned only if the image has a tombstone;
+/// without one, the image record itself may have been lost.
 pub(crate) fn is_dead(
     state: &State,
     table: Definition,
@@ -96,7 +99,7 @@ pub(crate) fn is_dead(
     })
 }
 
-/// See [`crate::upkeep::UpkeepCommand::Mend`].
+/// Repairs one table row. See [`crate::upkeep::UpkeepCommand::Mend`].
 pub(crate) fn mend(state: &mut State, table: usize, key: &[u8]) -> Result<(), Fault> {
     let Some(&table) = tables::ALL.get(table) else {
         return Ok(());

@@ -1,36 +1,36 @@
-//! Metadata definitions: what may be said of images and other resources, in namespaces (image-api
-//! 1.9). Records and commands; the rules are in `machine/metadefs.rs`.
+//! The records and commands for metadata definitions, which describe the properties that images and other resources may
+//! have. Definitions are grouped in namespaces. The rules are in `machine/metadefs.rs`.
 //!
-//! What a definition says is a JSON object that the proposer has validated; the registry only keeps
+//! A definition's body is a JSON object that the proposer has validated. The registry stores it without interpreting
 //! it.
 
 use serde::{Deserialize, Serialize};
 
 use crate::image::{Timestamp, Version};
 
-/// A namespace's id, chosen by the proposer and never shown: a namespace keeps it when it is renamed.
+/// A namespace's internal id. The proposer chooses it, clients never see it, and it survives a rename.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct NamespaceId(pub u128);
 
-/// What a client says of a namespace.
+/// The attributes of a namespace that clients set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamespaceAttributes {
-    /// Unique in the registry.
+    /// The namespace's name, unique in the registry.
     pub name: String,
-    /// For people.
+    /// A human-readable name.
     pub display_name: Option<String>,
-    /// For people.
+    /// A human-readable description.
     pub description: Option<String>,
-    /// Seen by all projects; else by its owner's only.
+    /// If true, all projects can see the namespace; otherwise only its owner can.
     pub public: bool,
-    /// Neither the namespace nor anything in it is removed.
+    /// If true, neither the namespace nor its definitions can be deleted.
     pub protected: bool,
-    /// A project; `None`: seen by all.
+    /// The owner's project id. A namespace without an owner is visible to everyone.
     pub owner: Option<String>,
 }
 
 impl NamespaceAttributes {
-    /// `public` or `private`
+    /// Returns the visibility as the API names it: `public` or `private`.
     pub const fn visibility(&self) -> &'static str {
         match self.public {
             true => "public",
@@ -39,180 +39,181 @@ impl NamespaceAttributes {
     }
 }
 
-/// A namespace.
+/// A namespace of metadata definitions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Namespace {
-    /// Its id.
+    /// The namespace's internal id.
     pub id: NamespaceId,
-    /// Log index of the last change to it or to anything in it.
+    /// Log index of the last change to the namespace or to any definition in it.
     pub version: Version,
-    /// What a client said.
+    /// The attributes that clients set.
     pub attributes: NamespaceAttributes,
-    /// When it was made.
+    /// When the namespace was created.
     pub created_at: Timestamp,
-    /// When its attributes were last changed.
+    /// When the namespace's attributes last changed.
     pub updated_at: Timestamp,
-    /// Definitions in it.
+    /// Number of definitions in the namespace.
     pub definitions: u64,
-    /// Bytes of them: names and bodies.
+    /// Total size of the definitions' names and bodies, in bytes.
     pub bytes: u64,
 }
 
-/// What a definition is of. The order is the encoding, also that of keys.
+/// The kind of a definition. The order of the variants determines the encoding, including in table keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Kind {
-    /// The namespace applies to a type of resource, with a prefix.
+    /// An association of the namespace with a resource type, with a prefix.
     ResourceType,
-    /// A property.
+    /// A property definition.
     Property,
     /// An object: a group of properties.
     Object,
-    /// A tag.
+    /// A tag definition.
     Tag,
 }
 
 impl Kind {
-    /// All of them, in order.
+    /// All kinds, in declaration order.
     pub const ALL: [Self; 4] = [Self::ResourceType, Self::Property, Self::Object, Self::Tag];
 }
 
-/// A definition that is to be.
+/// The contents of a definition to create or update.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewDefinition {
-    /// What it is of.
+    /// The kind of definition.
     pub kind: Kind,
-    /// Unique among its kind in its namespace.
+    /// The name, unique among the namespace's definitions of this kind.
     pub name: String,
-    /// A JSON object.
+    /// The definition's contents, as a JSON object.
     pub body: String,
 }
 
 /// A definition in a namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definition {
-    /// Unique among its kind in its namespace.
+    /// The name, unique among the namespace's definitions of the same kind.
     pub name: String,
-    /// A JSON object.
+    /// The definition's contents, as a JSON object.
     pub body: String,
-    /// Log index of the last change to it.
+    /// Log index of the last change to the definition.
     pub version: Version,
-    /// Its place among those that one command made.
+    /// The definition's position among those created by the same command.
     pub position: u32,
-    /// When it was made.
+    /// When the definition was created.
     pub created_at: Timestamp,
-    /// When it was last changed.
+    /// When the definition last changed.
     pub updated_at: Timestamp,
 }
 
-/// A type of resource, made by the first association with it; it stays when that ends.
+/// A resource type. It is created by the first association with it, and remains after the association is removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResourceType {
-    /// Unique.
+    /// The resource type's unique name.
     pub name: String,
-    /// When it was made.
+    /// When the resource type was created.
     pub created_at: Timestamp,
-    /// When it was last changed.
+    /// When the resource type last changed.
     pub updated_at: Timestamp,
 }
 
-/// How much there may be.
+/// Limits on the number and size of metadata definitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetadefBounds {
-    /// Namespaces in the registry.
+    /// Maximum number of namespaces in the registry.
     pub namespaces: u64,
-    /// Types of resources in the registry.
+    /// Maximum number of resource types in the registry.
     pub resource_types: u64,
-    /// Definitions in one namespace.
+    /// Maximum number of definitions in one namespace.
     pub definitions: u64,
-    /// Bytes of the definitions of one namespace, names and bodies.
+    /// Maximum total size of the definitions' names and bodies in one namespace, in bytes.
     pub bytes: u64,
 }
 
-/// One change to metadata definitions. Variants are only ever appended: their order is the encoding.
+/// A change to metadata definitions. New variants must be appended at the end, because their order determines the
+/// encoding.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MetadefCommand {
-    /// Makes a namespace with everything in it.
+    /// Creates a namespace together with its definitions.
     CreateNamespace {
-        /// Chosen by the proposer.
+        /// The new namespace's id, chosen by the proposer.
         id: NamespaceId,
-        /// As validated by the proposer.
+        /// The namespace's attributes, already validated by the proposer.
         attributes: NamespaceAttributes,
-        /// In their order.
+        /// The definitions to create, in order.
         definitions: Vec<NewDefinition>,
-        /// How much there may be.
+        /// The limits to enforce.
         bounds: MetadefBounds,
     },
     /// Replaces the attributes of a namespace.
     UpdateNamespace {
-        /// Which.
+        /// The namespace.
         id: NamespaceId,
-        /// `Some`: only if it is still at this version.
+        /// If set, the namespace must still be at this version.
         expected: Option<Version>,
-        /// The whole new set.
+        /// The complete new attributes.
         attributes: NamespaceAttributes,
     },
     /// Removes a namespace with everything in it.
     DeleteNamespace {
-        /// Which.
+        /// The namespace.
         id: NamespaceId,
-        /// `Some`: only if it is still at this version.
+        /// If set, the namespace must still be at this version.
         expected: Option<Version>,
     },
     /// Adds a definition to a namespace.
     AddDefinition {
-        /// Of the namespace.
+        /// The namespace.
         id: NamespaceId,
-        /// What to add.
+        /// The definition to add.
         definition: NewDefinition,
-        /// How much there may be.
+        /// The limits to enforce.
         bounds: MetadefBounds,
     },
-    /// Adds definitions to a namespace; all or none.
+    /// Adds several definitions to a namespace atomically.
     AddDefinitions {
-        /// Of the namespace.
+        /// The namespace.
         id: NamespaceId,
-        /// Those of this kind that there are, are removed first.
+        /// If set, all existing definitions of this kind are removed first.
         replace: Option<Kind>,
-        /// In their order.
+        /// The definitions to add, in order.
         definitions: Vec<NewDefinition>,
-        /// How much there may be.
+        /// The limits to enforce.
         bounds: MetadefBounds,
     },
-    /// Replaces a definition, name included.
+    /// Replaces a definition, and may rename it.
     UpdateDefinition {
-        /// Of the namespace.
+        /// The namespace.
         id: NamespaceId,
-        /// Its name until now.
+        /// The definition's current name.
         name: String,
-        /// `Some`: only if it is still at this version.
+        /// If set, the definition must still be at this version.
         expected: Option<Version>,
-        /// The whole new one.
+        /// The complete new definition.
         definition: NewDefinition,
-        /// How much there may be.
+        /// The limits to enforce.
         bounds: MetadefBounds,
     },
     /// Removes a definition.
     RemoveDefinition {
-        /// Of the namespace.
+        /// The namespace.
         id: NamespaceId,
-        /// What it is of.
+        /// The definition's kind.
         kind: Kind,
-        /// Its name.
+        /// The definition's name.
         name: String,
-        /// `Some`: only if it is still at this version.
+        /// If set, the definition must still be at this version.
         expected: Option<Version>,
     },
-    /// Removes all definitions of a kind.
+    /// Removes all definitions of one kind from a namespace.
     ClearDefinitions {
-        /// Of the namespace.
+        /// The namespace.
         id: NamespaceId,
-        /// What they are of.
+        /// The kind of definitions to remove.
         kind: Kind,
     },
 }
 
 impl MetadefCommand {
-    /// As [`crate::command::Command::grows`].
+    /// Returns true if the command uses more disk space. See [`crate::command::Command::grows`].
     pub(crate) const fn grows(&self) -> bool {
         match self {
             Self::CreateNamespace { .. }

@@ -1,4 +1,4 @@
-//! The tables of metadata definitions, what is read from them and how they change.
+//! Defines the tables that store metadata definitions, and reads and updates them.
 
 use glimpse_replication::Fault;
 
@@ -12,7 +12,7 @@ use crate::{
 
 const READING: &str = "reading metadata definitions";
 
-/// Name of a namespace → its id, 16 bytes, and their checksum.
+/// Namespace name → namespace id (16 bytes) and a checksum.
 pub(crate) const NAMES: tables::Definition = tables::Definition::new(10, "metadef_names", READING);
 /// Namespace id → [`Namespace`].
 pub(crate) const NAMESPACES: tables::Definition =
@@ -20,7 +20,7 @@ pub(crate) const NAMESPACES: tables::Definition =
 /// Namespace id, kind, name → [`Definition`].
 pub(crate) const DEFINITIONS: tables::Definition =
     tables::Definition::new(12, "metadef_definitions", READING);
-/// Name of a type of resource → [`ResourceType`].
+/// Resource type name → [`ResourceType`].
 pub(crate) const RESOURCE_TYPES: tables::Definition =
     tables::Definition::new(13, "metadef_resource_types", READING);
 
@@ -65,7 +65,7 @@ impl MetadefView for State {
 }
 
 impl State {
-    /// Carries out a change of metadata definitions.
+    /// Applies a change to the metadata definition tables.
     pub(crate) fn carry_out_metadef(&mut self, change: MetadefChange) -> Result<(), Fault> {
         match change {
             MetadefChange::PutNamespace { renamed, after } => {
@@ -78,7 +78,7 @@ impl State {
                 self.put(NAMESPACES, &id, Some(encode(&*after)?));
             }
             MetadefChange::RemoveNamespace(namespace) => {
-                // In a mirror the next owner of the name may have come first.
+                // In a mirror, another namespace may already have taken over the name.
                 if self.namespace_named(&namespace.attributes.name)? == Some(namespace.id) {
                     self.put(NAMES, namespace.attributes.name.as_bytes(), None);
                 }

@@ -1,7 +1,9 @@
-//! What a registry needs to move to another home while it is in use: all its records, those that change meanwhile, and an end.
+//! Supports migrating a running registry to another metadata backend: listing all records, following changes during the
+//! copy, and closing the source.
 //!
-//! The end is a note. With it the registry is *closed*: the machine refuses every command but the one that opens it again, and no
-//! read is confirmed. So the home that goes on is the only one that answers, whichever node is asked and however late.
+//! The source is *closed* by setting an internal key-value record. The state machine then rejects every command except
+//! one that reopens it, and no read is confirmed. After that, only the new backend serves requests, whichever node
+//! receives them and however late.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -26,45 +28,47 @@ use crate::{
     task::TaskId,
 };
 
-/// Key of the note that closes a registry; it says why, for people.
+/// Key of the internal record that closes a registry. Its value is a human-readable reason.
 pub const CLOSED: &str = "closed";
 
-/// What the keys of notes begin with that hold the deleted rows of a database, for the way back. The rest is a [`Key`].
+/// Key prefix of the internal records that preserve a database's soft-deleted rows for a migration back. The rest of
+/// the key is a [`Key`].
 pub const REMAINS: &str = "remains/";
 
-/// Key of that note of an image or a task. An image's goes when its id is freed.
+/// Returns the key of the record that preserves the soft-deleted rows of an image or task. An image's record is removed
+/// when its id is purged.
 pub fn remains_of(owner: &Key) -> String {
     format!("{REMAINS}{owner}")
 }
 
 const FOLLOWING: &str = "following the registry";
 
-/// Records as they are at one moment; `None`: there is none any more.
+/// A batch of records as of one moment.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Records {
-    /// Each key once.
+    /// The records, with each key at most once. `None` means that the record no longer exists.
     pub records: Vec<(Key, Option<Record>)>,
-    /// That moment.
+    /// The state from which the records were read.
     pub mark: Mark,
-    /// Others had changed by then as well.
+    /// True if more records had changed by then than this batch includes.
     pub more: bool,
 }
 
 impl Records {
-    /// As bytes, with a format and a checksum.
+    /// Encodes the batch with a format version and a checksum.
     pub fn encode(&self) -> Result<Vec<u8>, Fault> {
         encode(self)
     }
 
-    /// Of those bytes.
+    /// Verifies and decodes an encoded batch.
     pub fn decode(bytes: &[u8]) -> Result<Self, Fault> {
         decode(FOLLOWING, bytes)
     }
 }
 
-/// The keys of the records that have changed since somebody has asked last.
+/// Tracks the records that have changed and have not been fetched by the follower yet.
 pub(crate) struct Touched {
-    /// `None`: they have become too many, or all tables were replaced.
+    /// The changed keys, or `None` if there were too many or all tables were replaced.
     pub(crate) keys: Option<BTreeSet<Key>>,
     most: usize,
 }
@@ -77,7 +81,8 @@ impl Touched {
         self.keys.take_if(|all| all.len() > self.most);
     }
 
-    /// `most` of them, and all of metadata definitions: names pass from one of those to another.
+    /// Takes up to `most` keys, and returns whether more remain. Keys of metadata definitions are always taken all at
+    /// once, because a name can move from one namespace to another.
     fn take(&mut self, most: usize) -> Option<(BTreeSet<Key>, bool)> {
         let all = self.keys.as_mut()?;
         let mut some = all.split_off(&Key::ResourceType(String::new()));
@@ -86,14 +91,14 @@ impl Touched {
     }
 }
 
-/// Follows what the machine changes on this node, for as long as it lives.
+/// Tracks the records that the state machine changes on this node, until it is dropped.
 pub struct Follower(Reader);
 
 impl Follower {
-    /// About `most` of the records that have changed since it began, and were not told since.
+    /// Returns about `most` of the records that have changed since tracking began or since they were last returned.
     ///
     /// # Errors
-    /// It is too far behind, for good.
+    /// Fails permanently once the follower has fallen too far behind.
     pub fn next(&self, most: usize) -> Result<Records, Fault> {
         let (view, taken) = self.0.touched(|touched| touched.as_mut()?.take(most));
         let (keys, more) = taken.ok_or_else(|| fault(FOLLOWING)("too much has changed"))?;
@@ -111,13 +116,13 @@ impl Drop for Follower {
 }
 
 impl Registry {
-    /// Why it is closed, as far as this node knows.
+    /// Returns the reason if the registry is closed, according to this node's local state.
     pub fn closed(&self) -> Option<Arc<str>> {
         self.reader.closed()
     }
 
-    /// Closes it for that reason; `None` opens it again. Refused where it is closed for another one; `NodeTooOld`
-    /// while a node of the cluster would go on all the same.
+    /// Closes the registry with the given reason, or reopens it if `why` is `None`. Fails if it is already closed for a
+    /// different reason. Fails with `NodeTooOld` while any node is too old to honor the closure.
     pub async fn set_closed(&self, why: Option<String>) -> Result<()> {
         if !self.all_know(CLOSING, &self.read_last().await?.cluster()?) {
             return Err(Rejection::NodeTooOld.into());
@@ -129,13 +134,14 @@ impl Registry {
         self.propose(Command::Cluster(note)).await.map(drop)
     }
 
-    /// As [`Registry::read`], but of one that is closed too.
+    /// Like [`Registry::read`], but also works when the registry is closed.
     pub async fn read_last(&self) -> Result<View> {
         self.home.read_index().await?;
         Ok(self.reader.view())
     }
 
-    /// Begins to follow a replicated one, `most` records behind at worst. `None`: somebody else does.
+    /// Starts tracking changes to a replicated registry. The follower may fall at most `most` records behind. Returns
+    /// `None` if there is already a follower.
     pub fn follow(&self, most: usize) -> Option<Follower> {
         let (_, is_free) = self.reader.touched(|touched| {
             let is_free = touched.is_none();
@@ -147,13 +153,13 @@ impl Registry {
     }
 }
 
-/// What callers of a closed registry are told.
+/// Returns the error that callers of a closed registry receive.
 pub(crate) fn refusal(why: Option<Arc<str>>) -> Unavailable {
     Unavailable::Away(why.unwrap_or_else(|| Rejection::Closed.to_string().into()))
 }
 
 impl View {
-    /// The state that it is.
+    /// Returns the mark that describes this view's state.
     pub fn mark(&self) -> Mark {
         let meta = self.state().meta();
         Mark {
@@ -166,7 +172,7 @@ impl View {
         }
     }
 
-    /// How many it has of what.
+    /// Returns the number of items of each kind, such as images, members and tasks.
     pub fn counts(&self) -> Result<Vec<(&'static str, u64)>, Fault> {
         let tables = [
             ("images", tables::RECORDS),
@@ -183,12 +189,12 @@ impl View {
         tables.into_iter().map(count).collect()
     }
 
-    /// The record under a key.
+    /// Returns the record with this key.
     pub fn record_of(&self, key: &Key) -> Result<Option<Record>, Fault> {
         self.state().record(key)
     }
 
-    /// Those under these keys.
+    /// Returns the records with these keys as one batch.
     pub fn records(&self, keys: BTreeSet<Key>) -> Result<Records, Fault> {
         let record = |key| self.record_of(&key).map(|record| (key, record));
         Ok(Records {
@@ -198,7 +204,7 @@ impl View {
         })
     }
 
-    /// The keys of all records. That of an image with an upload comes twice.
+    /// Iterates over the keys of all records. The key of an image that has an upload appears twice.
     pub fn keys(&self) -> impl Iterator<Item = Result<Key, Fault>> + '_ {
         type Naming = fn(&[u8]) -> Option<Key>;
         let image: Naming = |key| Some(Key::Image(ImageId(key.try_into().ok()?)));

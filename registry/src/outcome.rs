@@ -1,5 +1,5 @@
-//! What a command came to: data, the same on every node. A disk that fails is not here; that is a
-//! fault and stops the node.
+//! The outcomes of commands. An outcome is plain data and is the same on every node. A disk failure is not an outcome
+//! but a fault, which stops the node.
 
 use std::sync::Arc;
 
@@ -12,48 +12,48 @@ use crate::{
     task::{Task, TaskId},
 };
 
-/// The answer to one command.
+/// The result of applying one command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// The image as it is now: to a repeated command, as it is at the repetition.
+    /// The image after the command. For a repeated command, the image at the time of the repetition.
     Image(Arc<Image>),
-    /// The member as it is now.
+    /// The member's current record.
     Member(Member),
-    /// Done, nothing to show. Also the answer to a repeated command whose image or member is gone by
-    /// now: it was done the first time.
+    /// The command succeeded and returns nothing. Also the outcome of a repeated command that succeeded the first time,
+    /// if its image or member has since been removed.
     Done,
-    /// Refused.
+    /// The command was rejected.
     Rejected(Rejection),
-    /// The namespace as it is now.
+    /// The namespace's current record.
     Namespace(Box<Namespace>),
-    /// The definition as it is now, of that kind in that namespace.
+    /// The definition's current record, with its namespace and kind.
     Definition(NamespaceId, Kind, Box<Definition>),
-    /// The task as it is now.
+    /// The task's current record.
     Task(Box<Task>),
 }
 
-/// What is remembered of an outcome, so that the same command proposed again is answered and not
-/// applied again. Small, whatever the outcome was: of an image only which one.
+/// The compact form of an outcome that is stored for deduplication, so that a repeated command gets a response without
+/// being applied again. It identifies a record instead of containing it, and so is always small.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Remembered {
-    /// [`Outcome::Image`]
+    /// The image of an [`Outcome::Image`].
     Image(ImageId),
-    /// [`Outcome::Member`]
+    /// The image and project of an [`Outcome::Member`].
     Member(ImageId, String),
-    /// [`Outcome::Done`]
+    /// Stands for [`Outcome::Done`].
     Done,
-    /// [`Outcome::Rejected`]
+    /// The reason of an [`Outcome::Rejected`].
     Rejected(Rejection),
-    /// [`Outcome::Namespace`]
+    /// The namespace of an [`Outcome::Namespace`].
     Namespace(NamespaceId),
-    /// [`Outcome::Definition`]
+    /// The namespace, kind and name of an [`Outcome::Definition`].
     Definition(NamespaceId, Kind, String),
-    /// [`Outcome::Task`]
+    /// The task of an [`Outcome::Task`].
     Task(TaskId),
 }
 
 impl Remembered {
-    /// What to remember of an outcome.
+    /// Reduces an outcome to its compact form.
     pub fn of(outcome: &Outcome) -> Self {
         match outcome {
             Outcome::Image(image) => Self::Image(image.id),
@@ -69,147 +69,148 @@ impl Remembered {
     }
 }
 
-/// Why a command was refused.
+/// The reason why a command was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Rejection {
-    /// No such image (or deleted).
+    /// The image does not exist or has been deleted.
     #[error("image not found")]
     ImageNotFound,
-    /// The id is in use, or was.
+    /// The id is in use or was used before.
     #[error("image id is already taken")]
     IdTaken,
-    /// Somebody else changed the record first.
+    /// The record has changed since the proposer read it.
     #[error("the record has changed (it is at version {current})")]
     VersionConflict {
-        /// Where it is now.
+        /// The record's current version.
         current: Version,
     },
-    /// The table of image-api 2.4 has no such move.
+    /// The image status transition is not allowed.
     #[error("image status may not change from {} to {}", from.as_str(), to.as_str())]
     ForbiddenMove {
-        /// Where it is.
+        /// The current status.
         from: Status,
-        /// Where it was to go.
+        /// The requested status.
         to: Status,
     },
     /// The image is protected from deletion.
     #[error("image is protected and cannot be deleted")]
     Protected,
-    /// Formats must be set before data arrives.
+    /// The disk and container formats must be set before the image receives data.
     #[error("disk_format and container_format must be set before data is uploaded")]
     FormatsUnset,
-    /// Formats of an image with data do not change.
+    /// The formats of an image that has data cannot be changed.
     #[error("disk_format and container_format can only be changed while the image is queued")]
     FormatsFrozen,
-    /// The owner's storage quota.
+    /// The owner's storage quota would be exceeded.
     #[error("storage quota exceeded: {used} bytes in use, {requested} requested, {limit} allowed")]
     StorageQuota {
-        /// In use and reserved, without this.
+        /// Bytes stored or reserved, excluding this request.
         used: u64,
-        /// Asked for.
+        /// Bytes requested.
         requested: u64,
-        /// Allowed.
+        /// The quota in bytes.
         limit: u64,
     },
-    /// A count quota.
+    /// A limit on a count would be exceeded.
     #[error("{what} limit exceeded: {attempted} attempted, {limit} allowed")]
     CountQuota {
-        /// What is counted.
+        /// The quantity that is limited.
         what: CountedThing,
-        /// Would be.
+        /// The count that the command would have produced.
         attempted: u64,
-        /// Allowed.
+        /// The maximum allowed.
         limit: u64,
     },
     /// Only shared images have members.
     #[error("only shared images have members")]
     NotShared,
-    /// Shared with that project already.
+    /// The image is already shared with the project.
     #[error("the image is already shared with this project")]
     MemberExists,
-    /// Not shared with that project.
+    /// The image is not shared with the project.
     #[error("member not found")]
     MemberNotFound,
-    /// No such tag.
+    /// The image does not have the tag.
     #[error("tag not found")]
     TagNotFound,
-    /// The upload is no longer the image's own (deleted, aborted, condemned), or it was to finish
-    /// with its lease over.
+    /// The upload was aborted or revoked, its image was deleted, or it tried to finish after its lease had expired.
     #[error("the upload was abandoned")]
     UploadLost,
-    /// The upload that was to be condemned has renewed its lease.
+    /// The upload cannot be revoked, because its lease has been renewed.
     #[error("the upload is alive")]
     UploadAlive,
-    /// No such namespace of metadata definitions.
+    /// The metadata definition namespace does not exist.
     #[error("namespace not found")]
     NamespaceNotFound,
-    /// Another namespace has that name.
+    /// Another namespace already has the name.
     #[error("a namespace of this name exists")]
     NamespaceExists,
-    /// Nothing is removed from a protected namespace, nor the namespace.
+    /// The namespace is protected, so neither it nor its definitions can be deleted.
     #[error("the namespace is protected")]
     NamespaceProtected,
-    /// No such definition in the namespace.
+    /// The namespace has no such definition.
     #[error("definition not found")]
     DefinitionNotFound,
-    /// The namespace has one of that kind and name, or the command has two.
+    /// The namespace already has a definition with this kind and name, or the command contains two.
     #[error("there is a definition named {name} already")]
     DefinitionExists {
-        /// That name.
+        /// The duplicate name.
         name: String,
     },
-    /// Another task holds the image.
+    /// Another task holds the image's lock.
     #[error("Image has active task")]
     ImportLocked,
-    /// The image has data in this store already.
+    /// The image already has data in this store.
     #[error("Image is already present at store '{0}'")]
     StoreHolds(String),
-    /// No such task.
+    /// The task does not exist.
     #[error("task not found")]
     TaskNotFound,
-    /// It has ended, so nothing can be changed.
+    /// The task has ended and can no longer be changed.
     #[error("the task has ended")]
     TaskEnded,
-    /// It is not this process' any more.
+    /// The task belongs to another process or has ended.
     #[error("the task was taken over or has ended")]
     TaskLost,
-    /// Somebody asked for its end.
+    /// Cancellation of the task has been requested.
     #[error("the task was cancelled")]
     TaskCancelled,
-    /// As many tasks are open as may be.
+    /// The limit on open tasks has been reached.
     #[error("too many tasks are waiting")]
     TooManyTasks,
-    /// An image with data keeps a location.
+    /// An image that has data must keep at least one location.
     #[error("the last location of an image cannot be removed")]
     LastLocation,
-    /// Earlier data of the image is still to be removed from this store.
+    /// Earlier data of the image is still queued for deletion from this store.
     #[error("store '{0}' is still removing earlier data of the image; try again")]
     StoreLeaving(String),
-    /// No such node, or it was removed.
+    /// The node does not exist or has been removed.
     #[error("there is no such node")]
     NodeNotFound,
-    /// Another node has that name.
+    /// Another node already has the name.
     #[error("another node has this name (--replace, if that one's disk is lost)")]
     NodeNameTaken,
-    /// It was a member and is none any more.
+    /// The node has been removed from the cluster.
     #[error("the node was removed from the cluster")]
     NodeRemoved,
-    /// It has lost what it had acknowledged.
+    /// The node has a different data directory, so it has lost entries that it acknowledged.
     #[error("the node's data directory is another than it was")]
     NodeHasOtherDisk,
-    /// Somebody else has it.
+    /// Another process holds the lease on the singleton task.
     #[error("another node does this")]
     DutyHeld,
-    /// The registry may hold what its program cannot read.
+    /// A node's version is too old to read everything that the registry may contain.
     #[error("the node's program is older than the cluster works with")]
     NodeTooOld,
-    /// The database cannot hold a value; in its words. Never in a log.
+    /// The database cannot store a value. Contains the database's message. Never appears in a replicated log.
     #[error("the database does not take it: {0}")]
     Unstorable(String),
-    /// The database takes two names for one, by its collation; in its words. Never in a log.
+    /// Two names are equal under the database's collation. Contains the database's message. Never appears in a
+    /// replicated log.
     #[error("the database takes two names for the same: {0}")]
     Collides(String),
-    /// See [`crate::moving`]. Callers of a [`crate::Registry`] are told that it is unavailable.
+    /// The registry is closed (see [`crate::moving`]). A [`crate::Registry`] reports this to its callers as being
+    /// unavailable.
     #[error("the registry is closed")]
     Closed,
 }
@@ -223,7 +224,7 @@ pub enum CountedThing {
     Member,
     /// Namespaces of metadata definitions.
     Namespace,
-    /// Types of resources that namespaces apply to.
+    /// Resource types that namespaces are associated with.
     ResourceType,
     /// Definitions in a namespace.
     Definition,
@@ -231,9 +232,9 @@ pub enum CountedThing {
     DefinitionByte,
     /// Images of an owner.
     Image,
-    /// Images of an owner that take data in.
+    /// Images of an owner that are receiving data.
     Transfer,
-    /// Bytes of an owner that are staged.
+    /// Staged bytes of an owner.
     StagedByte,
 }
 

@@ -1,4 +1,4 @@
-//! From what a listing asks for to a set of rows: scope (image-api 4.3) and filters (1.11).
+//! Translates a listing's visibility scope and filters into an expression over the bitmap indexes.
 
 use std::{cmp::Ordering, sync::Arc};
 
@@ -15,8 +15,8 @@ use crate::{
     view::View,
 };
 
-/// The rows that a listing may show, whatever its order. Filters come before the scope: they are
-/// what leaves few rows.
+/// Returns an expression for the rows that a listing may show, regardless of order. Filters are evaluated before the
+/// scope, because they are more selective.
 pub(crate) fn plan(view: &View, query: &ListQuery) -> Result<Expr> {
     let mut all = Vec::with_capacity(query.filters.len() + 2);
     for filter in &query.filters {
@@ -27,7 +27,7 @@ pub(crate) fn plan(view: &View, query: &ListQuery) -> Result<Expr> {
     Ok(Expr::And(all))
 }
 
-/// `None`: everything.
+/// Returns the rows that the scope and the visibility filters select, or `None` if they select every row.
 fn scoped(scope: &Scope, wanted: VisibilityFilter, member: MemberFilter) -> Option<Expr> {
     let visibility = |v| Expr::Posting(Posting::visibility(v));
     let community = || visibility(Visibility::Community);
@@ -162,7 +162,8 @@ fn updated(comparison: Comparison, second: u64) -> Expr {
     }
 }
 
-/// Creation times grow with the row, so they are a range of rows; but for those of another service that came late.
+/// Returns the rows whose creation time satisfies the comparison. Creation times increase with the row number, so the
+/// result is a row range, corrected for images that another service created out of order.
 fn created(view: &View, comparison: Comparison, second: u64) -> Result<Expr> {
     let odd = view.state().out_of_order(|_| true)?;
     let this = first_row_from(view, second, &odd)?;
@@ -183,7 +184,8 @@ fn created(view: &View, comparison: Comparison, second: u64) -> Result<Expr> {
     Ok(Expr::Or(vec![in_order, Expr::Set(fitting)]))
 }
 
-/// A row below which all images but the `odd` ones were created before this second, and none at or above it.
+/// Binary-searches for the row that separates images created before `second` from the rest. The out-of-order rows in
+/// `odd` are ignored.
 fn first_row_from(view: &View, second: u64, odd: &RoaringBitmap) -> Result<u64> {
     const WHAT: &str = "searching a time of creation";
     let mut low = 0;
@@ -200,7 +202,7 @@ fn first_row_from(view: &View, second: u64, odd: &RoaringBitmap) -> Result<u64> 
     Ok(low)
 }
 
-/// The first image from a row on that is not `odd`.
+/// Returns the first image at or after row `from` that is not in `odd`, the set of out-of-order rows.
 fn first_in_order(view: &View, mut from: u32, odd: &RoaringBitmap) -> Result<Option<Arc<Image>>> {
     loop {
         while odd.contains(from) {

@@ -1,12 +1,13 @@
-//! The bitmap indexes: which rows have which value. (`indexing` keeps them.)
+//! Defines the bitmap indexes, which map each value to the image rows that have it. The `indexing` module keeps them up
+//! to date.
 //!
-//! A posting is a key and a set of rows. The key is a kind, one or two values in an encoding whose
-//! byte order is the order of the values, and the chunk: the upper half of the rows in the set
-//! (65,536 rows each). One table thus answers filters (sets of one key), walks a sort key (keys of
-//! one kind in order) and counts nothing that a page does not need.
+//! A posting is a key and a bitmap of rows. The key consists of a kind, one or two values in an order-preserving
+//! encoding, and a chunk number. A chunk covers the 65,536 rows that share their upper 16 bits. One table therefore
+//! serves both filters (the bitmaps of one value) and sorting (the keys of one kind, in order), and a page reads only
+//! what it needs.
 //!
-//! Numbers compared by size are posted as bit slices: one set per bit that is 1, so that a range
-//! is a few set operations whatever it matches.
+//! Numbers that support range filters are indexed as bit slices, with one bitmap per bit position. A range query then
+//! takes a few set operations, however many rows it matches.
 
 use std::ops::RangeInclusive;
 
@@ -21,18 +22,18 @@ use crate::{
     status::Status,
 };
 
-/// What a posting is about. The numbers are on disk.
+/// The attribute that a posting indexes. The discriminants are stored on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub(crate) enum Kind {
-    /// Every image that lists may show.
+    /// Every image that can appear in a listing.
     All = 0,
     Owner = 1,
     Visibility = 2,
     Status = 3,
-    /// Hidden ones only.
+    /// Contains only hidden images.
     Hidden = 4,
-    /// Protected ones only.
+    /// Contains only protected images.
     Protected = 5,
     Name = 6,
     DiskFormat = 7,
@@ -41,58 +42,59 @@ pub(crate) enum Kind {
     OsHashAlgo = 10,
     OsHashValue = 11,
     Tag = 12,
-    /// Name, then value.
+    /// Keyed by property name, then value.
     Property = 13,
-    /// Project, then status. Whatever the visibility.
+    /// Keyed by project, then member status. Members are indexed whatever the image's visibility.
     Member = 14,
-    /// Number, for its order.
+    /// Keyed by the exact size, for sorting.
     Size = 15,
-    /// Microseconds, for its order.
+    /// Keyed by the update time in microseconds, for sorting.
     UpdatedAt = 16,
-    /// Bit slices; bit [`PRESENT`] marks those that are not null.
+    /// Bit slices of the size. Bit [`PRESENT`] marks values that are not null.
     SizeBits = 17,
     VirtualSizeBits = 18,
     MinDiskBits = 19,
     MinRamBits = 20,
-    /// Of whole seconds.
+    /// Bit slices of the update time in whole seconds.
     UpdatedAtBits = 21,
 }
 
-/// The slice that marks a number that is not null.
+/// The bit slice that contains the rows whose number is not null.
 pub(crate) const PRESENT: u8 = 64;
 
 /// Rows per chunk.
 const CHUNK_ROWS: u32 = 1 << 16;
 
-/// Longest value kept whole in a posting key. Longer ones are cut and told apart by a hash, which
-/// costs their order; so names, the one text that is sorted by and not checked here, stay whole.
+/// Maximum length in bytes of a value that is stored in full in a posting key. Longer values are truncated and given a
+/// hash, which loses their order. Names are never truncated, because they are the only sortable text that is not
+/// validated here.
 const WHOLE_VALUE: usize = 255;
-/// What is kept of a longer one, before its hash.
+/// Number of leading bytes of a truncated value that are kept before its hash.
 const HEAD: usize = WHOLE_VALUE / 2;
-/// Shorter keys have whole values only: no two values share one.
+/// Keys shorter than this contain no truncated value, so two different values never share such a key.
 pub(crate) const SHORTEST_CUT: usize = HEAD + blake3::OUT_LEN;
 
-/// A posting key without its chunk, under construction.
+/// A posting key without its chunk number.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Posting(Key);
 
 impl Posting {
-    /// Of a kind without value.
+    /// Returns the posting for a kind that has no value.
     pub(crate) fn of(kind: Kind) -> Self {
         Self(Key::from_slice(&[kind as u8]))
     }
 
-    /// Of a text, a number in big-endian, or nothing.
+    /// Returns the posting for a value, which may be text, a big-endian number or empty.
     pub(crate) fn value(kind: Kind, value: &[u8]) -> Self {
         Self::of(kind).part(value)
     }
 
-    /// Of a text that may be null; null comes first.
+    /// Returns the posting for a nullable value. Null sorts first.
     pub(crate) fn nullable(kind: Kind, value: Option<&[u8]>) -> Self {
         value.map_or_else(
             || Self::value(kind, &[]),
             |value| {
-                // Where null has nothing.
+                // This marker byte distinguishes a value from null, which has none.
                 let mut marked = Self::of(kind);
                 marked.0.push(1);
                 marked.part(value)
@@ -100,63 +102,63 @@ impl Posting {
         )
     }
 
-    /// Of a custom property.
+    /// Returns the posting for a custom property with this value.
     pub(crate) fn property(name: &str, value: &str) -> Self {
         Self::of(Kind::Property)
             .bounded(name.as_bytes())
             .bounded(value.as_bytes())
     }
 
-    /// Of a membership.
+    /// Returns the posting for a member project with this status.
     pub(crate) fn member(project: &str, status: MemberStatus) -> Self {
         Self::of(Kind::Member)
             .bounded(project.as_bytes())
             .part(status.as_str().as_bytes())
     }
 
-    /// Of a tag.
+    /// Returns the posting for a tag.
     pub(crate) fn tag(tag: &str) -> Self {
         Self::of(Kind::Tag).bounded(tag.as_bytes())
     }
 
-    /// Of a bit slice.
+    /// Returns the posting for one bit slice of a number.
     pub(crate) fn bit(kind: Kind, bit: u8) -> Self {
         Self::value(kind, &[bit])
     }
 
-    /// Whether it is a bit slice.
+    /// Returns true if the posting is a bit slice.
     pub(crate) fn is_bit(&self) -> bool {
         let kinds = Kind::SizeBits as u8..=Kind::UpdatedAtBits as u8;
         self.0.first().is_some_and(|kind| kinds.contains(kind))
     }
 
-    /// Of a text column.
+    /// Returns the posting for a value of a text column.
     pub(crate) fn text(column: TextColumn, value: &str) -> Self {
         Self::nullable(text_kind(column), Some(value.as_bytes()))
     }
 
-    /// Of an owner.
+    /// Returns the posting for an owner, or for images without one.
     pub(crate) fn owner(owner: Option<&str>) -> Self {
         Self::nullable(Kind::Owner, owner.map(str::as_bytes))
     }
 
-    /// Of a visibility.
+    /// Returns the posting for a visibility.
     pub(crate) fn visibility(visibility: Visibility) -> Self {
         Self::value(Kind::Visibility, visibility.as_str().as_bytes())
     }
 
-    /// Of a status. By name: that is what sorting by status sorts.
+    /// Returns the posting for a status. It uses the status name, because listings sort statuses by name.
     pub(crate) fn status(status: Status) -> Self {
         Self::value(Kind::Status, status.as_str().as_bytes())
     }
 
-    /// The posting that a whole key, chunk included, belongs to.
+    /// Extracts the posting from a full key by removing the chunk number.
     pub(crate) fn of_key(key: &[u8]) -> Option<Self> {
         key.split_last_chunk::<2>()
             .map(|(posting, _)| Self(Key::from_slice(posting)))
     }
 
-    /// The text in a whole key of a text column: the inverse of [`Posting::text`].
+    /// Extracts the text from the full key of a text column: the inverse of [`Posting::text`].
     pub(crate) fn text_in(key: &[u8]) -> Option<String> {
         let (posting, _chunk) = key.split_last_chunk::<2>()?;
         let [_kind, 1, escaped @ .., 0, 0] = posting else {
@@ -167,15 +169,15 @@ impl Posting {
         String::from_utf8(bytes.collect()).ok()
     }
 
-    /// The key of one chunk.
+    /// Returns the full key of this posting's bitmap for one chunk.
     pub(crate) fn chunk(&self, chunk: u16) -> Key {
         let mut key = self.0.clone();
         key.extend_from_slice(&chunk.to_be_bytes());
         key
     }
 
-    /// Appends a value and its end. A zero within is escaped, so that no value is the start of
-    /// another and byte order stays the order of the values.
+    /// Appends a value and a terminator. Zero bytes in the value are escaped, so that no encoded value is a prefix of
+    /// another and byte order matches value order.
     fn part(mut self, value: &[u8]) -> Self {
         for (place, part) in value.split(|byte| *byte == 0).enumerate() {
             if place > 0 {
@@ -196,7 +198,7 @@ impl Posting {
     }
 }
 
-/// Where a text column is posted.
+/// Returns the kind under which a text column is indexed.
 pub(crate) const fn text_kind(column: TextColumn) -> Kind {
     match column {
         TextColumn::Name => Kind::Name,
@@ -209,7 +211,7 @@ pub(crate) const fn text_kind(column: TextColumn) -> Kind {
     }
 }
 
-/// Where a number column is posted, and whether it can be null.
+/// Returns the kind under which a numeric column is indexed, and whether the column can be null.
 pub(crate) const fn number_kind(column: NumberColumn) -> (Kind, bool) {
     match column {
         NumberColumn::Size => (Kind::SizeBits, true),
@@ -219,7 +221,7 @@ pub(crate) const fn number_kind(column: NumberColumn) -> (Kind, bool) {
     }
 }
 
-/// The postings in whose order a sort key walks; `None` where another table has that order.
+/// Returns the kind whose postings are ordered by this sort key, or `None` if another table provides the order.
 pub(crate) const fn sort_kind(key: SortKey) -> Option<Kind> {
     match key {
         SortKey::Name => Some(Kind::Name),
@@ -232,7 +234,7 @@ pub(crate) const fn sort_kind(key: SortKey) -> Option<Kind> {
     }
 }
 
-/// The posting of an image under a sort key that has one.
+/// Returns an image's posting in the index for a sort key.
 pub(crate) fn sort_posting(kind: Kind, image: &Image) -> Posting {
     let a = &image.attributes;
     let text =
@@ -253,29 +255,29 @@ pub(crate) fn sort_posting(kind: Kind, image: &Image) -> Posting {
     }
 }
 
-/// Whole seconds, as times are shown and compared.
+/// Truncates a timestamp to whole seconds, the precision at which times are shown and compared.
 pub(crate) const fn seconds(time: crate::image::Timestamp) -> u64 {
     time.0 / 1_000_000
 }
 
-/// The chunk of a row.
+/// Returns the chunk that contains a row.
 pub(crate) const fn chunk_of(row: u32) -> u16 {
     (row / CHUNK_ROWS) as u16
 }
 
-/// The rows of a chunk.
+/// Returns the range of rows in a chunk.
 pub(crate) const fn chunk_rows(chunk: u16) -> RangeInclusive<u32> {
     let first = chunk as u32 * CHUNK_ROWS;
     first..=first + (CHUNK_ROWS - 1)
 }
 
-/// Decodes the set of a posting.
+/// Verifies and decodes a stored bitmap.
 pub(crate) fn decode_rows(bytes: &[u8]) -> Result<RoaringBitmap, Fault> {
     const WHAT: &str = "decoding an index";
     RoaringBitmap::deserialize_from(unsealed(WHAT, bytes)?).map_err(fault(WHAT))
 }
 
-/// Encodes it. A set has one encoding, whatever its past.
+/// Encodes a bitmap canonically: equal sets produce equal bytes, however they were built.
 pub(crate) fn encode_rows(mut rows: RoaringBitmap) -> Result<Vec<u8>, Fault> {
     rows.remove_run_compression();
     rows.optimize();

@@ -1,4 +1,4 @@
-//! What a listing asks for: the typed form of the parameters of image-api 1.11.
+//! The parsed query parameters of an image listing (`GET /v2/images`).
 
 use std::sync::Arc;
 
@@ -7,42 +7,42 @@ use crate::{
     status::Status,
 };
 
-/// Whose eyes look: decides which images exist for the caller (image-api 4.3), before any policy.
+/// The caller's visibility scope. It determines which images exist for the caller, before any policy is checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Scope {
-    /// Sees every project's images.
+    /// An administrator, who sees every project's images.
     Admin {
-        /// The admin's own project, to which `member_status` and `visibility=shared` relate.
+        /// The administrator's own project, to which `member_status` and `visibility=shared` refer.
         project: Option<String>,
     },
-    /// Sees what the project owns, what is public, what is shared with it, what has no owner, and
-    /// what is community where asked for.
+    /// A project, which sees its own images, public images, images shared with it and images without an owner. It also
+    /// sees community images on request.
     Project(String),
-    /// Sees what is public or without owner (and community where asked for).
+    /// An anonymous caller, who sees public images and images without an owner, and community images on request.
     Anonymous,
 }
 
-/// `visibility=`.
+/// The `visibility=` parameter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VisibilityFilter {
-    /// Not given: everything but the community images of others.
+    /// The parameter is absent: all visible images except other projects' community images.
     Default,
-    /// `all`: everything the scope can see, community included.
+    /// `all`: every image that the scope can see, including community images.
     All,
-    /// Only this one.
+    /// Only images with this visibility.
     Only(Visibility),
 }
 
-/// `member_status=`: which shared images (of others) count.
+/// The `member_status=` parameter, which selects among the images that other projects share with the caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberFilter {
-    /// `all`.
+    /// `all`: any member status.
     All,
-    /// Only those in this state; accepted when not given.
+    /// Only images for which the caller has this member status. The default is `accepted`.
     Only(MemberStatus),
 }
 
-/// Text columns.
+/// The text columns that a listing can filter on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum TextColumn {
     /// `name`
@@ -61,7 +61,7 @@ pub enum TextColumn {
     OsHashValue,
 }
 
-/// Number columns.
+/// The numeric columns that a listing can filter on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum NumberColumn {
     /// `size`
@@ -74,7 +74,7 @@ pub enum NumberColumn {
     MinRam,
 }
 
-/// Time columns. A comparison works on whole seconds, as they are shown.
+/// The time columns that a listing can filter on. They are compared in whole seconds, as they are displayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum TimeColumn {
     /// `created_at`
@@ -83,7 +83,7 @@ pub enum TimeColumn {
     UpdatedAt,
 }
 
-/// `gt:` and its kin.
+/// A comparison operator in a time filter, such as `gt:`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Comparison {
     /// `gt:`
@@ -94,38 +94,38 @@ pub enum Comparison {
     Lt,
     /// `lte:`
     Lte,
-    /// `eq:` or none
+    /// `eq:`, or no operator.
     Eq,
     /// `neq:`
     Neq,
 }
 
-/// One condition; all of a query's must hold.
+/// One condition of a listing. An image must satisfy all of a query's conditions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Filter {
-    /// The column equals one of these. `name=` and `in:`.
+    /// The column equals one of these values, as with `name=` or the `in:` operator.
     Text(TextColumn, Vec<String>),
-    /// The number lies within the bounds, both included. Null never does.
+    /// The number is between the two bounds, inclusive. Null never matches.
     Number(NumberColumn, u64, u64),
-    /// The time (whole seconds) compares so.
+    /// The column, in whole seconds, satisfies the comparison with this time.
     Time(TimeColumn, Comparison, Timestamp),
-    /// One of these ids.
+    /// The image has one of these ids.
     Id(Vec<ImageId>),
-    /// One of these statuses.
+    /// The image has one of these statuses.
     Status(Vec<Status>),
-    /// `protected=`
+    /// The image's `protected` flag has this value.
     Protected(bool),
-    /// Carries the tag.
+    /// The image has this tag.
     Tag(String),
-    /// The custom property has the value.
+    /// The custom property with this name has this value.
     Property(String, String),
-    /// Matches nothing (an id that is no UUID, say).
+    /// Matches no image. Used, for example, for an id that is not a UUID.
     Nothing,
     /// The name equals one of these under MySQL's default collation ([`crate::collation`]).
     CollatedName(Vec<String>),
 }
 
-/// `sort_key=`.
+/// A value of the `sort_key=` parameter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum SortKey {
     /// `name`
@@ -146,41 +146,40 @@ pub enum SortKey {
     UpdatedAt,
 }
 
-/// `sort_dir=`.
+/// A value of the `sort_dir=` parameter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Direction {
-    /// `asc`: smallest first, null before all.
+    /// `asc`: smallest first, with null before every value.
     Ascending,
-    /// `desc`
+    /// `desc`: largest first.
     Descending,
 }
 
-/// One page of images.
+/// A request for one page of images.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListQuery {
-    /// Whose eyes look.
+    /// The caller's visibility scope.
     pub scope: Scope,
-    /// `visibility=`
+    /// The `visibility=` parameter.
     pub visibility: VisibilityFilter,
-    /// `member_status=`
+    /// The `member_status=` parameter.
     pub member: MemberFilter,
-    /// `os_hidden=`
+    /// The `os_hidden=` parameter.
     pub hidden: bool,
-    /// All must hold.
+    /// The conditions that every listed image must satisfy.
     pub filters: Vec<Filter>,
-    /// In order of weight; `created_at` and `id` are appended by the parser (image-api 1.11), so
-    /// this is never empty.
+    /// The sort keys, most significant first. The parser appends `created_at` and `id`, so this is never empty.
     pub sort: Vec<(SortKey, Direction)>,
-    /// Starts after this image.
+    /// If set, the page starts after this image.
     pub marker: Option<ImageId>,
-    /// Images on the page at most; 0 gives an empty page.
+    /// Maximum number of images on the page. Zero gives an empty page.
     pub limit: usize,
-    /// [`Image::weight`] after which the page ends, with at least one image on it.
+    /// The page ends once the total [`Image::weight`] reaches this many bytes, but not before its first image.
     pub weight: usize,
 }
 
 impl ListQuery {
-    /// Whether the page ended at one of its bounds, so that more may follow.
+    /// Returns true if the page reached its count or size limit, so more images may follow.
     pub fn is_full(&self, page: &[Arc<Image>]) -> bool {
         !page.is_empty()
             && (page.len() >= self.limit

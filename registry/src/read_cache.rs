@@ -1,10 +1,10 @@
-//! What was read from the tables lately, decoded: so showing, listing or changing the same images again costs neither a
-//! search there nor a decoding.
+//! Caches decoded image records and row numbers, so that repeated access to an image needs neither a table lookup nor
+//! decoding.
 //!
-//! Each thing has one slot, until another one takes it. Only who reads the tables as they were written last reads and
-//! fills the slots; for older states what they hold may be too new. So that this holds at any moment, the index of that
-//! state is compared under the slot's lock, and a checkpoint first moves that index, then empties the slots of what it
-//! wrote, then shows its state.
+//! The cache is direct-mapped: each key has one slot, and a colliding key evicts it. Only readers of the latest
+//! checkpoint may read or fill the slots, because the contents may be too new for an older one. To guarantee this, the
+//! reader's checkpoint index is compared under the slot's lock. A checkpoint first advances the index, then clears the
+//! slots of the rows it wrote, and only then publishes its state.
 
 use std::sync::{
     Arc,
@@ -16,25 +16,25 @@ use parking_lot::Mutex;
 
 use crate::image::{Image, ImageId};
 
-/// Bytes of memory for the tables for each slot here: of a record, and of where one is. Together they take a quarter of it
-/// at most, mostly far less.
+/// Bytes of the tables' memory budget per cache slot, for records and for row numbers respectively. Together the caches
+/// use at most a quarter of that budget, and usually far less.
 const MEMORY_PER_RECORD: usize = 64 << 10;
 const MEMORY_PER_ROW: usize = 512;
-/// Encoded bytes of a record that is kept at most; decoded it takes about three times that.
+/// Maximum encoded size of a cached record, in bytes. A decoded record takes about three times as much.
 pub(crate) const MAX_RECORD: usize = 4 << 10;
 
-/// Bounded caches of decoded records, and of the rows that ids have.
+/// Fixed-size caches of decoded image records and of the row number for each image id.
 pub(crate) struct ReadCache {
-    /// Of the state whose contents they hold.
+    /// The applied index of the checkpoint that the cached entries belong to.
     newest: AtomicU64,
     records: Slots<u32, Arc<Image>>,
-    /// Of rows that have changed since: of which bytes.
+    /// Records changed since the checkpoint, each with the bytes it was decoded from.
     changed: Slots<u32, (Arc<[u8]>, Arc<Image>)>,
     rows: Slots<ImageId, u32>,
 }
 
 impl ReadCache {
-    /// As large as suits tables that have so many bytes of memory.
+    /// Creates a cache sized for tables with a budget of `memory` bytes.
     pub(crate) fn beside(memory: usize) -> Self {
         Self {
             newest: AtomicU64::new(0),
@@ -44,19 +44,19 @@ impl ReadCache {
         }
     }
 
-    /// The record of a row as it was at `index`, if it is held.
+    /// Returns the cached record of a row, if it is valid for the checkpoint at `index`.
     pub(crate) fn record(&self, index: LogIndex, row: u32) -> Option<Arc<Image>> {
         self.records.get(&row, || self.is_newest(index))
     }
 
-    /// Keeps a record that was read as it was at `index`.
+    /// Caches a record read from the checkpoint at `index`, if that is still the latest.
     pub(crate) fn keep_record(&self, index: LogIndex, image: &Arc<Image>) {
         let image = Arc::clone(image);
         self.records.put(image.row, image, || self.is_newest(index));
     }
 
-    /// What these very bytes say, the record of a row that is not in the tables yet. They are decoded at most once as long
-    /// as nobody reads another row in between.
+    /// Decodes `bytes`, a record that has not been checkpointed yet. The result is reused for the same allocation until
+    /// another row takes its slot.
     pub(crate) fn changed_record(
         &self,
         row: u32,
@@ -75,18 +75,18 @@ impl ReadCache {
         Ok(image)
     }
 
-    /// The row that an image had at `index`, if it is held.
+    /// Returns the cached row number of an image, if it is valid for the checkpoint at `index`.
     pub(crate) fn row(&self, index: LogIndex, id: ImageId) -> Option<u32> {
         self.rows.get(&id, || self.is_newest(index))
     }
 
-    /// Keeps a row that was read as it was at `index`.
+    /// Caches a row number read from the checkpoint at `index`, if that is still the latest.
     pub(crate) fn keep_row(&self, index: LogIndex, id: ImageId, row: u32) {
         self.rows.put(id, row, || self.is_newest(index));
     }
 
-    /// Moves on to the state at `index`, which differs from the one before in the records of these rows, and in where
-    /// these ids are. To be called before anyone gets that state.
+    /// Advances to the checkpoint at `index`, and invalidates the records and ids that it changed. Must be called
+    /// before any reader can see that checkpoint.
     pub(crate) fn advance(
         &self,
         index: LogIndex,
@@ -103,7 +103,7 @@ impl ReadCache {
         }
     }
 
-    /// Moves on to a state that has nothing to do with the one before.
+    /// Empties the cache and switches to an unrelated state at `index`.
     pub(crate) fn clear(&self, index: LogIndex) {
         self.newest.store(index, Ordering::Release);
         self.records.clear();
@@ -116,9 +116,9 @@ impl ReadCache {
     }
 }
 
-/// What tells where something is kept.
+/// A cache key that can be mapped to a slot.
 trait Place: Eq {
-    /// Spread over all numbers.
+    /// Returns an evenly distributed number that selects the slot.
     fn place(&self) -> usize;
 }
 
@@ -130,7 +130,7 @@ impl Place for u32 {
 
 impl Place for ImageId {
     fn place(&self) -> usize {
-        // The last bits of an id are random ones.
+        // The last bits of an id are random.
         let last = self.0.last_chunk().copied();
         usize::from_be_bytes(last.unwrap_or_default())
     }
@@ -145,7 +145,7 @@ impl<K: Place, V: Clone> Slots<K, V> {
         Self((0..count.max(1)).map(|_| Mutex::new(None)).collect())
     }
 
-    /// `holds`: asked under the lock, as in [`Slots::put`].
+    /// Returns the cached value if `holds` returns true. As in [`Slots::put`], `holds` is called under the slot's lock.
     fn get(&self, key: &K, holds: impl Fn() -> bool) -> Option<V> {
         let slot = self.slot(key)?.lock();
         let (held, value) = slot.as_ref()?;

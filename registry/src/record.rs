@@ -1,6 +1,6 @@
-//! The registry as records that stand by themselves: the form in which a database keeps it.
+//! Represents the registry as self-contained records, the form in which a database stores it.
 //!
-//! Everything else in the tables (indexes, usage, counts) follows from them.
+//! Everything else in the tables (indexes, usage and counters) is derived from these records.
 
 use std::{fmt, ops::Bound, str::FromStr};
 
@@ -21,78 +21,78 @@ use crate::{
     task::{Task, TaskId},
 };
 
-/// What a record is of. As text: `image/<id>`, `cluster`, ...
+/// Identifies a record. Its text form is `image/<id>`, `cluster`, and so on.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Key {
-    /// An image, or its id.
+    /// An image, or the reserved id of a deleted image.
     Image(ImageId),
     /// A task.
     Task(TaskId),
-    /// Data that is to be removed, by its sequence.
+    /// A pending delete, by sequence number.
     Delete(u64),
-    /// A type of resource, by its name.
+    /// A resource type, by name.
     ResourceType(String),
     /// A namespace of metadata definitions.
     Namespace(NamespaceId),
-    /// Nodes and duties.
+    /// The cluster's nodes and singleton task leases.
     Cluster,
-    /// A note.
+    /// An internal key-value record.
     Note(String),
 }
 
-/// What there is under a [`Key`] of the same name. Variants are only ever appended.
+/// The value stored under the [`Key`] variant of the same name. New variants must be appended at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Record {
-    /// An image, or its id.
+    /// An image, or the reserved id of a deleted image.
     Image(Box<ImageRecord>),
     /// A task.
     Task(Box<Task>),
-    /// Data that is to be removed.
+    /// Data that is queued for deletion.
     Delete(PendingDelete),
-    /// A type of resource.
+    /// A resource type.
     ResourceType(ResourceType),
-    /// A namespace, and what is in it by kind and name.
+    /// A namespace and its definitions, ordered by kind and name.
     Namespace(Box<Namespace>, Vec<(Kind, Definition)>),
-    /// Nodes and duties.
+    /// The cluster's nodes and singleton task leases.
     Cluster(Cluster),
-    /// A note.
+    /// The value of an internal key-value record.
     Note(String),
 }
 
-/// All that belongs to the id of an image.
+/// Everything that is stored under one image id.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageRecord {
-    /// When it was deleted for good.
+    /// When the image was permanently deleted.
     pub deleted_at: Option<Timestamp>,
-    /// May outlive the image.
+    /// The upload in progress, which may outlive the image.
     pub upload: Option<UploadState>,
-    /// By their ids.
+    /// The image's members, ordered by member id.
     pub members: Vec<Member>,
-    /// It was made by another service, at a time that does not fit its row.
+    /// True if another service created the image with a creation time that does not match its row order.
     pub out_of_order: bool,
-    /// Without its upload. Last, so that fields can be appended to it.
+    /// The image, without its upload. This field is last so that fields can be appended to the image.
     pub image: Option<Image>,
 }
 
 impl ImageRecord {
-    /// As a record, unless there is nothing.
+    /// Wraps this in a record, or returns `None` if it is empty.
     pub fn into_record(self) -> Option<Record> {
         (self != Self::default()).then(|| Record::Image(Box::new(self)))
     }
 }
 
 impl Record {
-    /// As bytes, with a format and a checksum.
+    /// Encodes the record with a format version and a checksum.
     pub fn encode(&self) -> Result<Vec<u8>, Fault> {
         encode(self)
     }
 
-    /// Of those bytes.
+    /// Verifies and decodes an encoded record.
     pub fn decode(bytes: &[u8]) -> Result<Self, Fault> {
         decode("decoding a record", bytes)
     }
 
-    /// If it is that of an image.
+    /// Returns the contents of an image record, or `None` for any other kind.
     pub fn image(&self) -> Option<&ImageRecord> {
         let Self::Image(image) = self else {
             return None;
@@ -100,13 +100,13 @@ impl Record {
         Some(image)
     }
 
-    /// If it is that of a task.
+    /// Returns the contents of a task record, or `None` for any other kind.
     pub fn task(&self) -> Option<&Task> {
         let Self::Task(task) = self else { return None };
         Some(task)
     }
 
-    /// If it is that of a namespace.
+    /// Returns the contents of a namespace record, or `None` for any other kind.
     pub fn namespace(&self) -> Option<(&Namespace, &[(Kind, Definition)])> {
         let Self::Namespace(namespace, definitions) = self else {
             return None;
@@ -147,7 +147,7 @@ impl FromStr for Key {
 }
 
 impl Change {
-    /// The record that it changes; `None`: only what follows from records.
+    /// Returns the key of the record that this change affects, or `None` if it affects only derived data.
     pub(crate) fn key(&self) -> Option<Key> {
         Some(match self {
             Self::PutImage { after: image, .. } | Self::RemoveImage { image, .. } => {
@@ -181,7 +181,7 @@ impl Change {
 }
 
 impl State {
-    /// The record under a key.
+    /// Assembles the record with this key from the tables.
     pub(crate) fn record(&self, key: &Key) -> Result<Option<Record>, Fault> {
         Ok(match key {
             Key::Image(id) => self.image_record(*id)?.into_record(),
@@ -220,7 +220,8 @@ impl State {
         Ok(record)
     }
 
-    /// Rows of the images that are [`ImageRecord::out_of_order`], of those whose time of creation is `wanted`.
+    /// Returns the rows of the images that are [`ImageRecord::out_of_order`] and whose creation time satisfies
+    /// `wanted`.
     pub(crate) fn out_of_order(
         &self,
         wanted: impl Fn(Timestamp) -> bool,

@@ -1,4 +1,4 @@
-//! What the tables derive from records, worked out anew.
+//! Recomputes derived data (usage, counters and index entries) from the records, for audits and repairs.
 
 use std::collections::BTreeSet;
 
@@ -17,12 +17,12 @@ use crate::{
     task::Task,
 };
 
-/// The record of a row, if there is one. Past the cache of records, which is for what clients read.
+/// Reads the image in a row, if any. Bypasses the record cache, which is meant for client reads.
 pub(crate) fn record(state: &State, row: u32) -> Result<Option<Image>, Fault> {
     state.get(tables::RECORDS, &tables::row_key(row))
 }
 
-/// What an owner has; `None`: more than `most` images.
+/// Recomputes an owner's usage. Returns `None` if the owner has more than `most` images.
 pub(crate) fn usage(state: &State, owner: Option<&str>, most: u64) -> Result<Option<Usage>, Fault> {
     let mut rows = RoaringBitmap::new();
     for chunk in state.chunks(&Posting::owner(owner), 0..=u16::MAX, Direction::Ascending)? {
@@ -58,7 +58,7 @@ fn open_tasks(state: &State) -> Result<Vec<u64>, Fault> {
     state.beginning(tables::TASK_INDEX, &[tables::TASK_OPEN])
 }
 
-/// The counters as they should be.
+/// Recomputes the global counters from the tables.
 pub(crate) fn totals(state: &State) -> Result<Counters, Fault> {
     let now = state.meta().counters;
     let last_row = last_key(state, tables::RECORDS)?.map(u32::from_be_bytes);
@@ -79,7 +79,7 @@ fn last_key<const N: usize>(state: &State, table: Definition) -> Result<Option<[
     last.transpose().map_err(fault(table.reading()))
 }
 
-/// The sets that a row belongs in.
+/// Returns the postings that a row should have, based on its image and members.
 pub(crate) fn postings(state: &State, row: u32) -> Result<BTreeSet<Posting>, Fault> {
     let members = tables::members(state, row)?.into_iter();
     let members = members.map(|member| Posting::member(&member.member_id, member.status));
@@ -87,12 +87,12 @@ pub(crate) fn postings(state: &State, row: u32) -> Result<BTreeSet<Posting>, Fau
     Ok(own.into_iter().flatten().chain(members).collect())
 }
 
-/// See [`crate::upkeep::UpkeepCommand::Reindex`].
+/// Rebuilds a row's bitmap entries. See [`crate::upkeep::UpkeepCommand::Reindex`].
 pub(crate) fn reindex(state: &mut State, row: u32, stale: Option<&[u8]>) -> Result<(), Fault> {
     let (wanted, stale) = (postings(state, row)?, stale.and_then(Posting::of_key));
     for posting in wanted.iter().chain(&stale).filter(|one| !one.is_bit()) {
         let belongs = wanted.contains(posting);
-        // A move that moves nothing would cancel the next one.
+        // Record only real changes: a redundant one would cancel out the next opposite change.
         if state.set(posting, chunk_of(row))?.rows()?.contains(row) != belongs {
             state.changes_mut().post(posting, row, belongs);
         }
@@ -103,14 +103,15 @@ pub(crate) fn reindex(state: &mut State, row: u32, stale: Option<&[u8]>) -> Resu
     Ok(())
 }
 
-/// What its tombstone says.
+/// Returns the time of deletion from an image's tombstone.
 pub(crate) fn deleted_at(state: &State, id: ImageId) -> Result<Option<Timestamp>, Fault> {
     let at = state.row(tables::TOMBSTONES, &id.0)?;
     let at = at.and_then(|at| <[u8; 8]>::try_from(&*at).ok());
     Ok(at.map(|at| Timestamp(u64::from_be_bytes(at))))
 }
 
-/// Whether the image was deleted before that time, and nothing is left that a new image of its id would inherit.
+/// Returns true if the image was deleted earlier than `before` and has left nothing that a new image with the same id
+/// would inherit.
 pub(crate) fn may_purge(state: &State, id: ImageId, before: Timestamp) -> Result<bool, Fault> {
     let tasks = [&[tables::TASK_BY_IMAGE], &id.0[..]].concat();
     Ok(deleted_at(state, id)?.is_some_and(|at| at < before)

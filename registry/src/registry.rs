@@ -1,5 +1,5 @@
-//! The handle on a running registry: typed calls that propose a command and give back its outcome,
-//! and views to read from.
+//! The handle to a running registry. Its typed methods propose a command and return the outcome, and its views provide
+//! read access.
 
 use std::{
     sync::{
@@ -38,14 +38,14 @@ use crate::{
     view::View,
 };
 
-/// How often a long replay says how far it is.
+/// Interval between progress messages during a long log replay.
 const SAY_EVERY: Duration = Duration::from_secs(3);
 
-/// A handle on the registry; cheap to clone.
+/// A handle to the registry. Cheap to clone.
 #[derive(Clone)]
 pub struct Registry {
     pub(crate) home: Arc<dyn Home>,
-    /// Where that is a group: for what only a group has.
+    /// The Raft group, if that is the backend. Used for operations that only Raft supports.
     group: Option<Handle<Outcome>>,
     pub(crate) reader: Reader,
     confirmed: Arc<Mutex<Option<Confirmed>>>,
@@ -54,18 +54,19 @@ pub struct Registry {
     bounds: Bounds,
     only_at: Option<(ImageId, Version)>,
     lease: Duration,
-    /// How long a leader may be silent.
+    /// How long a leader may be silent before a new election starts.
     election: Duration,
 }
 
-/// How far the group is: everything acknowledged before `asked` is in the log up to `index`, and applied here.
+/// A confirmed read position: every write acknowledged before `asked` is at or below `index` in the log, and this node
+/// has applied it.
 #[derive(Debug, Clone, Copy)]
 pub struct Confirmed {
     asked: Instant,
     index: LogIndex,
 }
 
-/// What envelopes are made of.
+/// The identity, clock and sequence counter that this process puts in command envelopes.
 struct Proposer {
     clock: Arc<dyn Clock>,
     raft_id: u64,
@@ -74,14 +75,14 @@ struct Proposer {
 }
 
 impl Registry {
-    /// Opens or makes the registry of a node that is alone, on real disks, replays what the tables lack, and
-    /// starts its group.
+    /// Opens or creates the registry of a standalone node on real disks, replays the log entries that the tables lack,
+    /// and starts the Raft group.
     pub fn open(config: Config, clock: Arc<dyn Clock>) -> Result<Self, OpenError> {
         Self::open_among(config, clock, Box::new(NoPeers))
     }
 
-    /// The same of a node with peers, whose messages go to [`Registry::receive`]. Who leads is not known yet on
-    /// return.
+    /// Opens or creates the registry of a node that has peers. Pass their messages to [`Registry::receive`]. The leader
+    /// is not known yet when this returns.
     pub fn open_among(
         config: Config,
         clock: Arc<dyn Clock>,
@@ -97,12 +98,12 @@ impl Registry {
         )?;
         let seams = Seams {
             clock,
-            // The incarnation is random, and another one at every start.
+            // The incarnation is random and differs on every start.
             seed: config.incarnation as u64,
             disk: Arc::new(disk),
             transport,
         };
-        // A long replay is not silent. The thread ends with it.
+        // Log progress during a long replay. The thread exits when the replay ends.
         std::thread::scope(|scope| {
             let (done, ended) = mpsc::channel::<()>();
             let reader = store.reader();
@@ -114,7 +115,7 @@ impl Registry {
                 }
             };
             let thread = std::thread::Builder::new().name("progress".to_owned());
-            // Without it nothing is said.
+            // If the thread cannot start, only the progress messages are lost.
             let _ = thread.spawn_scoped(scope, tell);
             let opened = Self::start(config, seams, store);
             drop(done);
@@ -122,14 +123,14 @@ impl Registry {
         })
     }
 
-    /// Starts the registry of a node on whatever clock, log, transport and tables are given.
+    /// Starts a node's registry with the given clock, log disk, transport and tables.
     pub fn start(config: Config, seams: Seams, store: Store) -> Result<Self, OpenError> {
         let (clock, reader) = (Arc::clone(&seams.clock), store.reader());
         let group = glimpse_replication::start(config.replication.clone(), seams, store)?;
         Ok(Self::on(group, &config, clock, reader))
     }
 
-    /// The same without a thread: whoever holds the group lets it do its work.
+    /// Starts a registry without a Raft thread. The caller drives the returned group.
     #[cfg(any(test, feature = "testing"))]
     pub fn start_driven(
         config: &Config,
@@ -153,7 +154,7 @@ impl Registry {
         }
     }
 
-    /// The registry that is kept in that home, which has the tables behind `reader`.
+    /// Creates a registry on the given metadata backend. `reader` must read that backend's tables.
     pub fn at_home(
         home: Arc<dyn Home>,
         reader: Reader,
@@ -180,36 +181,36 @@ impl Registry {
         }
     }
 
-    /// Takes a message from a peer, or drops it.
+    /// Passes a peer's message to the Raft group. The message may be dropped.
     pub fn receive(&self, message: Message) {
         if let Some(group) = &self.group {
             group.receive(message);
         }
     }
 
-    /// Ends it in order: pending answers, checkpoint, thread.
+    /// Shuts down gracefully: responds to pending requests, writes a checkpoint and stops the thread.
     pub async fn stop(&self) -> Result<()> {
         self.home.stop().await
     }
 
-    /// Resolves when the registry has stopped on a fault, with the reason.
+    /// Resolves with the reason once the registry has stopped because of a fault.
     pub async fn faulted(&self) -> String {
         self.home.faulted().await
     }
 
-    /// What its home says of itself.
+    /// Returns the backend's status. A closed or damaged registry is reported as unavailable.
     pub fn status(&self) -> glimpse_replication::Status {
         let mut status = self.home.status();
         status.away = self.closed().or(status.away).or(self.reader.damage());
         status
     }
 
-    /// How long the disk of the log takes; nothing on a simulated one.
+    /// Returns the sync latency statistics of the log's disk. They are empty for a simulated disk.
     pub fn syncs(&self) -> &Syncs {
         &self.syncs
     }
 
-    /// Proposes a command under a fresh id and waits for its outcome. A rejection is an error.
+    /// Proposes a command with a new id and waits for its outcome. A rejection is returned as an error.
     pub async fn propose(&self, command: Command) -> Result<Outcome> {
         let proposer = &self.proposer;
         let envelope = Envelope {
@@ -233,7 +234,7 @@ impl Registry {
         Ok(outcome)
     }
 
-    /// The same registry, where what this handle does leaves no owner with more than that.
+    /// Returns a handle whose commands are rejected if they would raise an owner's usage above `bounds`.
     pub fn within(&self, bounds: Bounds) -> Self {
         Self {
             bounds,
@@ -241,7 +242,7 @@ impl Registry {
         }
     }
 
-    /// The same registry, where what this handle does is refused once the image is at another version.
+    /// Returns a handle whose commands are rejected unless `image` is still at `version`.
     pub fn while_at(&self, image: ImageId, version: Version) -> Self {
         Self {
             only_at: Some((image, version)),
@@ -249,7 +250,7 @@ impl Registry {
         }
     }
 
-    /// The same registry, where the leases that this handle gives or renews last so long.
+    /// Returns a handle that grants and renews leases for the given duration.
     pub fn leasing(&self, lease: Duration) -> Self {
         Self {
             lease,
@@ -257,12 +258,12 @@ impl Registry {
         }
     }
 
-    /// Makes a queued image.
+    /// Creates an image in status `queued`.
     pub async fn create_image(&self, id: ImageId, attributes: Attributes) -> Result<Image> {
         self.image(Command::CreateImage { id, attributes }).await
     }
 
-    /// Replaces the attributes of an image that is still at `expected`.
+    /// Replaces the attributes of an image, if it is still at version `expected`.
     pub async fn update_image(
         &self,
         id: ImageId,
@@ -277,7 +278,7 @@ impl Registry {
         .await
     }
 
-    /// Replaces the attributes of an image that is still at `expected`, and what is known of its data.
+    /// Replaces an image's attributes and the description of its data, if the image is still at version `expected`.
     pub async fn set_data(
         &self,
         id: ImageId,
@@ -301,32 +302,32 @@ impl Registry {
         self.done(Command::DeleteImage { id, expected }).await
     }
 
-    /// Deletes an image for its users; its data stays until it is deleted at the version that it has then.
+    /// Hides an image from clients as if deleted. Its data is kept until the image is deleted at its resulting version.
     pub async fn delay_delete(&self, id: ImageId, expected: Option<Version>) -> Result<()> {
         self.done(Command::DelayDelete { id, expected }).await
     }
 
-    /// Brings an image back whose data was not removed yet.
+    /// Restores an image that is in `pending_delete`.
     pub async fn restore_image(&self, id: ImageId) -> Result<()> {
         self.done(Command::RestoreImage { id }).await
     }
 
-    /// Deactivates or reactivates.
+    /// Deactivates or reactivates an image.
     pub async fn set_status(&self, id: ImageId, to: Status) -> Result<Image> {
         self.image(Command::SetStatus { id, to }).await
     }
 
-    /// Adds a tag.
+    /// Adds a tag to an image.
     pub async fn add_tag(&self, id: ImageId, tag: String, quota: Option<u64>) -> Result<()> {
         self.done(Command::AddTag { id, tag, quota }).await
     }
 
-    /// Removes a tag.
+    /// Removes a tag from an image.
     pub async fn remove_tag(&self, id: ImageId, tag: String) -> Result<()> {
         self.done(Command::RemoveTag { id, tag }).await
     }
 
-    /// Adds a member.
+    /// Shares an image with a project.
     pub async fn add_member(
         &self,
         id: ImageId,
@@ -336,7 +337,7 @@ impl Registry {
         self.member(Command::AddMember { id, member, quota }).await
     }
 
-    /// Answers for a member.
+    /// Sets the status of an image member.
     pub async fn set_member_status(
         &self,
         id: ImageId,
@@ -347,12 +348,13 @@ impl Registry {
             .await
     }
 
-    /// Removes a member.
+    /// Stops sharing an image with a project.
     pub async fn remove_member(&self, id: ImageId, member: String) -> Result<()> {
         self.done(Command::RemoveMember { id, member }).await
     }
 
-    /// Starts an upload on this node: queued → saving. The lease is `lease` from the machine's time.
+    /// Starts an upload on this node, which moves the image from `queued` to `saving` (or `uploading` for staging). The
+    /// upload gets a lease of this handle's lease duration.
     pub async fn begin_upload(
         &self,
         id: ImageId,
@@ -374,9 +376,9 @@ impl Registry {
         .await
     }
 
-    /// Raises the reservation to `reserve` bytes in all and renews the lease. To be called well
-    /// within each lease, also when nothing more is to be reserved. A lease that is over, because a
-    /// clock jumped, is renewed too, unless the upload was condemned meanwhile.
+    /// Raises the total reservation to `reserve` bytes and renews the lease. Call this well before each lease expires,
+    /// even if no more space is needed. A lease that expired because of a clock jump is also renewed, unless it has
+    /// been revoked in the meantime.
     pub async fn extend_upload(
         &self,
         id: ImageId,
@@ -394,7 +396,7 @@ impl Registry {
         .await
     }
 
-    /// Makes the image active.
+    /// Completes an upload. The image becomes active, unless the data went to staging.
     pub async fn finish_upload(
         &self,
         id: ImageId,
@@ -411,8 +413,8 @@ impl Registry {
         .await
     }
 
-    /// Makes sure that an upload whose lease was seen to end at `lease_seen` never finishes, so that
-    /// its bytes may be removed. Refused if it has renewed its lease.
+    /// Revokes an upload whose lease was seen to expire at `lease_seen`, so that it can never finish and its bytes can
+    /// be deleted. Rejected if the lease has been renewed since.
     pub async fn condemn_upload(
         &self,
         id: ImageId,
@@ -427,21 +429,21 @@ impl Registry {
         .await
     }
 
-    /// Gives an upload up: saving → queued. Also ends the upload of a deleted image.
+    /// Aborts an upload and returns the image to `queued`. Also ends the upload of a deleted image.
     pub async fn abort_upload(&self, id: ImageId, upload: UploadId) -> Result<()> {
         self.done(Command::AbortUpload { id, upload }).await
     }
 
-    /// Tells that the reaper has removed data.
+    /// Removes pending deletes from the queue after the reaper has deleted their data.
     pub async fn data_reaped(&self, sequences: Vec<u64>) -> Result<()> {
         self.done(Command::DataReaped { sequences }).await
     }
 
-    /// Makes or changes a namespace of metadata definitions, with a command that answers with it.
+    /// Proposes a command that creates or updates a metadata definition namespace, and returns the namespace.
     pub async fn change_namespace(&self, command: MetadefCommand) -> Result<Namespace> {
         match self.propose(Command::Metadef(command)).await? {
             Outcome::Namespace(namespace) => Ok(*namespace),
-            // Done by the first of two attempts, and gone before the second.
+            // An earlier attempt succeeded, and the namespace was deleted before the retry.
             Outcome::Done => Err(Rejection::NamespaceNotFound.into()),
             outcome @ (Outcome::Image(_)
             | Outcome::Member(_)
@@ -451,7 +453,7 @@ impl Registry {
         }
     }
 
-    /// Makes or changes one metadata definition, with a command that answers with it.
+    /// Proposes a command that creates or updates one metadata definition, and returns the definition.
     pub async fn change_definition(&self, command: MetadefCommand) -> Result<Definition> {
         match self.propose(Command::Metadef(command)).await? {
             Outcome::Definition(_, _, definition) => Ok(*definition),
@@ -464,12 +466,12 @@ impl Registry {
         }
     }
 
-    /// Changes metadata definitions, with a command that answers with nothing.
+    /// Proposes a metadata definition command that returns no record.
     pub async fn change_metadefs(&self, command: MetadefCommand) -> Result<()> {
         self.done(Command::Metadef(command)).await
     }
 
-    /// Makes a task and takes the lock of its image. See [`TaskCommand::Begin`].
+    /// Creates a task and locks its image. See [`TaskCommand::Begin`].
     pub async fn begin_task(
         &self,
         id: TaskId,
@@ -489,7 +491,7 @@ impl Registry {
         self.task(id, begin).await
     }
 
-    /// Takes a task over for this process.
+    /// Claims a task for this process.
     pub async fn claim_task(&self, id: TaskId) -> Result<Task> {
         let claim = TaskCommand::Claim {
             node: self.proposer.raft_id,
@@ -499,7 +501,7 @@ impl Registry {
         self.task(id, claim).await
     }
 
-    /// Records a step of a task that this process has, and renews its lease.
+    /// Records a step of a task that this process has claimed, and renews its lease.
     pub async fn step_task(&self, id: TaskId, step: Step) -> Result<Task> {
         let step = TaskCommand::Step {
             incarnation: self.proposer.incarnation,
@@ -509,7 +511,8 @@ impl Registry {
         self.task(id, step).await
     }
 
-    /// Ends a task that this process has: commits it, or says that all of it is undone.
+    /// Ends a task that this process has claimed. Success commits its results; failure declares that its work has been
+    /// rolled back.
     pub async fn end_task(&self, id: TaskId, success: bool, message: String) -> Result<Task> {
         let end = TaskCommand::End {
             incarnation: self.proposer.incarnation,
@@ -519,31 +522,34 @@ impl Registry {
         self.task(id, end).await
     }
 
-    /// Asks for the end of a task.
+    /// Requests the cancellation of a task.
     pub async fn cancel_task(&self, id: TaskId) -> Result<Task> {
         self.task(id, TaskCommand::Cancel).await
     }
 
-    /// Removes the record of a task whose time is over.
+    /// Removes a task's record if it has expired.
     pub async fn expire_task(&self, id: TaskId) -> Result<()> {
         let command = TaskCommand::Expire;
         self.done(Command::Task { id, command }).await
     }
 
-    /// Makes a node of the cluster known, or changes what is known of it. `replaces`: it takes the place of
-    /// another one of its name.
+    /// Registers a cluster node or updates its details. If `replaces` is true, the node replaces any other node with
+    /// the same name.
     pub async fn put_node(&self, node: Node, replaces: bool) -> Result<()> {
         self.cluster(ClusterCommand::PutNode { node, replaces })
             .await
     }
 
-    /// Ends a node's membership for good.
+    /// Permanently removes a node from the cluster.
     pub async fn remove_node(&self, raft_id: u64) -> Result<()> {
         self.cluster(ClusterCommand::RemoveNode { raft_id }).await
     }
 
-    /// Takes for this process what one node does at a time, or renews its lease. That counts from before this
-    /// call; [`Rejection::DutyHeld`]: it is another's. For `stood_still` see [`ClusterCommand::TakeDuty`].
+    /// Acquires or renews the lease on a singleton task for this process. The caller must count the lease period from
+    /// before this call.
+    ///
+    /// Fails with [`Rejection::DutyHeld`] if another process holds the lease. For `stood_still`, see
+    /// [`ClusterCommand::TakeDuty`].
     pub async fn take_duty(
         &self,
         name: &str,
@@ -560,7 +566,7 @@ impl Registry {
             .await
     }
 
-    /// Gives it back, so that nobody waits for the end of the lease.
+    /// Releases the lease on a singleton task, so that other nodes need not wait for it to expire.
     pub async fn leave_duty(&self, name: &str) -> Result<()> {
         self.cluster(ClusterCommand::LeaveDuty {
             name: name.to_owned(),
@@ -569,14 +575,15 @@ impl Registry {
         .await
     }
 
-    /// Keeps a worker's note; `None` removes it. `NodeTooOld` while a node of the cluster could not read the command.
+    /// Stores an internal key-value record for a worker, or removes it if `note` is `None`. Fails with `NodeTooOld`
+    /// while any node cannot decode the command.
     pub async fn put_note(&self, key: &str, note: Option<String>) -> Result<()> {
         self.require(NOTES).await?;
         let key = key.to_owned();
         self.cluster(ClusterCommand::PutNote { key, note }).await
     }
 
-    /// `NodeTooOld` unless all nodes have these features.
+    /// Fails with `NodeTooOld` unless all nodes support this feature level.
     pub(crate) async fn require(&self, features: u32) -> Result<()> {
         match self.all_know(features, &self.read().await?.cluster()?) {
             true => Ok(()),
@@ -593,13 +600,13 @@ impl Registry {
         self.done(Command::Cluster(command)).await
     }
 
-    /// Changes who is a member of the group below. See [`Handle::change_members`].
+    /// Changes the membership of the underlying Raft group. See [`Handle::change_members`].
     pub async fn change_members(&self, change: &MemberChange) -> Result<()> {
         let group = self.group.as_ref().ok_or(Unavailable::NoLeader)?;
         Ok(group.change_members(change).await?)
     }
 
-    /// Has another node lead. See [`Handle::hand_over`].
+    /// Transfers leadership to another node. See [`Handle::hand_over`].
     pub async fn hand_over(&self, to: Option<u64>, patience: Duration) -> bool {
         match &self.group {
             Some(group) => group.hand_over(to, patience).await,
@@ -607,25 +614,26 @@ impl Registry {
         }
     }
 
-    /// Tells of a node whose process has ended. See [`Handle::gone`].
+    /// Reports that a node's process has exited. See [`Handle::gone`].
     pub fn gone(&self, node: u64) {
         if let Some(group) = &self.group {
             group.gone(node);
         }
     }
 
-    /// How long a leader may be silent before another one is elected.
+    /// Returns how long a leader may be silent before a new one is elected.
     pub fn election(&self) -> Duration {
         self.election
     }
 
-    /// The raft id of this node.
+    /// Returns the Raft id of this node.
     pub fn node(&self) -> u64 {
         self.proposer.raft_id
     }
 
-    /// Asks the group how far it is (ReadIndex), and notes it for [`Registry::read_within`]. From then on
-    /// [`Registry::image_local`] tells of an image what every node has acknowledged before this call.
+    /// Confirms the current read position with the backend (Raft's ReadIndex), and caches it for
+    /// [`Registry::read_within`]. Afterwards, [`Registry::image_local`] reflects every write that any node acknowledged
+    /// before this call.
     pub async fn confirm(&self) -> Result<Confirmed> {
         let asked = Instant::now();
         let index = self.home.read_index().await?;
@@ -640,24 +648,24 @@ impl Registry {
         Ok(now)
     }
 
-    /// A view at least as new as every write acknowledged before this call.
+    /// Returns a view that includes every write acknowledged before this call.
     pub async fn read(&self) -> Result<View> {
         self.read_at(self.confirm().await?)
     }
 
-    /// A view at least as new as that.
+    /// Returns a view at least as new as the confirmed position `now`.
     pub fn read_at(&self, now: Confirmed) -> Result<View> {
         let view = self.read_up_to(now.index);
         Ok(view.ok_or_else(|| fault("reading")("what is confirmed is not applied"))?)
     }
 
-    /// When the last read that was answered began. In a cluster there is one every second.
+    /// Returns the start time of the last confirmed read. In a cluster, one happens every second.
     pub fn last_read(&self) -> Option<Instant> {
         self.confirmed.lock().map(|confirmed| confirmed.asked)
     }
 
-    /// A view that lacks nothing that was acknowledged before some moment, and which: `most` ago at most, unless the group
-    /// had to be asked and took longer.
+    /// Returns a view and an instant, such that the view includes every write acknowledged before that instant. The
+    /// instant is at most `most` ago, unless a new confirmation was needed and took longer than that.
     pub async fn read_within(&self, most: Duration) -> Result<(View, Instant)> {
         let confirmed = *self.confirmed.lock();
         if let Some(Confirmed { asked, index }) = confirmed
@@ -670,42 +678,44 @@ impl Registry {
         Ok((self.read_at(now)?, now.asked))
     }
 
-    /// A view that has the entry at `index`, if this node has applied it.
+    /// Returns a view that includes the entry at `index`, if this node has applied it.
     fn read_up_to(&self, index: LogIndex) -> Option<View> {
         Some(self.reader.view()).filter(|view| view.applied_index() >= index)
     }
 
-    /// An image as this node has it: cheaper than [`Registry::read_local`] while others write.
+    /// Returns an image from this node's local state. Under concurrent writes this is cheaper than
+    /// [`Registry::read_local`].
     pub fn image_local(&self, id: ImageId) -> Result<Option<Arc<Image>>> {
         self.reader.image(id)
     }
 
-    /// The machine's time, of what this node has applied.
+    /// Returns the state machine time of the last entry that this node has applied.
     pub fn time(&self) -> Timestamp {
         self.reader.time()
     }
 
-    /// A view of what this node has applied, without asking the group: for workers and metrics.
+    /// Returns a view of this node's local state without contacting the backend, so it may be stale. Meant for workers
+    /// and metrics.
     pub fn read_local(&self) -> View {
         self.reader.view()
     }
 
-    /// The time that the next command of this node would carry. The machine's own time stands still
-    /// between commands.
+    /// Returns the wall-clock time that this node's next command would carry. State machine time, by contrast, does not
+    /// advance between commands.
     pub fn clock(&self) -> Timestamp {
         self.proposer.now()
     }
 
-    /// This process' incarnation, as uploads carry it.
+    /// Returns this process's incarnation: the random id that identifies it in uploads and leases.
     pub fn incarnation(&self) -> u128 {
         self.proposer.incarnation
     }
 
     async fn image(&self, command: Command) -> Result<Image> {
         match self.propose(command).await? {
-            // Nobody else has it.
+            // There is normally no other reference, so this does not clone.
             Outcome::Image(image) => Ok(Arc::unwrap_or_clone(image)),
-            // Done by the first of two attempts, and gone before the second.
+            // An earlier attempt succeeded, and the image was deleted before the retry.
             Outcome::Done => Err(Rejection::ImageNotFound.into()),
             outcome @ (Outcome::Member(_)
             | Outcome::Namespace(_)
@@ -751,7 +761,8 @@ impl Registry {
         }
     }
 
-    /// The end of a lease that begins now, in the machine's time, which may be ahead of the clock.
+    /// Returns the expiry of a lease that starts now. It counts from state machine time if that is ahead of the local
+    /// clock.
     fn lease(&self) -> Timestamp {
         let now = self.proposer.now().max(self.reader.time());
         let lease = micros(self.lease);
@@ -769,7 +780,7 @@ fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// The machine gave an answer of another kind than it gives to this command.
+/// Returns the error for an outcome of a kind that the command should never produce.
 fn unexpected(outcome: &Outcome) -> Error {
     let kind = match outcome {
         Outcome::Image(_) => "an image",

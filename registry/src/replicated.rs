@@ -1,4 +1,5 @@
-//! The home of a registry in a Raft group.
+//! The metadata backend that stores the registry in a Raft group. It retries proposals across timeouts and leader
+//! changes, and relies on command ids to apply each one only once.
 
 use std::time::Duration;
 
@@ -9,24 +10,24 @@ use tokio::time::Instant;
 
 use crate::{Result, command::Envelope, encoding::encode_envelope, home::Home, outcome::Outcome};
 
-/// After so long a command is proposed again that was not taken.
+/// Delay before retrying a proposal that was not accepted.
 const SOON: Duration = Duration::from_millis(50);
 
-/// A group whose machine is a [`crate::store::Store`].
+/// A Raft group whose state machine is a [`crate::store::Store`].
 pub(crate) struct Replicated {
     pub(crate) group: Handle<Outcome>,
     pub(crate) timeout: Duration,
-    /// How long a leader may be silent.
+    /// How long a leader may be silent before a new election starts.
     pub(crate) election: Duration,
 }
 
 impl Replicated {
-    /// Proposes a command until it is answered. One whose answer does not come in time, or whose leader has
-    /// gone, may be applied all the same: it has its id, so it is applied once, whichever attempt is answered.
+    /// Proposes a command, with retries. An attempt that timed out or lost its leader may still be applied. All
+    /// attempts carry the same id, so the command is applied only once, whichever attempt gets the response.
     async fn insist(&self, command: Bytes) -> Result<Outcome, Unavailable> {
         let leader = self.group.leader();
         let begun = Instant::now();
-        // Whether an attempt without an answer may be applied, and whether another one is worth it.
+        // `open`: an unanswered attempt may still be applied. `again`: a retry after a timeout is still worthwhile.
         let (mut open, mut again) = (false, true);
         loop {
             let before = *leader.borrow();
@@ -37,7 +38,8 @@ impl Replicated {
                     (open, again) = (true, true);
                     continue;
                 }
-                // It may have been lost on its way. Once for each leader: it may as well take long.
+                // The proposal may have been lost in transit. Retry only once per leader, because it may also just be
+                // slow.
                 () = tokio::time::sleep(self.election * 2), if again && before.raft_id != 0 => {
                     (open, again) = (true, false);
                     continue;
@@ -46,13 +48,13 @@ impl Replicated {
             let in_time = begun.elapsed() < self.timeout;
             match answer {
                 Err(Unavailable::Timeout) if again => (open, again) = (true, false),
-                // A leader that is handing over takes nothing, and the next one is there soon.
+                // A leader accepts no proposals while it transfers leadership, and the next leader will be ready soon.
                 Err(Unavailable::NoLeader) if in_time => {
                     let next = self.group.another_leader(before);
                     let _ = tokio::time::timeout(SOON, next).await;
                 }
                 Err(Unavailable::Overloaded) if open && in_time => tokio::time::sleep(SOON).await,
-                // That holds for the last attempt only.
+                // Only the last attempt was refused. An earlier one may still be applied, so report a timeout.
                 Err(Unavailable::NoLeader | Unavailable::Overloaded) if open => {
                     return Err(Unavailable::Timeout);
                 }

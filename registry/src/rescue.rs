@@ -1,7 +1,7 @@
 //! Copies the intact rows of damaged tables into new tables, for a node that has neither peers nor a backup.
 //!
-//! A value is intact if its own checksum matches. Keys have no checksum, so a key is computed from its value where the value
-//! holds it. The indexes and the usage of projects are not read but built again from the copied rows.
+//! A value is intact if its own checksum matches. Keys have no checksum, so a key is recomputed from its value where
+//! possible. The indexes and the projects' usage are not read but rebuilt from the copied rows.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,26 +32,26 @@ use crate::{
 
 const WHAT: &str = "copying the intact rows";
 
-/// The tables that are built again from the others.
+/// The tables that are rebuilt from the others.
 const DERIVED: [Definition; 5] = [IDS, POSTINGS, USAGE, TASK_INDEX, DELETES_BY_IMAGE];
 
-/// Not a map, because a damaged key may equal another key.
+/// The keys and values read from a table. This is not a map, because a damaged key may equal another key.
 type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// What a rescue could not copy.
 #[derive(Debug, Default)]
 pub struct LeftOut {
-    /// The images that the index of ids names but that have no intact record.
+    /// The images that appear in the id index but have no intact record.
     pub images: Vec<ImageId>,
-    /// The tables that lost rows, each with their number. `None` means that the table could not be opened.
+    /// The tables that lost rows, each with the number of rows lost. `None` means that the table could not be opened.
     pub tables: Vec<(&'static str, Option<u64>)>,
 }
 
-/// Fills the empty `store` from the tables at `damaged`. Opening that file may change it, so it must be a copy. Blocks, and
-/// holds one table at a time in memory.
+/// Fills the empty `store` from the tables at `damaged`. Opening that file may change it, so it must be a copy. Blocks,
+/// and holds one table at a time in memory.
 ///
-/// The ids of lost images stay taken until [`release_ids`]. Otherwise a replay of the log would carry out a create or delete of
-/// such an id that was refused at the time.
+/// The ids of lost images stay reserved until [`release_ids`]. Otherwise, replaying the log would apply a create or
+/// delete of such an id that was originally rejected.
 pub(crate) fn rescue(damaged: &Path, store: &mut Store) -> Result<LeftOut, Fault> {
     let open = || {
         Database::builder()
@@ -113,7 +113,7 @@ pub(crate) fn release_ids(store: &mut Store, left_out: &LeftOut) {
     store.take_over(state);
 }
 
-/// redb may panic on a damaged page that it has not verified.
+/// Runs `call` and returns `None` if it panics. redb may panic on a damaged page that it has not verified.
 fn unwinding<T>(call: impl FnOnce() -> T) -> Option<T> {
     catch_unwind(AssertUnwindSafe(call)).ok()
 }
@@ -136,7 +136,7 @@ fn read(database: &Database, table: Definition) -> (Rows, Option<u64>) {
                     return Ok(false);
                 };
                 let (key, value) = (key.value(), value.value());
-                // A tombstone has no checksum, and the new tables have their format already.
+                // Tombstones have no checksum. The format row is skipped because the new tables already have one.
                 let is_format = table == META && key == FORMAT_KEY;
                 if table == TOMBSTONES || (!is_format && unsealed(WHAT, value).is_ok()) {
                     rows.push((key.to_vec(), value.to_vec()));
@@ -193,7 +193,7 @@ fn build_derived(copied: &State, state: &mut State) -> Result<(), Fault> {
                 RECORDS => {
                     let image: Image = decode(WHAT, &value)?;
                     state.put(IDS, &image.id.0, Some(sealed(key.to_vec())));
-                    // An intact record outweighs a tombstone, which has no checksum.
+                    // An intact record takes precedence over a tombstone, which has no checksum.
                     state.put(TOMBSTONES, &image.id.0, None);
                     state.changes_mut().index(None, Some(&image));
                     owners.insert(image.attributes.owner);

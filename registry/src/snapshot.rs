@@ -1,4 +1,4 @@
-//! The whole state as bytes: for a node that is too far behind, and for a backup.
+//! Serializes the whole state as a snapshot, for a node that has fallen too far behind and for backups.
 //!
 //! ```text
 //! magic 8 bytes | snapshot format u32 | table format u32
@@ -6,8 +6,8 @@
 //! in the pieces, per table:  length u8, name | rows u64 | per row: key length u32, value length u32, key, value
 //! ```
 //!
-//! Numbers are little-endian. No row lies in two pieces. All tables travel, in the order of `tables::ALL`:
-//! also those that could be worked out from others, because copying is faster.
+//! Numbers are little-endian, and a row never spans two pieces. All tables are included, in the order of `tables::ALL`.
+//! That includes derived tables, because copying them is faster than rebuilding them.
 
 use std::{io, ops::Bound, os::unix::fs::OpenOptionsExt as _, path::Path, sync::Arc};
 
@@ -36,13 +36,13 @@ use crate::{
 };
 
 const MAGIC: &[u8; 8] = b"glimpseS";
-/// The version of this page, but for the tables.
+/// The version of the snapshot layout. The tables have their own format version.
 const SNAPSHOT_FORMAT: u32 = 1;
 const EXPORT: &str = "making a snapshot";
 const IMPORT: &str = "reading a snapshot";
-/// Bytes of a piece, and those of one more row.
+/// Target size of a piece in bytes. A piece may exceed it by one row.
 const PIECE: usize = 1 << 20;
-/// Before the bytes of a piece.
+/// Size of a piece's header in bytes.
 const HEAD: usize = 8;
 
 impl Snapshot for View {
@@ -61,10 +61,10 @@ impl Snapshot for View {
     }
 }
 
-/// A table, and the key of its last row that is out.
+/// A table and the key of the last row exported from it.
 type Place = (Definition, Bound<Vec<u8>>);
 
-/// The bytes, made piece by piece.
+/// A reader that produces a snapshot one piece at a time.
 struct Export {
     state: State,
     tables: std::slice::Iter<'static, Definition>,
@@ -108,7 +108,8 @@ impl Export {
         Ok(())
     }
 
-    /// Puts rows of a table behind a key until the piece is full. `None`: that was the last one.
+    /// Appends a table's rows after the given key until the piece is full. Returns the position to resume from, or
+    /// `None` at the end of the table.
     fn put_rows(
         &mut self,
         table: Definition,
@@ -150,7 +151,7 @@ impl io::Read for Export {
     }
 }
 
-/// The pieces of a snapshot, proved one by one.
+/// Reads a snapshot one piece at a time and verifies each piece's checksum.
 struct Pieces<'r> {
     from: &'r mut dyn io::Read,
     piece: Vec<u8>,
@@ -158,7 +159,7 @@ struct Pieces<'r> {
 }
 
 impl<'r> Pieces<'r> {
-    /// Reads the head.
+    /// Reads and validates the snapshot's header.
     fn new(from: &'r mut dyn io::Read) -> Result<Self, Fault> {
         let mut head = [0; 16];
         from.read_exact(&mut head).map_err(fault(IMPORT))?;
@@ -179,7 +180,7 @@ impl<'r> Pieces<'r> {
         })
     }
 
-    /// Whether there was another one.
+    /// Reads the next piece. Returns false at the end marker.
     fn next(&mut self) -> Result<bool, Fault> {
         let mut word = || {
             let mut word = [0; 4];
@@ -189,7 +190,7 @@ impl<'r> Pieces<'r> {
         let (length, sum) = (word()?, word()?);
         self.piece.clear();
         self.at = 0;
-        // Room for what comes, not for what is announced.
+        // Allocate for the bytes that actually arrive, not for the declared length.
         let mut rest = io::Read::take(&mut *self.from, u64::from(length));
         let read = io::Read::read_to_end(&mut rest, &mut self.piece).map_err(fault(IMPORT))?;
         if read as u64 != u64::from(length) {
@@ -215,7 +216,7 @@ impl<'r> Pieces<'r> {
         self.take(N)?.try_into().map_err(fault(IMPORT))
     }
 
-    /// The number of rows of the next table, which must be this one.
+    /// Reads the next table's header, which must match `definition`, and returns its row count.
     fn table(&mut self, definition: &Definition) -> Result<u64, Fault> {
         let [length] = self.array()?;
         if self.take(usize::from(length))? != definition.name().as_bytes() {
@@ -224,7 +225,7 @@ impl<'r> Pieces<'r> {
         Ok(u64::from_le_bytes(self.array()?))
     }
 
-    /// The next row.
+    /// Reads the key and value of the next row.
     fn row(&mut self) -> Result<(&[u8], &[u8]), Fault> {
         let lengths = [self.array()?, self.array()?].map(u32::from_le_bytes);
         let [key, value] = lengths.map(|length| usize::try_from(length).unwrap_or(usize::MAX));
@@ -233,7 +234,7 @@ impl<'r> Pieces<'r> {
             .ok_or_else(|| fault(IMPORT)("a row is cut"))
     }
 
-    /// Makes sure that nothing follows.
+    /// Verifies that no data follows the last table.
     fn end(mut self) -> Result<(), Fault> {
         match self.at < self.piece.len() || self.next()? {
             true => Err(fault(IMPORT)("there is more than the tables")),
@@ -242,8 +243,8 @@ impl<'r> Pieces<'r> {
     }
 }
 
-/// Replaces all tables by those of a snapshot, taken at `index` or, without one, where it says. Nothing is committed
-/// here, so a snapshot that turns out to be damaged changes nothing.
+/// Replaces all tables with those of a snapshot. The applied index becomes `index`, or the snapshot's own if that is
+/// `None`. Nothing is committed here, so a snapshot that turns out to be damaged changes nothing.
 pub(crate) fn import(
     transaction: &WriteTransaction,
     index: Option<LogIndex>,
@@ -255,7 +256,7 @@ pub(crate) fn import(
         let stored = definition.stored();
         transaction.delete_table(stored).map_err(fault(IMPORT))?;
         let mut table = transaction.open_table(stored).map_err(fault(IMPORT))?;
-        // They come in their order: each page is made once.
+        // Rows arrive in key order, so appending builds each page only once.
         let end = table.upper_bound_mut(Bound::<&[u8]>::Unbounded);
         let mut end = end.map_err(fault(IMPORT))?;
         for _ in 0..rows {
@@ -287,7 +288,8 @@ pub(crate) fn import(
     Ok(())
 }
 
-/// Has a registry forget its home, that it was closed, and who had which duty. Nodes that do not `stay` are removed.
+/// Removes the state that ties a registry to its previous backend: the mirror's mark and reports of invalid rows, the
+/// closed marker and all singleton task leases. Unless `stay` is true, also marks all nodes as removed.
 pub(crate) fn leave_home(transaction: &WriteTransaction, stay: bool) -> Result<(), Fault> {
     let mut table = transaction
         .open_table(META.stored())
@@ -301,7 +303,7 @@ pub(crate) fn leave_home(transaction: &WriteTransaction, stay: bool) -> Result<(
     for key in [MARK_KEY, &note_key(CLOSED)] {
         table.remove(key).map_err(fault(IMPORT))?;
     }
-    // No text has that byte.
+    // UTF-8 never contains 0xff, so this range covers every key with the prefix.
     let (first, last) = (note_key(FLAW), [note_key(FLAW), vec![0xff]].concat());
     (table.retain_in(&*first..&*last, |_, _| false)).map_err(fault(IMPORT))?;
     let mut known = known.unwrap_or_default();
@@ -315,8 +317,8 @@ pub(crate) fn leave_home(transaction: &WriteTransaction, stay: bool) -> Result<(
     Ok(())
 }
 
-/// Empties the queue of deletes. The cluster that was has gone on after its snapshot: what lies at these locations now
-/// may be new.
+/// Empties the queue of pending deletes and returns them. The old cluster kept running after the snapshot was taken, so
+/// these locations may hold new data by now.
 pub(crate) fn take_deletes(transaction: &WriteTransaction) -> Result<Vec<PendingDelete>, Fault> {
     let open = |table: Definition| {
         transaction
@@ -333,18 +335,18 @@ pub(crate) fn take_deletes(transaction: &WriteTransaction) -> Result<Vec<Pending
     Ok(taken)
 }
 
-/// What a snapshot holds.
+/// A summary of a snapshot's contents.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Summary {
-    /// The last entry of the log that it has.
+    /// The index of the last log entry in the snapshot.
     pub applied: LogIndex,
-    /// When that was.
+    /// The state machine time of the last entry.
     pub time: Timestamp,
-    /// Its tables, with the number of their rows.
+    /// The name and row count of each table.
     pub tables: Vec<(&'static str, u64)>,
 }
 
-/// Reads a snapshot to its end, and so proves it. Blocks.
+/// Reads and verifies a whole snapshot, and returns its summary. Blocks.
 pub fn inspect(from: &mut dyn io::Read) -> Result<Summary, Fault> {
     let mut pieces = Pieces::new(from)?;
     let mut meta = None;
@@ -371,17 +373,20 @@ pub fn inspect(from: &mut dyn io::Read) -> Result<Summary, Fault> {
     })
 }
 
-/// Images that are looked at together.
+/// Number of images read per batch.
 const PAGE: usize = 1000;
 
-/// Bytes of memory for tables that are made or read while the registry does not run.
+/// Memory budget in bytes for tables that are created or read offline.
 const CACHE: usize = 64 << 20;
 
-/// Makes the registry of a new cluster, of which `raft_id` is the only node so far, in `dir`. `id`: any random
-/// number. `seen` is shown every location. Gives back the deletes that were queued, and are not any more. Blocks.
+/// Restores a snapshot into `dir` as the registry of a new cluster whose only node is `raft_id`. Blocks.
+///
+/// `id` is the log's id and may be any random number. `seen` is called for every image location. Returns the pending
+/// deletes, which are dropped from the queue.
 ///
 /// # Errors
-/// There is one already, the snapshot is damaged, or the disk fails; what was made then is to be removed.
+/// Fails if `dir` already holds a registry, the snapshot is damaged, or the disk fails. The caller must then remove any
+/// files that were created.
 pub fn restore(
     dir: &Path,
     raft_id: u64,
@@ -418,9 +423,11 @@ fn each_location(view: &View, seen: &mut dyn FnMut(&Location)) -> Result<(), cra
     Ok(())
 }
 
-/// What a node's registry holds that does not run, its whole log included: where most nodes are lost, nobody can
-/// tell whether the last of that was acknowledged. `copy` is where its tables are copied to, of which the view is;
-/// the registry itself is only read. Blocks.
+/// Recovers the state of a stopped node by copying its tables to `copy` and replaying its log there. The node's own
+/// files are only read. Blocks.
+///
+/// The whole log is replayed, because after a loss of quorum there is no way to tell whether its last entries were
+/// acknowledged.
 pub fn salvage(dir: &Path, copy: &Path) -> Result<Salvaged, OpenError> {
     copy_tables(dir, copy)?;
     let mut store = Store::open(copy, CACHE, Remember::STANDARD)?;
@@ -449,7 +456,7 @@ fn copy_tables(dir: &Path, copy: &Path) -> Result<(), OpenError> {
     let path = dir.join(crate::TABLES);
     let mut tables = std::fs::File::open(&path).map_err(failed(&path))?;
     let mut options = std::fs::OpenOptions::new();
-    // Locations may hold secrets.
+    // Restrict the file to its owner, because locations may contain secrets.
     let made = options.write(true).create_new(true).mode(0o600).open(copy);
     let copied = made.and_then(|mut made| io::copy(&mut tables, &mut made));
     copied.map(drop).map_err(failed(copy))
@@ -470,10 +477,10 @@ fn checkpoint(store: &mut Store) -> Result<(), OpenError> {
         .map_err(glimpse_replication::StartError::from)?)
 }
 
-/// The registry of a node that does not run.
+/// The state recovered from a stopped node, readable as a snapshot.
 pub struct Salvaged {
     view: View,
-    /// Its tables, for as long as they are read.
+    /// Keeps the tables open for as long as the view is read.
     _store: Store,
 }
 

@@ -1,7 +1,8 @@
-//! All tables as they are now: what was written last, and over it what has changed since.
+//! The current state of all tables: the last checkpoint with newer changes layered on top.
 //!
-//! To change them is to note it in memory. Now and then what was noted is frozen and written, all at once and by a thread
-//! of its own (`store`): until that is done it lies between the two.
+//! Changes are first recorded in memory. From time to time they are frozen, and a background thread writes them in one
+//! transaction (see `store`). Until it finishes, the frozen changes form a middle layer between the checkpoint and the
+//! newest changes.
 
 use std::{ops::Bound, ops::RangeInclusive, sync::Arc};
 
@@ -19,22 +20,23 @@ use crate::{
     tables::{Definition, META, META_KEY, Meta, POSTINGS, REMEMBERED},
 };
 
-/// The tables at one moment. A copy costs next to nothing; the next changes cost a little more then.
+/// The tables at one moment. Cloning is nearly free, but makes the next changes slightly more expensive (copy on
+/// write).
 #[derive(Clone)]
 pub(crate) struct State {
     base: Arc<Base>,
-    /// What is being written.
+    /// The changes that the running checkpoint is writing.
     frozen: Arc<Changes>,
-    /// What has changed since.
+    /// The changes made since the last checkpoint began.
     changes: Arc<Changes>,
     meta: Meta,
     newest: Arc<Newest>,
-    /// The note [`crate::moving::CLOSED`], which every command and read asks for.
+    /// The value of the [`crate::moving::CLOSED`] record, cached because every command and read checks it.
     pub(crate) closed: Option<Arc<str>>,
 }
 
 impl State {
-    /// What was written.
+    /// Creates a state from a checkpoint, with no changes on top.
     pub(crate) fn new(base: Arc<Base>) -> Self {
         Self {
             meta: base.meta(),
@@ -46,60 +48,62 @@ impl State {
         }
     }
 
-    /// What was written last.
+    /// Returns the tables as of the last checkpoint.
     pub(crate) const fn base(&self) -> &Arc<Base> {
         &self.base
     }
 
-    /// What the registry knows of itself.
+    /// Returns the applied index and the counters.
     pub(crate) const fn meta(&self) -> &Meta {
         &self.meta
     }
 
-    /// The same, to change it.
+    /// Returns the applied index and the counters for modification.
     pub(crate) const fn meta_mut(&mut self) -> &mut Meta {
         &mut self.meta
     }
 
-    /// The commands that were applied last.
+    /// Returns the newest group of the deduplication history.
     pub(crate) fn newest_commands(&self) -> &Newest {
         &self.newest
     }
 
-    /// The same, to add one.
+    /// Returns the newest group of the deduplication history for modification.
     pub(crate) fn newest_commands_mut(&mut self) -> &mut Newest {
         Arc::make_mut(&mut self.newest)
     }
 
-    /// The changes that are not being written yet, to add to them.
+    /// Returns the top layer of changes, which no checkpoint is writing yet, for modification.
     pub(crate) fn changes_mut(&mut self) -> &mut Changes {
         Arc::make_mut(&mut self.changes)
     }
 
-    /// About how many bytes changes take: those that are being written, and the others.
+    /// Returns the approximate size in bytes of the frozen changes and of the newer changes.
     pub(crate) fn unwritten(&self) -> (usize, usize) {
         (self.frozen.bytes(), self.changes.bytes())
     }
 
-    /// Rows and sets that are still to be written.
+    /// Returns the number of changed rows and bitmaps that are not on disk yet.
     pub(crate) fn count_unwritten(&self) -> usize {
         self.frozen.count() + self.changes.count()
     }
 
-    /// Takes all changes together, to be written. Those of the last time have to be.
+    /// Freezes the current changes and returns them for a checkpoint to write. The previous checkpoint must have
+    /// finished.
     pub(crate) fn freeze(&mut self) -> Result<Arc<Changes>, Fault> {
         self.put_meta()?;
         self.frozen = std::mem::take(&mut self.changes);
         Ok(Arc::clone(&self.frozen))
     }
 
-    /// They are written; gives back what is needed no more.
+    /// Switches to the finished checkpoint `base`. Returns the old base and the frozen changes for the caller to drop.
     pub(crate) fn thaw(&mut self, base: Arc<Base>) -> (Arc<Base>, Arc<Changes>) {
         let frozen = std::mem::take(&mut self.frozen);
         (std::mem::replace(&mut self.base, base), frozen)
     }
 
-    /// Takes the changes of a copy; what was being written then may be written now. Gives back what is needed no more.
+    /// Adopts the changes made in a clone of this state. A checkpoint that was running when the clone was made may have
+    /// finished since. Returns the leftover state for the caller to drop.
     pub(crate) fn take_over(&mut self, mut copy: Self) -> Self {
         std::mem::swap(&mut self.changes, &mut copy.changes);
         self.meta = copy.meta;
@@ -107,12 +111,13 @@ impl State {
         copy
     }
 
-    /// Notes a change of a row; `None` removes it.
+    /// Records a change to a row. `None` deletes the row.
     pub(crate) fn put(&mut self, table: Definition, key: &[u8], value: Option<Vec<u8>>) {
         self.changes_mut().put(table, key, value);
     }
 
-    /// Notes what is kept beside the tables because it changes with every command.
+    /// Records the counters and the newest deduplication group as rows. They are normally kept outside the tables,
+    /// because every command changes them.
     fn put_meta(&mut self) -> Result<(), Fault> {
         let meta = encode(&self.meta)?;
         self.put(META, META_KEY, Some(meta));
@@ -124,7 +129,8 @@ impl State {
         Ok(())
     }
 
-    /// The same tables, where all is a row that would be one once it is written.
+    /// Returns a copy in which all pending state, including bitmap changes, appears as the rows that a checkpoint would
+    /// write.
     pub(crate) fn as_written(&self) -> Result<Self, Fault> {
         let mut all = self.clone();
         all.put_meta()?;
@@ -140,7 +146,7 @@ impl State {
         Ok(all)
     }
 
-    /// The same tables, where the bits of numbers are sets like others.
+    /// Returns a copy in which changed numbers are expanded into ordinary changes to their bit slices.
     pub(crate) fn with_bits(&self) -> Self {
         Self {
             frozen: Arc::new(self.frozen.with_bits()),
@@ -149,14 +155,15 @@ impl State {
         }
     }
 
-    /// A row as it has changed since the tables were written. `None`: it has not.
+    /// Returns the change to a row since the last checkpoint: `None` if it is unchanged, `Some(None)` if it was
+    /// deleted.
     pub(crate) fn changed(&self, table: Definition, key: &[u8]) -> Option<Option<Value>> {
         let newest_first = [&self.changes, &self.frozen];
         let row = newest_first.iter().find_map(|layer| layer.row(table, key));
         row.map(|row| row.map(|row| Value::Changed(Arc::clone(row))))
     }
 
-    /// A row.
+    /// Returns the current bytes of a row.
     pub(crate) fn row(&self, table: Definition, key: &[u8]) -> Result<Option<Value>, Fault> {
         match self.changed(table, key) {
             Some(row) => Ok(row),
@@ -164,7 +171,7 @@ impl State {
         }
     }
 
-    /// A row, decoded.
+    /// Reads and decodes a row.
     pub(crate) fn get<T: DeserializeOwned>(
         &self,
         table: Definition,
@@ -174,7 +181,7 @@ impl State {
         row.map(|row| decode(table.reading(), &row)).transpose()
     }
 
-    /// Rows in one direction.
+    /// Iterates over the current rows in a key range, in the given direction.
     pub(crate) fn rows<'s>(
         &'s self,
         table: Definition,
@@ -198,7 +205,7 @@ impl State {
         }))
     }
 
-    /// Rows whose keys begin like that, decoded, in order.
+    /// Returns the decoded rows whose keys start with `prefix`, in key order.
     pub(crate) fn beginning<T: DeserializeOwned>(
         &self,
         table: Definition,
@@ -216,7 +223,7 @@ impl State {
         Ok(found)
     }
 
-    /// How many rows a table has.
+    /// Returns the current number of rows in a table.
     pub(crate) fn count(&self, table: Definition) -> Result<u64, Fault> {
         let mut count = self.base.count(table)?;
         let changed = [&self.frozen, &self.changes].map(|changes| {
@@ -234,7 +241,8 @@ impl State {
         Ok(count)
     }
 
-    /// One chunk of a set of the indexes. The bits of numbers are as they were written: see [`State::numbers`].
+    /// Returns one chunk of a posting's bitmap. Bit slices reflect only the last checkpoint; see [`State::numbers`] for
+    /// later changes.
     pub(crate) fn set(&self, posting: &Posting, chunk: u16) -> Result<Set<'_>, Fault> {
         let key = posting.chunk(chunk);
         Ok(Set {
@@ -243,7 +251,7 @@ impl State {
         })
     }
 
-    /// Chunks of a set in one direction, by posting key. Some may be empty.
+    /// Iterates over a range of chunks of a posting's bitmap, with their keys. Some chunks may be empty.
     pub(crate) fn chunks(
         &self,
         posting: &Posting,
@@ -254,7 +262,7 @@ impl State {
         self.sets((Bound::Included(&first), Bound::Included(&last)), direction)
     }
 
-    /// Sets in one direction, by posting key. Some may be empty.
+    /// Iterates over the bitmaps in a key range, with their keys. Some bitmaps may be empty.
     pub(crate) fn sets(
         &self,
         span: Span<'_>,
@@ -278,14 +286,15 @@ impl State {
         ))
     }
 
-    /// Numbers of a kind that have changed in a chunk since the tables were written, by row; the newer follow the older.
+    /// Iterates over the numbers of one kind that have changed in a chunk since the last checkpoint. A row may appear
+    /// twice, with the newer value last.
     pub(crate) fn numbers(&self, kind: Kind, chunk: u16) -> impl Iterator<Item = (u32, u128)> {
         let layers = [&self.frozen, &self.changes].into_iter();
         layers.flat_map(move |changes| changes.numbers(kind, chunk))
     }
 }
 
-/// What became of sets in two layers, the older first.
+/// Returns the bitmap changes in a key range as two layers, older first.
 fn moves<'s>(
     [older, newer]: [&'s Changes; 2],
     span: Span<'_>,
@@ -303,7 +312,7 @@ fn moves<'s>(
     ]
 }
 
-/// Changes as a layer.
+/// Converts an iterator over changes into a layer in the given direction.
 fn layer<'s, V: 's, T>(
     entries: impl DoubleEndedIterator<Item = (&'s Key, &'s V)> + 's,
     direction: Direction,

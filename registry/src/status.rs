@@ -1,11 +1,11 @@
-//! The image status and the one table of its lawful moves (image-api 2.4).
+//! The image status and the single table of allowed status transitions.
 
 use serde::{Deserialize, Serialize};
 
-/// Where an image stands in its life.
+/// The lifecycle status of an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Status {
-    /// A record without data.
+    /// The image has a record but no data.
     Queued,
     /// Data is being uploaded to a store.
     Saving,
@@ -15,18 +15,18 @@ pub enum Status {
     Importing,
     /// Data can be downloaded.
     Active,
-    /// Data is withheld from all but admins.
+    /// Only administrators can download the data.
     Deactivated,
-    /// Deleted, data kept for a while.
+    /// The image is deleted, but its data is kept for a while.
     PendingDelete,
-    /// Deleted. Such records are kept only as taken ids.
+    /// The image is deleted. Only its id is kept, so that it is not reused.
     Deleted,
-    /// A failed upload, in old databases only.
+    /// The upload failed. This status occurs only in old databases.
     Killed,
 }
 
 impl Status {
-    /// The name on the wire.
+    /// Returns the name used in the API.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Queued => "queued",
@@ -54,29 +54,32 @@ impl Status {
         Self::Killed,
     ];
 
-    /// Whether an image of this status takes data in (image-api 2.3, `image_count_uploading`).
+    /// Returns true if an image in this status is receiving data, and so counts toward `image_count_uploading`.
     pub const fn transfers(self) -> bool {
         matches!(self, Self::Saving | Self::Uploading | Self::Importing)
     }
 
-    /// Whether an upload belongs to an image of this status. It stands beside the record and changes without it.
+    /// Returns true if an image in this status may have an upload. The upload is stored separately from the image
+    /// record and changes independently.
     pub const fn has_upload(self) -> bool {
         matches!(self, Self::Saving | Self::Uploading)
     }
 
-    /// Whether an image of this status can be given another format than it has, or its first one (not `known`).
-    /// What is judged on its way in is judged by them; staged data is judged later, and may wait for one that
-    /// was never said.
+    /// Returns true if an image in this status may have a format set or changed. `known` says whether the format is
+    /// already set.
+    ///
+    /// Incoming data is validated against the formats, so they are fixed once data arrives. Staged data is validated
+    /// later, so a missing format can still be supplied.
     pub const fn takes_format(self, known: bool) -> bool {
         matches!(self, Self::Queued) || matches!(self, Self::Uploading) && !known
     }
 
-    /// Reads the name on the wire.
+    /// Parses the name used in the API.
     pub fn parse(text: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|s| s.as_str() == text)
     }
 
-    /// Whether the table of image-api 2.4 has a move from `self` to `to`.
+    /// Returns true if the transition from `self` to `to` is allowed.
     pub const fn may_become(self, to: Self) -> bool {
         use Status::{
             Active, Deactivated, Deleted, Importing, Killed, PendingDelete, Queued, Saving,

@@ -1,8 +1,8 @@
-//! The state machine: applies the log to the state in memory, and now and then has what has changed written to redb.
+//! Applies the log to the in-memory state and periodically checkpoints the changes to redb.
 //!
-//! The log is what is durable. What is applied is to be seen at once (`state`), and nobody waits for the tables: a thread
-//! writes all that has changed since the last time in one transaction. After a crash they are as the last one left them,
-//! and the log is replayed from the applied index in it.
+//! Durability comes from the log. Applied entries are visible immediately (see `state`), without waiting for the
+//! tables. A background thread writes all changes since the last checkpoint in one transaction. After a crash, the
+//! tables hold the last checkpoint, and the log is replayed from its applied index.
 
 use std::{
     fs, io,
@@ -48,37 +48,39 @@ use crate::{
 
 pub use crate::memory::Remember;
 
-/// The tables and the machine that changes them. Owned by the group's thread; readers hold a
-/// [`Reader`].
+/// The tables and the state machine that changes them. The Raft thread owns the store, and readers use a [`Reader`].
 pub struct Store {
     shared: Arc<Shared>,
     memory: Memory,
-    /// The thread that writes the tables, until it has ended. Once one has failed there is no other.
+    /// The checkpoint thread, until it is joined. After a checkpoint has failed, this holds the fault and no further
+    /// checkpoint starts.
     writing: Result<Option<JoinHandle<Result<(), Fault>>>, Fault>,
-    /// Whether it is waited for: so that a simulation has one course.
+    /// If true, checkpoints run synchronously, which keeps simulations deterministic.
     waits: bool,
-    /// Whether somebody waits for the tables: not while only the thread is at them.
+    /// Set while something is waiting for the tables, which disables write pacing. Clear while only a background
+    /// checkpoint uses them.
     hurry: Arc<AtomicBool>,
-    /// Bytes of changes after which they are written.
+    /// Size of the in-memory changes, in bytes, that triggers a checkpoint.
     enough: usize,
-    /// Where the tables are, if that is a file of their own.
+    /// The path of the tables, if they are in a real file.
     path: Option<PathBuf>,
 }
 
-/// Longest pause after a group of commands while the disk does not follow: others still hear of a leader that makes it.
+/// Maximum pause after a batch of commands while checkpoints are behind. It is short enough that followers still hear
+/// from a throttled leader.
 const MOST_PAUSE: Duration = Duration::from_millis(50);
 
-/// What a change costs on the disk at most: a page of the tables.
+/// Worst-case disk space for one change, in bytes: one table page.
 const PAGE: u64 = 4 << 10;
 
-/// A door to the tables as they are now; cheap to clone.
+/// A handle for reading the current state of the tables. Cheap to clone.
 #[derive(Clone)]
 pub struct Reader(Arc<Shared>);
 
 struct Shared {
-    /// Before the database, so that its transactions end first.
+    /// The current state. It is declared before the database so that its transactions are dropped first.
     now: RwLock<State>,
-    /// While somebody follows. Locked only within `now`.
+    /// The changed keys, tracked while there is a follower. Lock this only while holding the lock on `now`.
     touched: Mutex<Option<Touched>>,
     cache: Arc<ReadCache>,
     damage: Damage,
@@ -86,7 +88,7 @@ struct Shared {
 }
 
 impl Shared {
-    /// Writes what has changed; readers find it there then.
+    /// Writes a checkpoint of `changes` and switches readers over to it.
     fn write(&self, changes: &Changes) -> Result<(), Fault> {
         checkpoint::write(&self.database, changes)?;
         let base = Arc::new(Base::open(&self.database, &self.cache)?);
@@ -96,13 +98,13 @@ impl Shared {
         let ids = ids.filter_map(|(key, _)| key.as_slice().try_into().ok().map(ImageId));
         self.cache.advance(base.applied(), rows, ids);
         let gone = self.now.write().thaw(base);
-        // Nobody waits while it is dropped, which may be much.
+        // The old state may be large, so drop it outside the lock.
         drop(gone);
         Ok(())
     }
 
-    /// A row as it has changed, and where it is if it has not. Who applies waits for readers, so they do not look there
-    /// meanwhile.
+    /// Returns the in-memory change to a row, and the checkpoint to read if there is none. The caller reads the
+    /// checkpoint after the lock is released, because holding the lock would block the thread that applies commands.
     fn changed(&self, table: tables::Definition, key: &[u8]) -> (Option<Option<Value>>, Arc<Base>) {
         let now = self.now.read();
         (now.changed(table, key), Arc::clone(now.base()))
@@ -110,22 +112,22 @@ impl Shared {
 }
 
 impl Reader {
-    /// What is applied now.
+    /// Returns a view of everything applied so far.
     pub fn view(&self) -> View {
         View::new(self.0.now.read().clone())
     }
 
-    /// The machine's time.
+    /// Returns the state machine time.
     pub fn time(&self) -> Timestamp {
         self.0.now.read().meta().counters.time
     }
 
-    /// The last entry that is applied.
+    /// Returns the index of the last applied log entry.
     pub fn applied_index(&self) -> LogIndex {
         self.0.now.read().meta().applied
     }
 
-    /// See [`crate::Registry::closed`].
+    /// Returns the reason if the registry is closed. See [`crate::Registry::closed`].
     pub(crate) fn closed(&self) -> Option<Arc<str>> {
         self.0.now.read().closed.clone()
     }
@@ -135,13 +137,13 @@ impl Reader {
         self.0.damage.get().cloned()
     }
 
-    /// What is applied now, and what `look` makes of the keys that were touched by then.
+    /// Returns the current view and the result of calling `look` on the changed keys, both taken at the same moment.
     pub(crate) fn touched<T>(&self, look: impl FnOnce(&mut Option<Touched>) -> T) -> (View, T) {
         let now = self.0.now.read();
         (View::new(now.clone()), look(&mut self.0.touched.lock()))
     }
 
-    /// Whether there is a note under that key; as cheap as [`Reader::image`].
+    /// Returns true if an internal key-value record exists under `key`. As cheap as [`Reader::image`].
     pub(crate) fn has_note(&self, key: &str) -> Result<bool, Fault> {
         let key = tables::note_key(key);
         Ok(match self.0.changed(META, &key) {
@@ -150,7 +152,8 @@ impl Reader {
         })
     }
 
-    /// An image as it is now. After a view the next changes cost more; after this they do not.
+    /// Returns an image's current record. Unlike taking a view, this normally does not make the next changes more
+    /// expensive.
     pub fn image(&self, id: ImageId) -> Result<Option<Arc<Image>>, crate::Error> {
         let row = match self.0.changed(IDS, &id.0) {
             (Some(row), _) => row.map(|row| tables::row_in(&row)).transpose()?,
@@ -164,11 +167,11 @@ impl Reader {
                 let image = record.map(|record| tables::decode_record(&record));
                 image.transpose()?
             }
-            // Gone, if it is not there: deleted after the row was read.
+            // The record is missing if the image was deleted after its row number was read.
             (None, base) => base.record(row)?,
         };
         match image {
-            // The upload is in another table, and belongs to this moment.
+            // The upload is in another table, so use a view to read both at the same moment.
             Some(image) if image.status.has_upload() => self.view().image(id),
             image => Ok(image),
         }
@@ -176,11 +179,11 @@ impl Reader {
 }
 
 impl Store {
-    /// Opens or makes the tables at `path`. `memory_bytes` bounds what they take in memory, `remember` the
-    /// commands remembered for deduplication.
+    /// Opens or creates the tables at `path`. `memory_bytes` limits their memory use, and `remember` limits the
+    /// deduplication history.
     ///
-    /// New tables get their name only once they are whole and durable, so that a cut while they are
-    /// made leaves nothing that a later start would trip over.
+    /// New tables are renamed to `path` only once they are complete and durable, so a power cut during creation cannot
+    /// break a later start.
     pub fn open(path: &Path, memory_bytes: usize, remember: Remember) -> Result<Self, OpenError> {
         let failed = |error| OpenError::Io {
             path: path.to_owned(),
@@ -227,7 +230,7 @@ impl Store {
         open()
     }
 
-    /// The same on a simulated disk, that of the log.
+    /// Opens or creates the tables in a file on the simulated disk that also holds the log.
     pub fn open_on(
         disk: &dyn Disk,
         name: &str,
@@ -257,14 +260,15 @@ impl Store {
         Ok(store)
     }
 
-    /// On any storage. `waits`: whoever has the tables written waits until they are.
+    /// Opens or creates the tables on any storage backend. If `waits` is true, checkpoints run synchronously.
     pub(crate) fn open_with(
         backend: impl StorageBackend,
         memory_bytes: usize,
         remember: Remember,
         waits: bool,
     ) -> Result<Self, OpenError> {
-        // The rest is for changes, and for some that come while those are written.
+        // redb's cache gets half of the budget. The rest is for changes, including those that arrive during a
+        // checkpoint.
         let mut builder = Database::builder();
         builder.set_cache_size(memory_bytes / 2);
         // Values have checksums of their own, but a damaged key or branch would make a record look absent.
@@ -304,30 +308,32 @@ impl Store {
         })
     }
 
-    /// A reader of these tables.
+    /// Returns a handle for reading these tables.
     pub fn reader(&self) -> Reader {
         Reader(Arc::clone(&self.shared))
     }
 
-    /// Takes the changes of a copy of its state. Nothing may have been applied or frozen since that was made.
+    /// Adopts the changes made in a clone of the state. Nothing may have been applied or frozen since the clone was
+    /// made.
     pub(crate) fn take_over(&mut self, draft: State) {
         let gone = self.shared.now.write().take_over(draft);
         drop(gone);
     }
 
-    /// Leaves rows out, as many deleted images do.
+    /// Skips row numbers, to simulate many deleted images.
     #[cfg(test)]
     pub(crate) fn skip_rows(&mut self, rows: u32) {
         self.shared.now.write().meta_mut().counters.next_row += rows;
     }
 
-    /// Changes the tables past the machine.
+    /// Changes the tables directly, bypassing the state machine.
     #[cfg(test)]
     pub(crate) fn damage(&mut self, change: impl FnOnce(&mut State)) {
         change(&mut self.shared.now.write());
     }
 
-    /// Takes over the state of a cluster that was; says at which entry it stands, and which deletes it had before it.
+    /// Loads a snapshot of a former cluster. Returns its applied index and the pending deletes, which are dropped from
+    /// the queue.
     pub(crate) fn begin_with(
         &mut self,
         from: &mut dyn io::Read,
@@ -341,7 +347,7 @@ impl Store {
         Ok((self.durable_index(), deletes))
     }
 
-    /// Replaces all tables, durably and at once.
+    /// Replaces all tables atomically and durably.
     pub(crate) fn replace(
         &mut self,
         import: impl FnOnce(&WriteTransaction) -> Result<(), Fault>,
@@ -371,7 +377,7 @@ impl Store {
         Ok(())
     }
 
-    /// Waits until the tables are written, if they are being.
+    /// Waits for the running checkpoint, if any.
     fn wait(&mut self) -> Result<(), Fault> {
         const WHAT: &str = "writing the tables";
         let Some(thread) = self.writing.as_mut().map_err(|fault| fault.clone())?.take() else {
@@ -386,7 +392,8 @@ impl Store {
 
 impl Drop for Store {
     fn drop(&mut self) {
-        // Who opens the tables next finds nobody at work. What fails now is in the log.
+        // Let the checkpoint finish before the tables can be opened again. If it fails, the changes are still in the
+        // log.
         let _ = self.wait();
     }
 }
@@ -395,7 +402,7 @@ impl StateMachine for Store {
     type Outcome = Outcome;
 
     fn apply(&mut self, entries: &[Committed]) -> Result<Vec<Outcome>, Fault> {
-        // All are understood before the first is applied.
+        // Decode all entries before applying the first one.
         let mut last = self.applied_index();
         let mut commands = Vec::with_capacity(entries.len());
         for entry in entries {
@@ -411,7 +418,8 @@ impl StateMachine for Store {
             commands.push((last, envelope.transpose()?));
         }
         let mut outcomes = Vec::with_capacity(entries.len());
-        // Readers look between two commands, and while the disk is asked for what one concerns.
+        // Readers are blocked only while a command's changes are applied, not between commands or during a command's
+        // disk reads.
         let mut now = self.shared.now.upgradable_read();
         for (index, envelope) in commands {
             let (mut changes, mut outcome) = (Vec::new(), Outcome::Done);
@@ -444,7 +452,8 @@ impl StateMachine for Store {
         };
         if frozen > 0 {
             self.hurry.store(true, Ordering::Relaxed);
-            // Slower the more there is, and not at all once there is half as much again.
+            // Throttle in proportion to the backlog, and wait for the checkpoint once the backlog is 50% over the
+            // threshold.
             let most = self.enough / 2;
             match over < most {
                 true => std::thread::sleep(MOST_PAUSE.mul_f64(over as f64 / most as f64)),
@@ -455,7 +464,7 @@ impl StateMachine for Store {
     }
 
     fn room(&self) -> u64 {
-        // All pages of the tables may change, and the old ones stay until the new ones are there.
+        // Every page may change, and the old pages stay allocated until the new ones are committed.
         let file = self.path.as_ref().and_then(|path| fs::metadata(path).ok());
         let changes = self.shared.now.read().count_unwritten() as u64;
         file.map_or(0, |file| file.len()).min(changes * PAGE)
@@ -472,13 +481,13 @@ impl StateMachine for Store {
     fn begin_checkpoint(&mut self) -> Result<(), Fault> {
         let writing = self.writing.as_ref().map_err(Fault::clone)?;
         if writing.as_ref().is_some_and(|thread| !thread.is_finished()) {
-            // The log is not cut before that.
+            // The log cannot be truncated until the running checkpoint ends, so stop pacing it.
             self.hurry.store(true, Ordering::Relaxed);
             return Ok(());
         }
         self.wait()?;
         let mut now = self.shared.now.write();
-        // A mirror also changes between two versions.
+        // A mirror can have changes without a new version.
         if now.meta().applied == now.base().applied() && now.count_unwritten() == 0 {
             return Ok(());
         }
@@ -531,7 +540,7 @@ fn unread(fault: Fault) -> OpenError {
     OpenError::Tables(fault.to_string())
 }
 
-/// The format of the tables, if there are any.
+/// Returns the format version of the tables, or `None` if the database has no tables yet.
 fn found(database: &Database) -> Result<Option<u32>, Fault> {
     const WHAT: &str = "reading the table format";
     let transaction = database.begin_read().map_err(fault(WHAT))?;
@@ -545,7 +554,7 @@ fn found(database: &Database) -> Result<Option<u32>, Fault> {
     tables::decode_row(format.value()).map(Some)
 }
 
-/// Makes empty tables, durably.
+/// Creates empty tables and commits them durably.
 fn make(database: &Database) -> Result<(), Fault> {
     const WHAT: &str = "making the tables";
     let transaction = checkpoint::begin(database)?;

@@ -1,8 +1,7 @@
-//! The redb tables: what lies under which key.
+//! Defines the redb tables and the layout of their keys and values.
 //!
-//! All keys and values are bytes, so that a snapshot is one loop over tables. Numbers in keys are
-//! big-endian, so that byte order is their order. Values are as [`crate::encoding`] writes them,
-//! unless said otherwise here.
+//! All keys and values are plain bytes, so a snapshot is a single loop over the tables. Numbers in keys are big-endian,
+//! so byte order matches numeric order. Values use the format of [`crate::encoding`] unless stated otherwise.
 
 use std::{ops::Bound, sync::Arc};
 
@@ -20,10 +19,10 @@ use crate::{
     task::{Task, TaskId},
 };
 
-/// A table of bytes by bytes.
+/// Identifies a table that maps byte keys to byte values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Definition {
-    /// Its place in [`ALL`].
+    /// The table's position in [`ALL`].
     number: u8,
     name: &'static str,
     reading: &'static str,
@@ -42,7 +41,7 @@ impl Definition {
         self.name
     }
 
-    /// What is done when it is read, for faults.
+    /// Returns a description of reading this table, for fault messages.
     pub(crate) const fn reading(self) -> &'static str {
         self.reading
     }
@@ -51,50 +50,55 @@ impl Definition {
         self.number as usize
     }
 
-    /// The table on the disk.
+    /// Returns the redb definition of the table.
     pub(crate) const fn stored(self) -> TableDefinition<'static, &'static [u8], &'static [u8]> {
         TableDefinition::new(self.name)
     }
 }
 
-/// The version of this page. Another one is refused at open.
+/// The version of the table layout. Tables with any other version are refused when opened.
 pub const TABLE_FORMAT: u32 = 2;
 
-/// [`FORMAT_KEY`] → [`TABLE_FORMAT`], 4 bytes; [`META_KEY`] → [`Meta`]; [`CLUSTER_KEY`] → [`Cluster`];
-/// [`note_key`] → text. In a mirror also [`MARK_KEY`] or [`HALFWAY_KEY`], and [`out_of_order_key`] → the row and its time of creation.
+/// Holds miscellaneous state:
+/// - [`FORMAT_KEY`] → [`TABLE_FORMAT`], 4 bytes
+/// - [`META_KEY`] → [`Meta`]
+/// - [`CLUSTER_KEY`] → [`Cluster`]
+/// - [`note_key`] → text
+///
+/// A mirror also has [`MARK_KEY`] or [`HALFWAY_KEY`], and [`out_of_order_key`] → the row number and its creation time.
 pub(crate) const META: Definition = Definition::new(0, "meta", "reading the state");
-/// Image id → row, 4 bytes, and its checksum.
+/// Image id → row number (4 bytes) and a checksum.
 pub(crate) const IDS: Definition = Definition::new(1, "ids", "reading an image id");
-/// Row → [`Image`], without its upload.
+/// Row number → [`Image`], without its upload.
 pub(crate) const RECORDS: Definition = Definition::new(2, "records", "reading an image record");
-/// Row, member id → [`Member`].
+/// Row number, member id → [`Member`].
 pub(crate) const MEMBERS: Definition = Definition::new(3, "members", "reading members");
-/// Image id → [`UploadState`]; outlives the image's deletion until the upload is aborted.
+/// Image id → [`UploadState`]. If the image is deleted, the entry remains until the upload is aborted.
 pub(crate) const UPLOADS: Definition = Definition::new(4, "uploads", "reading uploads");
-/// Sequence → [`crate::image::PendingDelete`].
+/// Sequence number → [`crate::image::PendingDelete`].
 pub(crate) const PENDING_DELETES: Definition =
     Definition::new(5, "pending_deletes", "reading the queue of deletes");
-/// Image id, sequence → nothing: the pending deletes of one image.
+/// Image id, sequence number → empty value. Indexes the pending deletes by image.
 pub(crate) const DELETES_BY_IMAGE: Definition =
     Definition::new(16, "deletes_by_image", "reading the deletes of an image");
-/// Id of a deleted image → time of deletion, 8 bytes. The id stays taken until it is purged.
+/// Id of a deleted image → time of deletion (8 bytes). The id stays reserved until it is purged.
 pub(crate) const TOMBSTONES: Definition = Definition::new(6, "tombstones", "reading a tombstone");
-/// [`owner_key`] → [`Usage`]; no row when all is zero.
+/// [`owner_key`] → [`Usage`]. An owner whose counters are all zero has no row.
 pub(crate) const USAGE: Definition = Definition::new(7, "usage", "reading usage");
-/// Log index divided by [`crate::memory::GROUP`] → the commands of those entries.
+/// The deduplication history: log index divided by [`crate::memory::GROUP`] → the commands of those entries.
 pub(crate) const REMEMBERED: Definition = Definition::new(8, "remembered", "remembering commands");
-/// Posting key ([`crate::postings`]) → serialized roaring bitmap of the rows, and its checksum.
+/// Posting key ([`crate::postings`]) → serialized roaring bitmap of row numbers and a checksum.
 pub(crate) const POSTINGS: Definition = Definition::new(9, "postings", "reading an index");
 
-/// Sequence → [`Task`].
+/// Sequence number → [`Task`].
 pub(crate) const TASKS: Definition = Definition::new(14, "tasks", "reading tasks");
-/// [`task_keys`] → sequence.
+/// [`task_keys`] → the task's sequence number.
 pub(crate) const TASK_INDEX: Definition = Definition::new(15, "task_index", "reading tasks");
 
-/// How many tables there are.
+/// The number of tables.
 pub(crate) const TABLES: usize = 17;
 
-/// All tables, in the order of a snapshot.
+/// All tables, in the order in which a snapshot stores them.
 pub(crate) const ALL: [Definition; TABLES] = [
     META,
     IDS,
@@ -119,7 +123,7 @@ pub(crate) const ALL: [Definition; TABLES] = [
 pub(crate) const FORMAT_KEY: &[u8] = b"format";
 /// Key of [`Meta`].
 pub(crate) const META_KEY: &[u8] = b"state";
-/// Key of the [`Cluster`]; a node that was always alone has none.
+/// Key of the [`Cluster`]. A node that has always been standalone has no such row.
 pub(crate) const CLUSTER_KEY: &[u8] = b"cluster";
 
 /// Key of the [`crate::mirror::Mark`].
@@ -128,73 +132,72 @@ pub(crate) const MARK_KEY: &[u8] = b"mark";
 /// Key of the [`crate::mirror::Halfway`].
 pub(crate) const HALFWAY_KEY: &[u8] = b"halfway";
 
-/// Key that says of a row that it is [`crate::record::ImageRecord::out_of_order`].
+/// Returns the key that marks an image row as [`crate::record::ImageRecord::out_of_order`].
 pub(crate) fn out_of_order_key(row: u32) -> Vec<u8> {
     [&b"out-of-order/"[..], &row_key(row)].concat()
 }
 
-/// Key of a worker's note.
+/// Returns the table key of an internal key-value record.
 pub(crate) fn note_key(key: &str) -> Vec<u8> {
     [b"note/", key.as_bytes()].concat()
 }
 
-/// What the registry knows of itself.
+/// The registry's bookkeeping: its log position, counters and deduplication totals.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Meta {
-    /// The last entry applied.
+    /// The index of the last applied log entry.
     pub applied: LogIndex,
-    /// What the machine counts.
+    /// The state machine's global counters.
     pub counters: Counters,
-    /// Commands in [`REMEMBERED`], but for those of the last row.
+    /// Number of commands in [`REMEMBERED`], excluding its last row.
     pub remembered: u64,
-    /// Bytes of those rows.
+    /// Size of the deduplication history in bytes, excluding its last row.
     pub remembered_bytes: u64,
 }
 
-/// What the machine counts.
+/// The state machine's global counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters {
-    /// The largest time in the log, and one microsecond more per command at least.
+    /// State machine time: the largest time seen in the log. Every command advances it by at least one microsecond.
     pub time: Timestamp,
-    /// Row of the next image.
+    /// The row number for the next new image.
     pub next_row: u32,
-    /// Sequence of the next pending delete, less one: the first is 1.
+    /// The sequence number of the most recently queued delete. The first is 1.
     pub last_sequence: u64,
-    /// Images there are.
+    /// Number of images.
     pub images: u64,
-    /// Tasks that have not ended.
+    /// Number of tasks that have not ended.
     pub open_tasks: u64,
 }
 
-/// What one owner has.
+/// The usage counters of one owner.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
-    /// Of images, over all their locations.
+    /// Bytes of stored image data, counted once per location.
     pub live: u64,
-    /// Reserved by uploads.
+    /// Bytes reserved by uploads, staged data and tasks.
     pub reserved: u64,
-    /// Images.
+    /// Number of images.
     pub images: u64,
-    /// Those of them that take data in ([`crate::status::Status::transfers`]) or are copied.
+    /// Number of images that are receiving data ([`crate::status::Status::transfers`]) or being copied.
     pub transfers: u64,
-    /// Bytes of images that are uploading or importing, or are copied, and what uploads to staging
-    /// have reserved.
+    /// Bytes of images that are uploading, importing or being copied, plus the bytes reserved by uploads to staging.
     pub staged: u64,
 }
 
 impl Usage {
-    /// Bytes that count against its quota.
+    /// Returns the bytes that count against the owner's storage quota.
     pub fn used(self) -> u64 {
         self.live.saturating_add(self.reserved)
     }
 }
 
-/// An upload in progress and whose quota it burdens.
+/// An upload in progress and the owner whose quota it counts against.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UploadState {
-    /// The upload.
+    /// The upload's process, reservation and lease.
     pub upload: Upload,
-    /// The image's owner, or its last one if the image is gone.
+    /// The image's owner, or its last owner if the image has been deleted.
     pub owner: Option<String>,
 }
 
@@ -206,33 +209,35 @@ pub(crate) fn member_key(row: u32, member: &str) -> Vec<u8> {
     [&row_key(row), member.as_bytes()].concat()
 }
 
-/// The row in a key of [`MEMBERS`].
+/// Extracts the image's row number from a key of [`MEMBERS`].
 pub(crate) fn member_row(key: &[u8]) -> Result<u32, Fault> {
     decode_row(key.get(..size_of::<u32>()).unwrap_or(key))
 }
 
-/// An owner that is none differs from every owner that is one, also from the empty one.
+/// Returns the key of an owner's usage. The key for no owner differs from every other, including the key for an empty
+/// name.
 pub(crate) fn owner_key(owner: Option<&str>) -> Vec<u8> {
     owner.map_or_else(Vec::new, |owner| [&[1], owner.as_bytes()].concat())
 }
 
-/// Beginnings of keys of [`TASK_INDEX`]: a task's id;
+/// Prefix of the [`TASK_INDEX`] keys that consist of a task's id.
 pub(crate) const TASK_BY_ID: u8 = b'i';
-/// its image and sequence;
+/// Prefix of the task index keys that consist of a task's image id and sequence number.
 pub(crate) const TASK_BY_IMAGE: u8 = b'm';
-/// its sequence, while it is open;
+/// Prefix of the task index keys that consist of an open task's sequence number.
 pub(crate) const TASK_OPEN: u8 = b'o';
-/// the time it expires, and its sequence, once it has ended.
+/// Prefix of the task index keys that consist of an ended task's expiry time and sequence number.
 pub(crate) const TASK_EXPIRY: u8 = b'x';
 
 pub(crate) fn task_id_key(id: TaskId) -> Vec<u8> {
     [&[TASK_BY_ID], &id.0[..]].concat()
 }
 
-/// The keys under which a task is found.
+/// Returns a task's three keys in the task index.
 pub(crate) fn task_keys(task: &Task) -> [Vec<u8>; 3] {
     let sequence = task.sequence.to_be_bytes();
-    // What another service has left open may stay so for ever, and is no work here.
+    // Another service's task may stay open forever and is not ours to run, so index it as never expiring instead of as
+    // open.
     let never = task.is_foreign().then_some(Timestamp(u64::MAX));
     let state = match task.expires_at.or(never) {
         Some(at) => [&[TASK_EXPIRY], &at.0.to_be_bytes()[..], &sequence].concat(),
@@ -245,7 +250,7 @@ pub(crate) fn task_keys(task: &Task) -> [Vec<u8>; 3] {
     ]
 }
 
-/// A task by its id.
+/// Returns the task with this id.
 pub(crate) fn task(state: &State, id: TaskId) -> Result<Option<Task>, Fault> {
     match state.get::<u64>(TASK_INDEX, &task_id_key(id))? {
         Some(sequence) => state.get(TASKS, &sequence.to_be_bytes()),
@@ -257,12 +262,12 @@ pub(crate) fn delete_key(id: ImageId, sequence: u64) -> Vec<u8> {
     [&id.0[..], &sequence.to_be_bytes()].concat()
 }
 
-/// Nodes and duties.
+/// Returns the cluster's nodes and singleton task leases.
 pub(crate) fn cluster(state: &State) -> Result<Cluster, Fault> {
     Ok(state.get(META, CLUSTER_KEY)?.unwrap_or_default())
 }
 
-/// Row of an image.
+/// Returns an image's row number.
 pub(crate) fn row_of(state: &State, id: ImageId) -> Result<Option<u32>, Fault> {
     match state.changed(IDS, &id.0) {
         Some(row) => row.map(|row| row_in(&row)).transpose(),
@@ -270,12 +275,12 @@ pub(crate) fn row_of(state: &State, id: ImageId) -> Result<Option<u32>, Fault> {
     }
 }
 
-/// The row in a value of [`IDS`].
+/// Decodes the row number in a value of [`IDS`].
 pub(crate) fn row_in(value: &[u8]) -> Result<u32, Fault> {
     decode_row(unsealed(IDS.reading(), value)?)
 }
 
-/// A row as keys hold it.
+/// Decodes a row number as it is stored in keys.
 pub(crate) fn decode_row(bytes: &[u8]) -> Result<u32, Fault> {
     bytes
         .try_into()
@@ -283,27 +288,27 @@ pub(crate) fn decode_row(bytes: &[u8]) -> Result<u32, Fault> {
         .map_err(fault("reading a row number"))
 }
 
-/// A value of [`RECORDS`].
+/// Decodes a value of [`RECORDS`].
 pub(crate) fn decode_record(record: &[u8]) -> Result<Arc<Image>, Fault> {
     decode(RECORDS.reading(), record).map(Arc::new)
 }
 
-/// The record of a row, without its upload.
+/// Returns the image in a row, without its upload. The row must exist.
 pub(crate) fn record(state: &State, row: u32) -> Result<Arc<Image>, Fault> {
     let found = match state.changed(RECORDS, &row_key(row)) {
         Some(record) => record.map(|record| state.base().changed_record(row, &record)),
         None => state.base().record(row).transpose(),
     };
-    // An index names a row that has no record: the tables are damaged.
+    // If an index points to a row that has no record, the tables are damaged.
     found.ok_or_else(|| fault(RECORDS.reading())(format!("row {row} has no record")))?
 }
 
-/// All members of a row, by member id.
+/// Returns all members of the image in a row, ordered by member id.
 pub(crate) fn members(state: &State, row: u32) -> Result<Vec<Member>, Fault> {
     state.beginning(MEMBERS, &row_key(row))
 }
 
-/// Sequences of the pending deletes of an image.
+/// Returns the sequence numbers of an image's pending deletes.
 pub(crate) fn deletes_of(state: &State, id: ImageId) -> Result<Vec<u64>, Fault> {
     let (first, last) = (delete_key(id, 0), delete_key(id, u64::MAX));
     let span = (Bound::Included(&*first), Bound::Included(&*last));

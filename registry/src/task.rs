@@ -1,8 +1,8 @@
-//! Tasks: jobs that go on after their request was answered, as records (image-api 1.7 and 3).
+//! The records and commands for tasks: jobs, such as imports, that continue after their request has been answered.
 //!
-//! A task is made together with the lock on its image, in one command. Each step that a process finishes
-//! is a command too, so that the next process goes on from there; what was done after the last
-//! recorded step is done again. The last command commits, or says that all is undone.
+//! One command creates a task and locks its image. Each completed step is also a command, so another process can resume
+//! the task; it repeats any work done after the last recorded step. The final command either commits the task or
+//! declares that its work has been rolled back.
 
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
@@ -13,7 +13,7 @@ use crate::{
     image::{ImageId, InvalidImageId, Location, ManifestRef, Timestamp},
 };
 
-/// The store that holds staged data: a name of the service, which no configured store may have.
+/// The name of the store that holds staged data. It is reserved, so no configured store may use it.
 pub const STAGING: &str = "os_glance_staging_store";
 
 /// The id of a task: a UUID.
@@ -21,7 +21,7 @@ pub const STAGING: &str = "os_glance_staging_store";
 pub struct TaskId(pub [u8; 16]);
 
 impl TaskId {
-    /// A new random (version 4) id from 16 bytes of randomness.
+    /// Builds a random (version 4) id from 16 random bytes.
     pub fn from_random(bytes: [u8; 16]) -> Self {
         Self(ImageId::from_random(bytes).0)
     }
@@ -47,21 +47,21 @@ impl FromStr for TaskId {
     }
 }
 
-/// Where a task stands.
+/// The status of a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskStatus {
-    /// No process has begun with it.
+    /// No process has started the task yet.
     Pending,
-    /// A process has.
+    /// A process has claimed the task.
     Processing,
-    /// Ended well.
+    /// The task succeeded.
     Success,
-    /// Ended, and undone.
+    /// The task failed and was rolled back.
     Failure,
 }
 
 impl TaskStatus {
-    /// The name on the wire.
+    /// Returns the name used in the API.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Pending => "pending",
@@ -71,7 +71,7 @@ impl TaskStatus {
         }
     }
 
-    /// Reads the name on the wire.
+    /// Parses the name used in the API.
     pub fn parse(text: &str) -> Option<Self> {
         [
             Self::Pending,
@@ -84,19 +84,19 @@ impl TaskStatus {
     }
 }
 
-/// What a task is shown as.
+/// The task type that the API reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskKind {
-    /// Made by `POST /v2/images/{id}/import`.
+    /// Created by `POST /v2/images/{id}/import`.
     ApiImageImport,
-    /// Made by `POST /v2/tasks`.
+    /// Created by `POST /v2/tasks`.
     Import,
-    /// Made by `POST /v2/images/{id}/locations`.
+    /// Created by `POST /v2/images/{id}/locations`.
     LocationImport,
 }
 
 impl TaskKind {
-    /// The name on the wire.
+    /// Returns the name used in the API.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::ApiImageImport => "api_image_import",
@@ -106,73 +106,73 @@ impl TaskKind {
     }
 }
 
-/// Where the data of an import comes from (image-api 3.1).
+/// The source of an import's data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Source {
-    /// `glance-direct`: it is staged.
+    /// `glance-direct`: the data is in staging.
     Staged,
-    /// `copy-image`: a store of the image.
+    /// `copy-image`: the data is in one of the image's stores.
     Store,
-    /// `web-download`
+    /// `web-download`: the data is fetched from a URL.
     Web {
-        /// From there.
+        /// The URL to download.
         uri: String,
     },
-    /// `glance-download`: another region's image.
+    /// `glance-download`: the data is an image in another region.
     Region {
-        /// `glance_region`
+        /// The `glance_region` parameter.
         region: String,
-        /// `glance_image_id`
+        /// The `glance_image_id` parameter.
         image: String,
-        /// `glance_service_interface`
+        /// The `glance_service_interface` parameter.
         interface: String,
     },
-    /// Any of these, for an image that is signed.
+    /// Wraps another source for an image that is signed.
     Signed {
-        /// From there.
+        /// The actual source of the data.
         from: Box<Source>,
-        /// What the data must fit.
+        /// The signature that the data must match.
         signature: Signed,
     },
-    /// Data stays where it is: a location that is added (image-api 1.6).
+    /// An existing location is added to the image, and the data stays where it is.
     Location {
-        /// It.
+        /// The location to add.
         location: Location,
-        /// The name of a hash of the data, and its value.
+        /// The algorithm and value of the data's expected hash.
         hash: Option<(String, String)>,
     },
 }
 
-/// How an image is signed (image-api 10.2), as it was when the request came.
+/// An image's signature, as it was when the request arrived.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Signed {
-    /// `img_signature`
+    /// The `img_signature` property.
     pub signature: String,
-    /// `img_signature_hash_method`
+    /// The `img_signature_hash_method` property.
     pub hash_method: String,
-    /// `img_signature_key_type`
+    /// The `img_signature_key_type` property.
     pub key_type: String,
-    /// The certificate that the key manager had for the caller, DER.
+    /// The DER-encoded certificate that the key manager returned for the caller.
     pub certificate: Vec<u8>,
 }
 
-/// What a task is to do.
+/// The work that a task must do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// From where,
+    /// The source of the data.
     pub source: Source,
-    /// to which stores, in this order.
+    /// The target stores, in the order in which they are written.
     pub stores: Vec<String>,
-    /// `all_stores_must_succeed`
+    /// The `all_stores_must_succeed` parameter.
     pub must_succeed: bool,
-    /// Whether configured properties are given to the image: not where the caller's role is exempt.
+    /// Whether to inject the configured properties into the image. False if the caller's role is exempt.
     pub inject: bool,
-    /// Microseconds that the record stays after the end.
+    /// How long the task's record is kept after it ends, in microseconds.
     pub keep: u64,
 }
 
 impl Plan {
-    /// From where, signed or not.
+    /// Returns the actual source of the data, looking through any signature wrapper.
     pub fn origin(&self) -> &Source {
         if let Source::Signed { from, .. } = &self.source {
             return from;
@@ -180,7 +180,7 @@ impl Plan {
         &self.source
     }
 
-    /// What the data must fit, if the image is signed.
+    /// Returns the signature that the data must match, if the image is signed.
     pub fn signed(&self) -> Option<&Signed> {
         match &self.source {
             Source::Signed { signature, .. } => Some(signature),
@@ -193,53 +193,54 @@ impl Plan {
     }
 }
 
-/// What a new task is made of.
+/// The parameters that a task is created with.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewTask {
-    /// Shown as.
+    /// The task type that the API reports.
     pub kind: TaskKind,
-    /// Project of the caller.
+    /// The caller's project id.
     pub owner: Option<String>,
-    /// The caller.
+    /// The caller's user id.
     pub user: Option<String>,
-    /// The request.
+    /// The id of the request that created the task.
     pub request: Option<String>,
-    /// What was asked for, JSON.
+    /// The request's input, as JSON.
     pub input: String,
-    /// What is to be done.
+    /// The work to do.
     pub plan: Plan,
 }
 
-/// How far a task is.
+/// The execution state of a task.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
-    /// Raft id of the node at work,
+    /// Raft id of the node that runs the task.
     pub node: u64,
-    /// and its process; 0: none yet.
+    /// Identifies the process that runs the task, or 0 if none has claimed it yet.
     pub incarnation: u128,
-    /// Past this the process is given up.
+    /// When the lease expires. After that, another node may claim the task.
     pub lease_until: Timestamp,
-    /// Somebody asked for its end.
+    /// True if cancellation has been requested.
     pub cancelled: bool,
-    /// Bytes reserved in the quota,
+    /// Bytes that the task has reserved in the storage quota.
     pub reserved: u64,
-    /// of this owner.
+    /// The owner whose quota holds the reservation.
     pub owner: Option<String>,
-    /// Plugins that are done.
+    /// Number of import plugins that have finished.
     pub plugins: u32,
-    /// What lies in stores and is not the image's yet: with `must_succeed`, until all of it does.
+    /// Data written to stores but not yet added to the image. With `must_succeed`, it is held back until every store
+    /// has it.
     pub held: Vec<UploadedData>,
-    /// Stores that are done.
+    /// The stores that have received the data.
     pub done: Vec<String>,
-    /// Stores that have failed.
+    /// The stores for which the import failed.
     pub failed: Vec<String>,
 }
 
 impl Run {
-    /// No node has this id.
+    /// The node id that marks another service's task. No real node has it.
     const FOREIGN: u64 = u64::MAX;
 
-    /// That of a task of another service: no node can claim it.
+    /// Returns the execution state for another service's task, which no node can claim.
     pub fn foreign() -> Self {
         Self {
             node: Self::FOREIGN,
@@ -250,48 +251,48 @@ impl Run {
     }
 }
 
-/// One task.
+/// The record of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
-    /// Random.
+    /// The task's random id.
     pub id: TaskId,
-    /// Log index of its making: tasks are ordered by it.
+    /// Log index of the command that created the task. Tasks are ordered by it.
     pub sequence: u64,
-    /// The image that it works on, deleted or not.
+    /// The image that the task works on, which may have been deleted.
     pub image: ImageId,
-    /// What it was made of.
+    /// The parameters that the task was created with.
     pub made: NewTask,
-    /// Where it stands.
+    /// The task's current status.
     pub status: TaskStatus,
-    /// What it is at, or why it failed.
+    /// A progress message, or the reason for failure.
     pub message: String,
-    /// When it was made.
+    /// When the task was created.
     pub created_at: Timestamp,
-    /// Moves with every step and every sign of life.
+    /// The time of the last step or heartbeat.
     pub updated_at: Timestamp,
-    /// When the record goes; once it has ended.
+    /// When the record may be removed. Set once the task has ended.
     pub expires_at: Option<Timestamp>,
-    /// How far it is.
+    /// The task's execution state.
     pub run: Run,
 }
 
 impl Task {
-    /// Whether it has not ended.
+    /// Returns true if the task has not ended.
     pub const fn is_open(&self) -> bool {
         matches!(self.status, TaskStatus::Pending | TaskStatus::Processing)
     }
 
-    /// Whether another service has made it, in a database that it shares with this one.
+    /// Returns true if another service that shares the database created the task.
     pub const fn is_foreign(&self) -> bool {
         self.run.node == Run::FOREIGN
     }
 
-    /// Whether a node of this service has to end it.
+    /// Returns true if the task is open and a node of this service must finish it.
     pub const fn is_ours_to_do(&self) -> bool {
         self.is_open() && !self.is_foreign()
     }
 
-    /// The stores that are still to be filled, in order.
+    /// Iterates, in order, over the target stores that have neither succeeded nor failed yet.
     pub fn remaining(&self) -> impl Iterator<Item = &String> {
         let run = &self.run;
         self.made
@@ -302,144 +303,146 @@ impl Task {
     }
 }
 
-/// A command on a task; a value of [`crate::command::Command::Task`].
+/// An operation on a task, carried by [`crate::command::Command::Task`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskCommand {
-    /// Makes it, takes the lock of the image, reserves, moves the image to importing (not for a copy).
+    /// Creates the task, locks its image and reserves quota. Unless the task is a copy, the image moves to `importing`.
     Begin {
-        /// Of this image.
+        /// The image that the task works on.
         image: ImageId,
-        /// As this.
+        /// The task's parameters.
         task: Box<NewTask>,
-        /// The owner's bytes at most; `None`: unlimited.
+        /// The owner's storage quota in bytes, or `None` for unlimited.
         quota: Option<u64>,
-        /// A task that holds the lock and gave no sign of life for so many microseconds (twice as
-        /// many where it is pending) loses it.
+        /// A task that holds the image's lock loses it after this many microseconds without activity, or twice as many
+        /// if it is still pending.
         steal_after: u64,
-        /// Tasks that are open at once at most.
+        /// Maximum number of tasks that may be open at once.
         most: u64,
     },
-    /// A process begins with it, or goes on where another one ended.
+    /// A process starts the task, or resumes it where another process stopped.
     Claim {
-        /// The node.
+        /// Raft id of the claiming node.
         node: u64,
-        /// The process.
+        /// Identifies the claiming process.
         incarnation: u128,
-        /// Lease.
+        /// When the lease expires.
         lease_until: Timestamp,
     },
-    /// A step is done.
+    /// Records a completed step and renews the lease.
     Step {
-        /// By the process that has it.
+        /// The process that has claimed the task.
         incarnation: u128,
-        /// Lease.
+        /// When the renewed lease expires.
         lease_until: Timestamp,
-        /// Which.
+        /// The completed step.
         step: Step,
     },
-    /// It ends. A failure says that everything is undone.
+    /// Ends the task. A failure declares that its work has been rolled back.
     End {
-        /// The process that has it.
+        /// The process that has claimed the task.
         incarnation: u128,
-        /// Whether it went well.
+        /// Whether the task succeeded.
         success: bool,
-        /// What is shown.
+        /// The final message shown to clients.
         message: String,
     },
-    /// Somebody asks for its end. What is in the image already stays.
+    /// Requests cancellation. Data that has already been added to the image stays.
     Cancel,
-    /// Removes the record, if its time is over.
+    /// Removes the task's record if it has expired.
     Expire,
 }
 
-/// What a process has done of a task.
+/// A step of a task that a process has completed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
-    /// It is alive, and so far.
+    /// A heartbeat that reports progress.
     Progress {
-        /// What is shown.
+        /// The progress message shown to clients.
         message: String,
     },
-    /// Data is staged, and durable; and so many plugins are done.
+    /// The data is durably staged, and some number of plugins have finished.
     Staged {
-        /// The data; `None`: as it was.
+        /// The newly staged data, or `None` if it is unchanged.
         staged: Option<Staged>,
-        /// Plugins done.
+        /// Number of plugins that have finished.
         plugins: u32,
-        /// What they changed in the image.
+        /// The plugins' changes to the image.
         change: ImageChange,
-        /// As in `Begin`: checked again, the data for each store that is left.
+        /// The owner's storage quota, as in `Begin`. It is checked again, counting the data once per remaining store.
         quota: Option<u64>,
     },
-    /// A store has the data, durably.
+    /// A store has received the data durably.
     Stored {
-        /// What it has.
+        /// The size, hashes and location of the stored data.
         data: Box<UploadedData>,
     },
-    /// A store does not take it.
+    /// Writing the data to a store has failed.
     StoreFailed {
-        /// Which.
+        /// The name of the store.
         store: String,
     },
-    /// The location that was to be added is the image's.
+    /// The requested location has been added to the image.
     Located {
-        /// What is known of the data; importing, where it is still to be compared with its hash.
+        /// The description of the data. Its status is `importing` if the hash still has to be verified.
         data: Box<ImageData>,
-        /// As in `Begin`: checked now that the size is known.
+        /// The owner's storage quota, as in `Begin`. It is checked in this step because the size is known.
         quota: Option<u64>,
     },
-    /// An image's first data has gone to a store, which is told next, without being staged.
+    /// Reports the size of an image's first data, which was written to a store without being staged. The next step
+    /// reports that store.
     Sized {
-        /// Bytes.
+        /// Size of the data in bytes.
         size: u64,
-        /// As in `Begin`: checked again, the data for each store that is left.
+        /// The owner's storage quota, as in `Begin`. It is checked again, counting the data once per remaining store.
         quota: Option<u64>,
     },
 }
 
-/// What plugins and a remote service say of the image.
+/// The changes that import plugins or a remote service make to an image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageChange {
-    /// Another disk format.
+    /// The new disk format, if it changes.
     pub disk_format: Option<String>,
-    /// Another container format.
+    /// The new container format, if it changes.
     pub container_format: Option<String>,
     /// Properties to set.
     pub properties: BTreeMap<String, String>,
 }
 
-/// The hidden property in which a service on a shared database says at which URL the staged data of an image is imported.
+/// The hidden property in which a service on a shared database records the URL of the host that can import an image's
+/// staged data.
 pub const STAGE_HOST: &str = "os_glance_stage_host";
 
-/// Data in staging.
+/// Image data that is held in staging.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Staged {
-    /// Raft id of the node that has it.
+    /// Raft id of the node that holds the data.
     pub node: u64,
-    /// Where; its store is [`STAGING`].
+    /// The location of the data. Its store is [`STAGING`].
     pub location: Location,
-    /// What it is: every store's copy is compared with this.
+    /// The manifest of the data. Every store's copy is verified against it.
     pub manifest: ManifestRef,
 }
 
-/// What imports have left on an image.
+/// The import state of an image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Import {
-    /// The task that holds the lock (`os_glance_import_task`).
+    /// The task that holds the image's lock (`os_glance_import_task`).
     pub task: Option<TaskId>,
-    /// Staged data.
+    /// The image's data in staging, if any.
     pub staged: Option<Staged>,
     /// Progress of the last import.
     pub progress: Option<Progress>,
-    /// Why the last import failed; `None` after one that did not.
+    /// The reason why the last import failed, or `None` if it succeeded.
     pub failure: Option<String>,
 }
 
-/// Progress of an import (image-api 2.1).
+/// The per-store progress of an import, which clients see as image properties.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// `os_glance_importing_to_stores`
+    /// The stores that are still waiting for the data (`os_glance_importing_to_stores`).
     pub importing: Vec<String>,
-    /// `os_glance_failed_import`
+    /// The stores for which the import failed (`os_glance_failed_import`).
     pub failed: Vec<String>,
 }

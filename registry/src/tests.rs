@@ -1,4 +1,4 @@
-//! Tests of the machine, the tables and the listing, without the group.
+//! Tests of the state machine, the tables and listings, mostly without a Raft group.
 
 #![expect(
     clippy::wildcard_enum_match_arm,

@@ -1,8 +1,8 @@
-//! Commands that keep the registry itself in order.
+//! Maintenance commands that repair and purge the registry's own tables.
 //!
-//! A repair names what is to be worked out again, never the result: each node derives that from its own records as they
-//! are when the command is applied. So writes since the flaw was seen do no harm, and where only one node had the flaw the
-//! others change nothing. No repair changes a record, and each is answered alike by all.
+//! A repair says what to recompute and never carries the result. Each node derives the result from its own records when
+//! it applies the command. Writes made since the inconsistency was found are therefore harmless, and nodes that were
+//! already consistent change nothing. No repair changes a record, and every node returns the same outcome.
 
 use std::ops::Bound;
 
@@ -19,53 +19,54 @@ use crate::{
     recount, tables,
 };
 
-/// A value of [`Command::Upkeep`]. Variants are only ever appended.
+/// A maintenance operation, carried by [`Command::Upkeep`]. New variants must be appended at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UpkeepCommand {
-    /// Counts anew what an owner has.
+    /// Recomputes an owner's usage counters.
     RecountUsage {
-        /// Whose.
+        /// The owner to recount.
         owner: Option<String>,
-        /// Nothing is done if it has more images: all writes wait meanwhile.
+        /// The recount is skipped if the owner has more images than this, because it blocks all writes while it runs.
         most: u64,
     },
-    /// Counts images and open tasks anew, and moves the next row and sequence past those in use.
+    /// Recounts images and open tasks, and advances the next row and sequence numbers past those in use.
     RecountTotals,
-    /// Puts a row into the sets of the indexes that its record and members belong in.
+    /// Adds a row to the index bitmaps that its image and members require.
     Reindex {
-        /// Which.
+        /// The image's row number.
         row: u32,
-        /// The key of a set that it leaves, unless it belongs there.
+        /// The key of a bitmap to remove the row from, unless it belongs there.
         stale: Option<Vec<u8>>,
     },
-    /// Ends a lease, if it is still exactly this.
+    /// Removes the lease on a singleton task, if it still matches exactly.
     DropDuty(Duty),
-    /// Frees the ids of deleted images, but for those that anything is left of.
+    /// Frees the ids of deleted images. Skips an image that still has an upload, a task or a pending delete.
     Purge {
-        /// Which.
+        /// The ids to free.
         ids: Vec<ImageId>,
-        /// Only those that were deleted before.
+        /// Only images deleted before this time are purged.
         before: Timestamp,
     },
-    /// Enters a record, task or pending delete where it is looked up; removes an entry or a member that is dead.
+    /// Adds the missing lookup index entries of an image, task or pending delete, or removes an orphaned index entry or
+    /// member.
     Mend {
-        /// The number of its table.
+        /// The number of the table that contains the row.
         table: usize,
-        /// Its key there.
+        /// The row's key.
         key: Vec<u8>,
     },
-    /// Makes an owner's count of bytes wrong. It is in no real log, and so stays the last variant.
+    /// Corrupts an owner's byte count, for tests. It never appears in a real log, so it must remain the last variant.
     #[cfg(any(test, feature = "testing"))]
     Miscount {
-        /// Whose.
+        /// The owner whose count is corrupted.
         owner: Option<String>,
-        /// So many too many.
+        /// The number of bytes to add.
         bytes: u64,
     },
 }
 
 impl Registry {
-    /// Proposes it. `NodeTooOld` while a node of the cluster could not read the command.
+    /// Proposes a maintenance command. Fails with `NodeTooOld` while any node does not support it.
     pub async fn upkeep(&self, command: UpkeepCommand) -> Result<()> {
         let level = if matches!(command, UpkeepCommand::Purge { .. }) {
             PURGED_REMAINS
@@ -78,14 +79,15 @@ impl Registry {
         self.propose(Command::Upkeep(command)).await.map(drop)
     }
 
-    /// Whether this node has a note under that key: cheaper than [`Registry::read_local`] while others write.
+    /// Returns true if this node has an internal key-value record under `key`. Under concurrent writes this is cheaper
+    /// than [`Registry::read_local`].
     pub fn has_note(&self, key: &str) -> Result<bool> {
         Ok(self.reader.has_note(key)?)
     }
 }
 
 impl View {
-    /// Ids of deleted images in their order, those after `after`, `limit` at most; each with whether
+    /// Returns up to `limit` ids of deleted images that follow `after`, in id order. Each is paired with whether
     /// [`UpkeepCommand::Purge`] with `before` would free it.
     pub fn tombstones(
         &self,
@@ -105,12 +107,13 @@ impl View {
             .collect()
     }
 
-    /// When an image was deleted for good, as long as its id is taken.
+    /// Returns when an image was permanently deleted, if its id has not been purged yet.
     pub fn deleted_at(&self, id: ImageId) -> Result<Option<Timestamp>> {
         Ok(recount::deleted_at(self.state(), id)?)
     }
 
-    /// Notes whose keys begin like that, with the rest of their keys, `limit` at most.
+    /// Returns up to `limit` internal key-value records whose keys start with `prefix`. The prefix is stripped from the
+    /// keys.
     pub fn notes_under(&self, prefix: &str, limit: usize) -> Result<Vec<(String, String)>> {
         Ok(self
             .notes(prefix, "")?
@@ -118,7 +121,8 @@ impl View {
             .collect::<Result<_, _>>()?)
     }
 
-    /// The same one by one: all whose rest is `from` or later.
+    /// Iterates over the internal key-value records whose keys start with `prefix` and whose remainder is at least
+    /// `from`. The prefix is stripped from the keys.
     pub fn notes(
         &self,
         prefix: &str,
@@ -126,7 +130,7 @@ impl View {
     ) -> Result<impl Iterator<Item = Result<(String, String), Fault>> + use<'_>> {
         let (prefix, table) = (tables::note_key(prefix), tables::META);
         let start = [&*prefix, from.as_bytes()].concat();
-        // No text has that byte.
+        // UTF-8 never contains 0xff, so this range covers every key with the prefix.
         let end = [&*prefix, &[0xff]].concat();
         let span = (Bound::Included(&*start), Bound::Excluded(&*end));
         let rows = self.state().rows(table, span, Direction::Ascending)?;

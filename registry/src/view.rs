@@ -1,4 +1,4 @@
-//! The registry at one moment, for reading.
+//! Read access to the registry. A view is a consistent snapshot that later writes do not affect.
 
 use std::{ops::Bound, sync::Arc};
 
@@ -21,22 +21,23 @@ use crate::{
     task::{Task, TaskId},
 };
 
-/// The registry at one moment; cheap to make and to clone.
+/// A consistent, read-only snapshot of the registry. Cheap to create and to clone.
 #[derive(Clone)]
 pub struct View(State);
 
 impl View {
-    /// A view of these tables.
+    /// Creates a view of `state`.
     pub(crate) const fn new(state: State) -> Self {
         Self(state)
     }
 
-    /// Its tables.
+    /// Returns the underlying tables.
     pub(crate) const fn state(&self) -> &State {
         &self.0
     }
 
-    /// One image by id; one that waits for its deletion is there, and [`View::visible`] to nobody.
+    /// Returns the image with this id. An image in `pending_delete` is returned too, although [`View::visible`] is
+    /// false for every caller.
     pub fn image(&self, id: ImageId) -> Result<Option<Arc<Image>>> {
         match tables::row_of(&self.0, id)? {
             Some(row) => self.record(row).map(Some),
@@ -44,13 +45,13 @@ impl View {
         }
     }
 
-    /// Whether the id is in use or was.
+    /// Returns true if the id belongs to an existing or deleted image.
     pub fn id_taken(&self, id: ImageId) -> Result<bool> {
         Ok(tables::row_of(&self.0, id)?.is_some()
             || self.0.row(tables::TOMBSTONES, &id.0)?.is_some())
     }
 
-    /// Whether the image exists for the caller (image-api 4.3): the rules of GET by id.
+    /// Returns true if the image exists for the caller, under the rules for getting an image by id.
     pub fn visible(&self, image: &Image, scope: &Scope) -> Result<bool> {
         if image.is_deleted() {
             return Ok(false);
@@ -66,12 +67,13 @@ impl View {
         }
     }
 
-    /// Images that wait for their deletion since before `until`, `limit` at most.
+    /// Returns up to `limit` images that entered `pending_delete` before `until`.
     pub fn pending_delete_images(&self, until: Timestamp, limit: usize) -> Result<Vec<Arc<Image>>> {
         self.pending_delete_images_from(0, until, limit)
     }
 
-    /// The same from a row on, in creation order.
+    /// Returns up to `limit` images that entered `pending_delete` before `until`, in creation order starting at row
+    /// `first`.
     pub fn pending_delete_images_from(
         &self,
         first: u32,
@@ -91,7 +93,7 @@ impl View {
         Ok(due)
     }
 
-    /// One member.
+    /// Returns one member of an image.
     pub fn member(&self, id: ImageId, member: &str) -> Result<Option<Member>> {
         match tables::row_of(&self.0, id)? {
             Some(row) => self.member_of_row(row, member),
@@ -99,7 +101,7 @@ impl View {
         }
     }
 
-    /// All members of an image, by member id.
+    /// Returns all members of an image, ordered by member id.
     pub fn members(&self, id: ImageId) -> Result<Vec<Member>> {
         match tables::row_of(&self.0, id)? {
             Some(row) => Ok(tables::members(&self.0, row)?),
@@ -107,31 +109,32 @@ impl View {
         }
     }
 
-    /// Bytes of an owner: of its images, and reserved.
+    /// Returns an owner's stored bytes and reserved bytes.
     pub fn usage(&self, owner: &str) -> Result<(u64, u64)> {
         let has = self.owned(owner)?;
         Ok((has.live, has.reserved))
     }
 
-    /// What an owner has.
+    /// Returns all of an owner's usage counters.
     pub fn owned(&self, owner: &str) -> Result<Usage> {
         let key = tables::owner_key(Some(owner));
         Ok(self.0.get(tables::USAGE, &key)?.unwrap_or_default())
     }
 
-    /// The head of the reaper's queue: those whose sequence is above `after`; the first is 1.
+    /// Returns up to `limit` entries of the reaper's queue with a sequence number above `after`. Sequence numbers start
+    /// at 1.
     pub fn pending_deletes(&self, after: u64, limit: usize) -> Result<Vec<PendingDelete>> {
         let after = after.to_be_bytes();
         let span = (Bound::Excluded(after.as_slice()), Bound::Unbounded);
         self.some(tables::PENDING_DELETES, span, Direction::Ascending, limit)
     }
 
-    /// Whether data of the image is still to be removed from that store.
+    /// Returns true if data of the image is still queued for deletion from `store`.
     pub fn is_leaving(&self, id: ImageId, store: &str) -> Result<bool> {
         Ok(crate::writer::is_leaving(&self.0, id, store)?)
     }
 
-    /// The copies of the image that are still to be removed.
+    /// Returns the image's copies that are still queued for deletion.
     pub fn leaving(&self, id: ImageId) -> Result<Vec<Location>> {
         let mut copies = Vec::new();
         for sequence in tables::deletes_of(&self.0, id)? {
@@ -143,7 +146,8 @@ impl View {
         Ok(copies)
     }
 
-    /// Images of any status whose record has changed after that time, the earliest first; about `limit` at most.
+    /// Returns images of any status that changed after `time`, oldest change first. The result may slightly exceed
+    /// `limit`.
     pub fn changed_after(&self, time: Timestamp, limit: usize) -> Result<Vec<Arc<Image>>> {
         let first = Posting::value(
             postings::Kind::UpdatedAt,
@@ -163,7 +167,7 @@ impl View {
         Ok(images)
     }
 
-    /// Uploads in progress, by image id, those of deleted images included.
+    /// Returns up to `limit` uploads in progress, ordered by image id, including those of deleted images.
     pub fn uploads(&self, after: Option<ImageId>, limit: usize) -> Result<Vec<UploadRow>> {
         const WHAT: &str = "reading uploads";
         let after = after.as_ref().map(|id| id.0.as_slice());
@@ -184,12 +188,12 @@ impl View {
             .collect()
     }
 
-    /// One task.
+    /// Returns the task with this id.
     pub fn task(&self, id: TaskId) -> Result<Option<Task>> {
         Ok(tables::task(&self.0, id)?)
     }
 
-    /// The newest tasks of an image, deleted or not, `limit` at most; oldest first.
+    /// Returns the newest `limit` tasks of an image, ordered oldest first. The image may have been deleted.
     pub fn image_tasks(&self, id: ImageId, limit: usize) -> Result<Vec<Task>> {
         let prefix = [&[tables::TASK_BY_IMAGE], &id.0[..]].concat();
         let end = [prefix.as_slice(), &[0xff; 32]].concat();
@@ -198,21 +202,21 @@ impl View {
         Ok(tasks)
     }
 
-    /// Tasks that have not ended, oldest first. How many there may be is bounded.
+    /// Returns the tasks that have not ended, oldest first. Their number is limited when tasks are created.
     pub fn open_tasks(&self) -> Result<Vec<Task>> {
         let end = [&[tables::TASK_OPEN], &[0xff; 32][..]].concat();
         self.named_tasks(&[tables::TASK_OPEN], &end, Direction::Ascending, usize::MAX)
     }
 
-    /// Tasks whose records may go by now, those that ended first come first.
+    /// Returns up to `limit` tasks whose records have expired by `now`, earliest expiry first.
     pub fn expired_tasks(&self, now: Timestamp, limit: usize) -> Result<Vec<Task>> {
         let end = now.0.saturating_add(1).to_be_bytes();
         let end = [&[tables::TASK_EXPIRY], &end[..]].concat();
         self.named_tasks(&[tables::TASK_EXPIRY], &end, Direction::Ascending, limit)
     }
 
-    /// Tasks in the order of their making or against it, those after (or before) `from` that `wanted`
-    /// takes, `limit` at most.
+    /// Returns up to `limit` tasks that satisfy `wanted`, in creation order or its reverse. If `from` is set, starts
+    /// just past that sequence number.
     pub fn tasks(
         &self,
         from: Option<u64>,
@@ -241,7 +245,7 @@ impl View {
         Ok(found)
     }
 
-    /// The tasks that the index names from key to key.
+    /// Returns the tasks in a key range of the task index.
     fn named_tasks(
         &self,
         from: &[u8],
@@ -256,7 +260,7 @@ impl View {
         Ok(tasks.collect::<Result<_, Fault>>()?)
     }
 
-    /// All images of any status in creation order, `most` at a time.
+    /// Iterates over all images of any status in creation order, in batches of at most `most`.
     pub fn pages(&self, most: usize) -> impl Iterator<Item = Result<Vec<Arc<Image>>>> {
         let mut row = Some(0);
         std::iter::from_fn(move || {
@@ -267,7 +271,7 @@ impl View {
         })
     }
 
-    /// Images of any status in creation order from `row` on.
+    /// Returns up to `limit` images of any status in creation order, starting at `row`.
     pub fn images_from(&self, row: u32, limit: usize) -> Result<Vec<Arc<Image>>> {
         let from = tables::row_key(row);
         let span = (Bound::Included(from.as_slice()), Bound::Unbounded);
@@ -275,7 +279,7 @@ impl View {
         images.into_iter().map(|image| self.whole(image)).collect()
     }
 
-    /// The namespace of metadata definitions of that name.
+    /// Returns the metadata definition namespace with this name.
     pub fn namespace(&self, name: &str) -> Result<Option<Namespace>> {
         match self.0.namespace_named(name)? {
             Some(id) => Ok(self.0.namespace(id)?),
@@ -283,12 +287,12 @@ impl View {
         }
     }
 
-    /// All namespaces, in no order that means anything.
+    /// Returns all namespaces, in no particular order.
     pub fn namespaces(&self) -> Result<Vec<Namespace>> {
         self.some(NAMESPACES, ALL, Direction::Ascending, usize::MAX)
     }
 
-    /// One definition.
+    /// Returns the definition with this kind and name in a namespace.
     pub fn definition(
         &self,
         id: NamespaceId,
@@ -298,14 +302,14 @@ impl View {
         Ok(self.0.definition(id, kind, name)?)
     }
 
-    /// The definitions of a kind in a namespace, in the order in which they were made.
+    /// Returns a namespace's definitions of one kind, in creation order.
     pub fn definitions(&self, id: NamespaceId, kind: Kind) -> Result<Vec<Definition>> {
         let mut found = self.0.definitions(id, kind)?;
         found.sort_by_key(|definition| (definition.created_at, definition.position));
         Ok(found)
     }
 
-    /// All types of resources, in the order in which they were made.
+    /// Returns all resource types, in creation order.
     pub fn resource_types(&self) -> Result<Vec<ResourceType>> {
         let mut found: Vec<ResourceType> =
             self.some(RESOURCE_TYPES, ALL, Direction::Ascending, usize::MAX)?;
@@ -313,37 +317,37 @@ impl View {
         Ok(found)
     }
 
-    /// The nodes of the cluster, and what only one of them does at a time.
+    /// Returns the cluster's nodes and singleton task leases.
     pub fn cluster(&self) -> Result<Cluster> {
         Ok(tables::cluster(&self.0)?)
     }
 
-    /// What [`crate::Registry::put_note`] has kept under a key.
+    /// Returns the value that [`crate::Registry::put_note`] stored under `key`.
     pub fn note(&self, key: &str) -> Result<Option<String>> {
         Ok(self.0.get(tables::META, &tables::note_key(key))?)
     }
 
-    /// The machine's time: the largest time in the log.
+    /// Returns the state machine time: the largest time seen in the log.
     pub fn time(&self) -> Timestamp {
         self.0.meta().counters.time
     }
 
-    /// Images in the registry.
+    /// Returns the number of images in the registry.
     pub fn image_count(&self) -> u64 {
         self.0.meta().counters.images
     }
 
-    /// The last log entry that this view contains.
+    /// Returns the index of the last log entry in this view.
     pub fn applied_index(&self) -> LogIndex {
         self.0.meta().applied
     }
 
-    /// Row of the next image to be made: above all rows there are.
+    /// Returns the row number for the next new image, which is above all existing rows.
     pub(crate) fn next_row(&self) -> u32 {
         self.0.meta().counters.next_row
     }
 
-    /// The image of a row that an index names.
+    /// Returns the image in a row that an index points to, including its upload.
     pub(crate) fn record(&self, row: u32) -> Result<Arc<Image>> {
         self.whole(tables::record(&self.0, row)?)
     }
@@ -353,7 +357,7 @@ impl View {
         Ok(self.0.get(tables::MEMBERS, &key)?)
     }
 
-    /// Adds the upload, which records do not hold.
+    /// Attaches the image's upload, which is stored separately from its record.
     fn whole(&self, mut image: Arc<Image>) -> Result<Arc<Image>> {
         if image.status.has_upload() {
             let state: Option<UploadState> = self.0.get(tables::UPLOADS, &image.id.0)?;
@@ -362,7 +366,7 @@ impl View {
         Ok(image)
     }
 
-    /// Rows of a table, decoded, `limit` at most.
+    /// Returns up to `limit` decoded rows from a key range of a table.
     fn some<T: serde::de::DeserializeOwned>(
         &self,
         table: tables::Definition,

@@ -1,4 +1,5 @@
-//! The state as the machine reads it, and how the machine's changes are carried out.
+//! Connects the pure state machine to the tables: gives it read access to the state, and applies the changes that it
+//! produces.
 
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ use crate::{
     task::{Task, TaskId},
 };
 
-/// Carries out one change that the entry at `index` makes.
+/// Applies one change produced by the log entry at `index`.
 pub(crate) fn carry_out(
     state: &mut State,
     memory: &mut Memory,
@@ -120,7 +121,7 @@ fn pending_delete(state: &State, sequence: u64) -> Result<Option<PendingDelete>,
     state.get(tables::PENDING_DELETES, &sequence.to_be_bytes())
 }
 
-/// Whether data of the image is still to be removed from that store.
+/// Returns true if data of the image is still queued for deletion from `store`.
 pub(crate) fn is_leaving(state: &State, id: ImageId, store: &str) -> Result<bool, Fault> {
     for sequence in tables::deletes_of(state, id)? {
         let pending = pending_delete(state, sequence)?;
@@ -145,7 +146,7 @@ fn remove_task(state: &mut State, task: &Task) {
     state.put(tables::TASKS, &task.sequence.to_be_bytes(), None);
 }
 
-/// All that the machine knows.
+/// Everything that the state machine reads: the tables and the deduplication history.
 pub(crate) struct Present<'s> {
     pub(crate) state: &'s State,
     pub(crate) memory: &'s Memory,

@@ -1,4 +1,4 @@
-//! How far a look is, so that it can go on at another view: in another process, or after a pause.
+//! Saves an audit's progress so that it can resume on a newer view, in another process or after a pause.
 
 use std::fmt;
 
@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 use super::{Audit, Flaw, PLAN, first_of};
 use crate::changes::Key;
 
-/// See the module.
+/// The position of an unfinished audit and the inconsistencies it has found so far.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bookmark {
-    /// By its name: another program may have another plan.
+    /// The current part of the audit plan. It is stored by name because another version may have a different plan.
     part: String,
-    /// The last key that is done, in a part that judges each row by itself. One that sums up begins again.
+    /// The last key checked, if the part checks each row independently. A part that computes totals restarts instead.
     after: Option<Vec<u8>>,
-    /// The first owner whose usage is not compared yet.
+    /// The first owner whose usage has not been compared yet.
     owner: Option<String>,
     flaws: Vec<Flaw>,
 }
@@ -31,7 +31,7 @@ impl fmt::Display for Bookmark {
 }
 
 impl Audit {
-    /// Where it is.
+    /// Returns the audit's current position and findings.
     pub fn bookmark(&self) -> Bookmark {
         let part = PLAN.get(self.stage).map_or("", |(part, _)| part);
         let sums_up = PLAN.iter().filter(|(name, _)| *name == part).count() > 1;
@@ -44,7 +44,8 @@ impl Audit {
         }
     }
 
-    /// Has a new look go on where another one was. It stays at its beginning if it has no such part.
+    /// Makes a new audit resume from `bookmark`. If the plan has no part with the saved name, the audit starts from the
+    /// beginning.
     pub fn go_on_at(&mut self, bookmark: Bookmark) {
         let Some(stage) = first_of(&bookmark.part) else {
             return;

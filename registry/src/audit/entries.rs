@@ -1,4 +1,4 @@
-//! The indexes that the machine finds ids, tasks and pending deletes by, against the rows that they lead to.
+//! Audits the lookup indexes for image ids, tasks and pending deletes against the rows they point to.
 
 use glimpse_replication::Fault;
 
@@ -19,7 +19,8 @@ pub(super) fn mending(table: Definition, key: &[u8]) -> Remedy {
 }
 
 impl Audit {
-    /// All that belongs in an index was looked up: if that was there, and it has no more, it has nothing else.
+    /// Returns true if `index` provably has no extra entries. Every expected entry has already been looked up, so if
+    /// none was missing and the count is `each` per row of `table`, the index holds nothing else.
     pub(super) fn has_no_surplus(
         &self,
         index: Definition,
@@ -55,7 +56,7 @@ impl Audit {
         self.is_dead(tables::DELETES_BY_IMAGE, key, value).map(drop)
     }
 
-    /// If so, that is told.
+    /// Returns true, and reports an inconsistency, if the index entry points to something that no longer exists.
     fn is_dead(&mut self, index: Definition, key: &[u8], value: &[u8]) -> Result<bool, Fault> {
         let is_dead = mend::is_dead(&self.state, index, key, value)?;
         if is_dead {
@@ -65,7 +66,8 @@ impl Audit {
         Ok(is_dead)
     }
 
-    /// A node whose machine was misled may have refused what the others took, and a repair would only hide that.
+    /// Reports a wrong lookup index. In a cluster the index may have made this node reject commands that its peers
+    /// accepted. A repair would only hide that divergence, so it is offered on a single node only.
     fn misleads(&mut self, subject: &str, wrong: &str, repair: Remedy) -> Result<(), Fault> {
         match tables::cluster(&self.state)?.live().count() {
             0 | 1 => self.tell(subject, wrong, repair),
@@ -74,7 +76,8 @@ impl Audit {
         Ok(())
     }
 
-    /// The other checks look things up too: while entries are to be made, what they say is left to the next look.
+    /// Returns the audit's findings. If repairable index entries are missing, only those are returned: the other checks
+    /// depend on the same indexes, so their results are left to the next audit.
     pub(super) fn conclusion(&mut self) -> Vec<Flaw> {
         let mut flaws = std::mem::take(&mut self.flaws);
         let is_entry = |flaw: &Flaw| flaw.wrong == LACKING && flaw.remedy != Remedy::OtherTables;

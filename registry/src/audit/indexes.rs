@@ -1,7 +1,8 @@
-//! The bitmap indexes against records and members, both ways.
+//! Audits the bitmap indexes against the image records and members, in both directions.
 //!
-//! What belongs in a set is looked up there. The other way it would take a record for each entry, so entries are only
-//! counted, by row; records are read for the rows that have too many.
+//! Missing entries are found by looking up each expected entry in its bitmap. Finding extra entries the same way would
+//! take one record read per entry, so entries are only counted per row, and records are read only for rows that have
+//! too many.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -20,19 +21,19 @@ use crate::{
     upkeep::UpkeepCommand,
 };
 
-/// Counts at most. Rows beyond share them, which only costs time where something is wrong.
+/// Maximum number of per-row counters. Beyond this, rows share counters, which costs time only if an index is wrong.
 const COUNTS: u32 = 1 << 20;
 
-/// So many entries of a set take about as long as a row of a table.
+/// Number of bitmap entries that take about as long to check as one table row.
 const ENTRIES_PER_ROW: u64 = 256;
 
-/// Looks at the key and the rows of a set.
+/// Checks one bitmap, given its key and its rows.
 type Check = fn(&mut Audit, &[u8], &RoaringBitmap) -> Result<(), Fault>;
 
 pub(super) struct Indexes {
-    /// Of this slice, by set and chunk.
+    /// The rows that the current batch expects to find, by posting and chunk.
     expected: BTreeMap<(Posting, u16), Vec<u32>>,
-    /// By row: its entries, less those that belong there.
+    /// For each row, the number of index entries found minus the number expected.
     surplus: Vec<i32>,
 }
 
@@ -46,7 +47,7 @@ impl Indexes {
 
     fn expect_in(&mut self, posting: Posting, row: u32) {
         let rows = self.expected.entry((posting, chunk_of(row))).or_default();
-        // Two long values may share a set.
+        // Two long values may map to the same bitmap.
         if rows.last() != Some(&row) {
             rows.push(row);
         }
@@ -56,7 +57,7 @@ impl Indexes {
         self.surplus.iter().all(|surplus| *surplus == 0)
     }
 
-    /// Adds to the surplus of a row, and gives it.
+    /// Adds `more` to a row's count of extra entries and returns the new count.
     fn count(&mut self, row: u32, more: i32) -> i32 {
         let place = row as usize % self.surplus.len();
         self.surplus[place] = self.surplus[place].wrapping_add(more);
@@ -82,7 +83,7 @@ impl Audit {
 
     pub(super) fn look_up_expected(&mut self) {
         for ((posting, chunk), rows) in std::mem::take(&mut self.indexes.expected) {
-            // One that cannot be read is told when its turn comes.
+            // An unreadable bitmap is reported later, when the bitmaps are scanned.
             let Ok(set) = self.state.set(&posting, chunk).and_then(|set| set.rows()) else {
                 continue;
             };
@@ -96,7 +97,7 @@ impl Audit {
         }
     }
 
-    /// As [`Audit::rows`].
+    /// Like [`Audit::rows`], but checks the bitmaps of the indexes.
     pub(super) fn sets(
         &mut self,
         check: Check,

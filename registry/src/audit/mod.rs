@@ -1,7 +1,8 @@
-//! The registry against itself: one look at one view, in slices, in memory that does not grow with the tables.
+//! Checks that the registry's tables are consistent with each other. An audit reads one view in small batches, and its
+//! memory use does not grow with the tables.
 //!
-//! Every command leaves the tables in agreement, so whatever is written meanwhile, a flaw in a view is a flaw. So a
-//! look that has lost its view goes on at another one, from its [`Bookmark`].
+//! Every command leaves the tables consistent, so an inconsistency in any view is real, regardless of concurrent
+//! writes. For the same reason, an audit that has lost its view can resume on another one from its [`Bookmark`].
 
 mod bookmark;
 mod entries;
@@ -32,56 +33,60 @@ use crate::{
     upkeep::UpkeepCommand,
 };
 
-/// What a look needs to know.
+/// The parameters of an audit.
 #[derive(Debug, Clone)]
 pub struct Terms {
-    /// Raft id of the node that looks.
+    /// Raft id of the node that runs the audit.
     pub node: u64,
     /// Names of the configured stores.
     pub stores: BTreeSet<String>,
-    /// Flaws that are told at most, for each kind of remedy.
+    /// Maximum number of inconsistencies reported for each kind of remedy.
     pub max_flaws: usize,
-    /// Owners whose sums are held at once. Where there are more, the records are read again for the next ones.
+    /// Maximum number of owners whose totals are kept in memory. If there are more, the records are read again for each
+    /// further batch.
     pub max_owners: usize,
-    /// See [`UpkeepCommand::RecountUsage`].
+    /// Maximum number of images an owner may have for its usage to be recounted. See [`UpkeepCommand::RecountUsage`].
     pub max_recount: u64,
 }
 
-/// Something that is not as it should be.
+/// An inconsistency found by an audit.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flaw {
-    /// Of what.
+    /// The affected item, such as an image or a table.
     pub subject: String,
-    /// In words.
+    /// A human-readable description of the problem.
     pub wrong: String,
-    /// What helps.
+    /// How to repair the problem.
     pub remedy: Remedy,
 }
 
 impl Flaw {
-    /// Whether another look has found the same; its figures may have moved on.
+    /// Returns true if both describe the same problem. Descriptions are ignored, because the figures in them may change
+    /// between audits.
     pub fn is(&self, other: &Self) -> bool {
         self.subject == other.subject && self.remedy == other.remedy
     }
 }
 
-/// What helps against a flaw.
+/// How to repair an inconsistency.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Remedy {
-    /// This command.
+    /// Propose this maintenance command.
     Command(UpkeepCommand),
-    /// To remove the note under this key.
+    /// Remove the internal key-value record with this key.
     DropNote(String),
-    /// To have the metadata of this image's locations name their stores.
+    /// Update the metadata of this image's locations so that each names its own store.
     NameStores(ImageId),
-    /// Other tables. The machine decides by what is damaged, so this node may have gone another way than the others.
+    /// Replace this node's tables. The state machine bases its decisions on the damaged data, so this node may have
+    /// diverged from its peers.
     OtherTables,
-    /// What an operator can do.
+    /// An operator must follow these instructions.
     ByHand(Cow<'static, str>),
 }
 
 impl Remedy {
-    /// Whether it is needed in a sound cluster: a worker lets its lease run out while it rests, a node is removed.
+    /// Returns true for repairs that a healthy cluster also needs, for example after an idle worker lets its lease
+    /// expire or a node is removed.
     pub const fn is_routine(&self) -> bool {
         matches!(
             self,
@@ -94,12 +99,13 @@ const fn by_hand(words: &'static str) -> Remedy {
     Remedy::ByHand(Cow::Borrowed(words))
 }
 
-/// Looks at the key and the value of a row.
+/// Checks one table row, given its key and its value.
 type Check = fn(&mut Audit, &[u8], &[u8]) -> Result<(), Fault>;
 
 enum Stage {
     Rows(Definition, Check),
-    /// An index, with the table that it is of and the entries that each row of that has.
+    /// Checks a lookup index. Holds the index, the table it indexes, and the expected number of entries per row of that
+    /// table.
     Entries(Definition, Definition, u64, Check),
     CountSets,
     FindStaleEntries,
@@ -107,8 +113,9 @@ enum Stage {
     NextOwners,
 }
 
-/// Flaws are told in this order, which is that of their repairs: owners are counted by the indexes. Stages of one name are
-/// a part: they sum up together, and so need one view.
+/// The stages of an audit. Inconsistencies are reported in this order, which is also the order to repair them in,
+/// because recounting usage relies on the indexes. Stages with the same name form one part: they accumulate shared
+/// totals and must run on the same view.
 #[rustfmt::skip]
 const PLAN: [(&str, Stage); 19] = [
     ("records", Stage::Rows(tables::RECORDS, Audit::image)),
@@ -132,17 +139,17 @@ const PLAN: [(&str, Stage); 19] = [
     ("usage", Stage::NextOwners),
 ];
 
-/// The first stage of a part.
+/// Returns the position of the first stage of the named part.
 fn first_of(part: &str) -> Option<usize> {
     PLAN.iter().position(|(name, _)| *name == part)
 }
 
-/// A look that is under way. It holds its view, and with it the pages of the tables as they were.
+/// An audit in progress. It holds a view, which keeps the table pages of that moment from being reused.
 pub struct Audit {
     state: State,
     terms: Terms,
     stage: usize,
-    /// The last key that is done of this stage.
+    /// The last key checked in the current stage.
     after: Option<Key>,
     indexes: Indexes,
     owners: Owners,
@@ -151,7 +158,7 @@ pub struct Audit {
 }
 
 impl Audit {
-    /// Begins one. Blocks.
+    /// Starts an audit of `view`. Blocks.
     pub fn new(view: &View, terms: Terms) -> Self {
         Self {
             state: view.state().with_bits(),
@@ -165,7 +172,7 @@ impl Audit {
         }
     }
 
-    /// Looks at about so many rows more. Gives the flaws once it has seen all. Blocks.
+    /// Checks roughly `rows` more rows. Returns the inconsistencies once the audit is complete. Blocks.
     pub fn advance(&mut self, rows: usize) -> Result<Option<Vec<Flaw>>> {
         let mut left = rows.max(1);
         while left > 0 {
@@ -205,7 +212,8 @@ impl Audit {
         Ok(None)
     }
 
-    /// Checks rows while any are `left`. Says where it has stopped, unless that is the end.
+    /// Checks rows until the budget in `left` is used up. Returns the last key checked, or `None` at the end of the
+    /// table.
     fn rows(
         &mut self,
         table: Definition,

@@ -1,4 +1,4 @@
-//! What is counted for each owner against the sum of its images, uploads and tasks.
+//! Audits each owner's usage counters against the totals of its images, uploads and tasks.
 
 use std::collections::BTreeMap;
 
@@ -15,11 +15,11 @@ use crate::{
 
 type Owner = Option<String>;
 
-/// The first owners from one on, as many as may be held.
+/// The current batch of owners: the lowest ones starting at `from`, up to the configured maximum.
 #[derive(Default)]
 pub(super) struct Owners {
     pub(super) from: Owner,
-    /// The first one that there was no room for.
+    /// The first owner that did not fit in this batch.
     until: Option<Owner>,
     sums: BTreeMap<Owner, Sums>,
 }
@@ -69,7 +69,7 @@ impl Audit {
         Ok(())
     }
 
-    /// Whether there are more owners.
+    /// Compares the usage of the current batch of owners. Returns true if more owners remain.
     pub(super) fn compare_owners(&mut self) -> bool {
         let Owners { until, sums, .. } = std::mem::take(&mut self.owners);
         let most = self.terms.max_recount;

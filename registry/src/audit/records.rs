@@ -1,4 +1,4 @@
-//! Each record against itself, against what it refers to, and against the indexes that the machine finds it by.
+//! Audits each record: its internal consistency, the records it refers to, and its entries in the lookup indexes.
 
 use glimpse_replication::Fault;
 
@@ -20,7 +20,7 @@ fn lock(image: &Image) -> Option<TaskId> {
     image.import.as_ref()?.task
 }
 
-/// What no command leads to.
+/// Describes the problem if the image is in a state that no command can produce.
 fn impossible(image: &Image, has_upload: bool) -> Option<&'static str> {
     let is_staged = image.import.as_ref().is_some_and(|it| it.staged.is_some());
     let is_of_other_data = image
@@ -62,7 +62,7 @@ impl Audit {
             self.damaged(&subject, "it has a record and a tombstone");
         }
         let has_upload = self.state.row(tables::UPLOADS, &id.0)?.is_some();
-        // Who shares the database tells nobody of his uploads.
+        // Another service that shares the database does not record its uploads.
         let may_be_others = image.status.transfers() && self.state.mark()?.is_some();
         if let Some(why) = impossible(&image, has_upload).filter(|_| !may_be_others) {
             let wrong = format!("it is {} {why}", image.status.as_str());
@@ -104,7 +104,8 @@ impl Audit {
     pub(super) fn member(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let member: Member = decode(tables::MEMBERS.reading(), value)?;
         let remedy = if mend::is_dead(&self.state, tables::MEMBERS, key, value)? {
-            // In a cluster too: the machine never comes upon a member of a deleted image.
+            // This repair is also safe in a cluster, because the state machine never reads the members of a deleted
+            // image.
             mending(tables::MEMBERS, key)
         } else if self.row_of(member.image_id)? != Some(tables::member_row(key)?) {
             Remedy::OtherTables
@@ -168,7 +169,7 @@ impl Audit {
         } else if let Some(note) = key.strip_prefix(&*tables::note_key(""))
             && let Ok(note) = str::from_utf8(note)
             && let Some(Ok(node)) = note.split_once('/').map(|(_, id)| id.parse::<u64>())
-            // One that was restored from a backup may have the id of a node that was.
+            // A node restored from a backup may have the same id as a removed node.
             && node != self.terms.node
         {
             let nodes = tables::cluster(&self.state)?.nodes;
@@ -180,7 +181,8 @@ impl Audit {
         Ok(())
     }
 
-    /// What outlives an image does not outlive its tombstone.
+    /// Reports damage if the image has neither a record nor a tombstone. Uploads, tasks and pending deletes may outlive
+    /// an image, but never its tombstone.
     fn was_known(&mut self, id: ImageId, has: &str) -> Result<(), Fault> {
         if self.row_of(id)?.is_none() && !self.was_deleted(id)? {
             let wrong = format!("it has {has} but neither a record nor a tombstone");
@@ -193,7 +195,7 @@ impl Audit {
         Ok(self.state.row(tables::TOMBSTONES, &id.0)?.is_some())
     }
 
-    /// Past the cache, which would answer for the table.
+    /// Looks up an image's row directly in the table, because the cache could hide damage there.
     fn row_of(&self, id: ImageId) -> Result<Option<u32>, Fault> {
         let row = self.state.row(tables::IDS, &id.0)?;
         row.map(|row| tables::row_in(&row)).transpose()

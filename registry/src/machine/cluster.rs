@@ -1,4 +1,4 @@
-//! The cluster's nodes and duties.
+//! Applies the commands that change cluster membership, singleton task leases and internal key-value records.
 
 use super::{Change, Draft, StateView, Step};
 use crate::{

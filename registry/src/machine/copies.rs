@@ -1,5 +1,7 @@
-//! What workers change of the copies of an image. Each change is made at the version that was looked at: so of two nodes
-//! that each give up their copy, trusting in the other's, only one does.
+//! Applies workers' changes to the copies of an image.
+//!
+//! Each change is conditional on the image version that the worker read. If two nodes each try to drop their own copy,
+//! relying on the other's, only one succeeds.
 
 use std::sync::Arc;
 
@@ -31,7 +33,7 @@ impl<V: StateView> Draft<'_, V> {
                     let (from, to) = (status, Status::Active);
                     return Err(Rejection::ForbiddenMove { from, to }.into());
                 }
-                // A task removes what lies under the image's key in its stores.
+                // A task may delete whatever is stored under the image's key in its target stores.
                 if holder(&before).is_some() {
                     return Err(Rejection::ImportLocked.into());
                 }
@@ -66,7 +68,7 @@ impl<V: StateView> Draft<'_, V> {
                 for copy in discarded {
                     self.queue_delete(*id, copy)?;
                 }
-                // `updated_at` is the time of deletion, from which `keep_deleted` counts.
+                // Leave `updated_at` unchanged: it is the time of deletion, from which `keep_deleted` counts.
                 let after = Arc::new(Image {
                     locations: locations.clone(),
                     version: self.index,

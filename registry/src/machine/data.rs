@@ -1,9 +1,12 @@
-//! What an image's data is known to be: its locations, size, hashes and manifest, set together with the
-//! attributes, so that one PATCH of both is one change.
+//! Applies changes to an image's locations, size, hashes and manifest. They are set together with the attributes, so a
+//! PATCH that changes both is atomic.
 //!
-//! The proposer names the whole new state of an image at a version it has read. What is decided here is
-//! what no proposer may get wrong: the lawful moves, the owner's bytes, that an image which has data
-//! keeps some (OSSA-2016-006), and that data which no location names any more is removed.
+//! The proposer supplies the image's complete new state and the version it read. This module enforces the rules that
+//! must hold for every proposer:
+//! - The status transition is valid.
+//! - The owner stays within its storage quota.
+//! - An image that has data keeps at least one location (OSSA-2016-006).
+//! - Data that no location refers to any more is queued for deletion.
 
 use super::{
     Change, Draft, StateView, Step, UploadState, charged, shown,
@@ -19,7 +22,7 @@ use crate::{
 };
 
 impl<V: StateView> Draft<'_, V> {
-    /// `by`: the task that does it.
+    /// Replaces an image's attributes and data description. `by` is the task that makes the change, if any.
     pub(super) fn set_data(
         &mut self,
         id: ImageId,
@@ -39,7 +42,7 @@ impl<V: StateView> Draft<'_, V> {
             return Err(Rejection::ForbiddenMove { from, to }.into());
         }
         if from != to {
-            // What a task moves, the task moves.
+            // While a task holds the image's lock, only that task may change the status.
             let holder = holder(&before);
             if holder.is_some() && holder != by {
                 return Err(Rejection::ImportLocked.into());
@@ -66,7 +69,7 @@ impl<V: StateView> Draft<'_, V> {
             manifest: data.manifest,
             ..Image::clone(&before)
         };
-        // Clients do not see which of the locations is the last one that is sound.
+        // Clients cannot tell which location holds the last healthy copy, so protect it here.
         if after.is_lost() && !before.is_lost() {
             return Err(Rejection::LastLocation.into());
         }
@@ -88,7 +91,8 @@ impl<V: StateView> Draft<'_, V> {
         Ok(shown(after, upload))
     }
 
-    /// Moves what an image counts to its owner of now, with its upload's reservation.
+    /// Charges `bytes` to `owner` in place of the image's previous charge. If the owner has changed, the image's
+    /// reservations move to the new owner too.
     pub(super) fn recharge(&mut self, before: &Image, owner: Option<&str>, bytes: u64) -> Step<()> {
         let (old_owner, old_bytes) = (before.attributes.owner.as_deref(), charged(before));
         if old_owner == owner {

@@ -1,4 +1,4 @@
-//! Commands on an image itself: create, update, delete, deactivate, tags.
+//! Applies the commands that create, update, delete, deactivate and tag images.
 
 use std::sync::Arc;
 
@@ -65,7 +65,7 @@ impl<V: StateView> Draft<'_, V> {
         Ok(shown(after, upload.map(|state| state.upload)))
     }
 
-    /// The image, if it is still at that version.
+    /// Returns the image, or rejects the command if the image is not at version `expected`.
     pub(super) fn at_version(&self, id: ImageId, expected: Version) -> Step<Arc<Image>> {
         let image = self.image(id)?;
         if image.version == expected {
@@ -75,9 +75,9 @@ impl<V: StateView> Draft<'_, V> {
         Err(Rejection::VersionConflict { current }.into())
     }
 
-    /// The upload's row, if there is one, stays: its bytes are still to be found and removed.
+    /// Deletes an image. Its upload record, if any, is kept so that the uploaded bytes can still be found and removed.
     pub(super) fn delete_image(&mut self, id: ImageId, expected: Option<Version>) -> Step {
-        // One that waits for its deletion is known by its version only to those who carry that out.
+        // An image in `pending_delete` can be deleted only by naming its version, which clients never see.
         let due = |image: &Arc<Image>| image.is_deleted() && Some(image.version) == expected;
         let image = match self.view.image(id)?.filter(due) {
             Some(image) => image,
@@ -106,7 +106,7 @@ impl<V: StateView> Draft<'_, V> {
         Ok(Outcome::Done)
     }
 
-    /// The image, if it may be deleted.
+    /// Returns the image if it is not protected and is at the expected version, if one is given.
     fn deletable(&self, id: ImageId, expected: Option<Version>) -> Step<Arc<Image>> {
         let image = match expected {
             Some(version) => self.at_version(id, version)?,
@@ -118,8 +118,8 @@ impl<V: StateView> Draft<'_, V> {
         }
     }
 
-    /// Only active images can be brought back (image-api 2.4): those without data have nothing to keep, and
-    /// a deactivated one would come back active.
+    /// Moves an active image to `pending_delete`, and deletes any other image immediately. An image without data has
+    /// nothing to keep, and a deactivated one would be restored as active.
     pub(super) fn delay_delete(&mut self, id: ImageId, expected: Option<Version>) -> Step {
         let before = self.deletable(id, expected)?;
         if before.status != Status::Active {
@@ -186,7 +186,7 @@ impl<V: StateView> Draft<'_, V> {
         Ok(Outcome::Done)
     }
 
-    /// Every move of a status passes here.
+    /// Rejects a status transition that is not allowed.
     pub(super) fn check_move(&self, from: Status, to: Status) -> Step<()> {
         if from.may_become(to) {
             Ok(())
@@ -196,7 +196,7 @@ impl<V: StateView> Draft<'_, V> {
     }
 }
 
-/// Refuses formats that an image of this status does not take.
+/// Rejects a change of disk or container format that the image's status does not allow.
 pub(super) fn check_formats(before: &Image, attributes: &Attributes) -> Step<()> {
     let frozen = |old: &Option<String>, new: &Option<String>| {
         old != new && !before.status.takes_format(old.is_some())
@@ -210,7 +210,7 @@ pub(super) fn check_formats(before: &Image, attributes: &Attributes) -> Step<()>
     }
 }
 
-/// Refuses what would be more than the quota.
+/// Rejects the command if the resulting count would exceed the quota.
 pub(super) fn check_count(what: CountedThing, would_be: usize, quota: Option<u64>) -> Step<()> {
     let attempted = u64::try_from(would_be).unwrap_or(u64::MAX);
     match quota {

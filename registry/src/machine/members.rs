@@ -1,4 +1,4 @@
-//! Commands on the members of an image. They leave the image record as it is.
+//! Applies the commands that change an image's members. They never modify the image record.
 
 use super::{Change, Draft, StateView, Step, images::check_count};
 use crate::{

@@ -1,7 +1,7 @@
-//! Commands on metadata definitions (image-api 1.9).
+//! Applies the commands that change metadata definitions.
 //!
-//! Every change to a definition gives its namespace a new version, so that the version stands for
-//! all that a client reads of a namespace.
+//! Every change to a definition gives its namespace a new version, so that version covers everything a client can read
+//! in the namespace.
 
 use std::collections::BTreeSet;
 
@@ -17,46 +17,46 @@ use crate::{
     outcome::{CountedThing, Outcome, Rejection},
 };
 
-/// The metadata definitions as the machine reads them.
+/// The state machine's read access to the metadata definitions.
 pub trait MetadefView {
-    /// The namespace of that name.
+    /// Returns the id of the namespace with this name.
     fn namespace_named(&self, name: &str) -> Result<Option<NamespaceId>, Fault>;
-    /// A namespace.
+    /// Returns the namespace with this id.
     fn namespace(&self, id: NamespaceId) -> Result<Option<Namespace>, Fault>;
-    /// Namespaces there are.
+    /// Returns the number of namespaces.
     fn namespace_count(&self) -> Result<u64, Fault>;
-    /// A definition.
+    /// Returns the definition with this kind and name in a namespace.
     fn definition(
         &self,
         id: NamespaceId,
         kind: Kind,
         name: &str,
     ) -> Result<Option<Definition>, Fault>;
-    /// The definitions of a kind in a namespace, by name.
+    /// Returns a namespace's definitions of one kind, ordered by name.
     fn definitions(&self, id: NamespaceId, kind: Kind) -> Result<Vec<Definition>, Fault>;
-    /// A type of resource.
+    /// Returns the resource type with this name.
     fn resource_type(&self, name: &str) -> Result<Option<ResourceType>, Fault>;
-    /// Types of resources there are.
+    /// Returns the number of resource types.
     fn resource_type_count(&self) -> Result<u64, Fault>;
 }
 
 /// One change to the metadata definitions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MetadefChange {
-    /// Makes or replaces a namespace.
+    /// Creates or replaces a namespace.
     PutNamespace {
-        /// Its name before, if it had another.
+        /// The previous name, if the namespace was renamed.
         renamed: Option<String>,
-        /// As it is now.
+        /// The new namespace record.
         after: Box<Namespace>,
     },
     /// Removes a namespace and everything in it.
     RemoveNamespace(Box<Namespace>),
-    /// Makes or replaces a definition.
+    /// Creates or replaces a definition.
     PutDefinition(NamespaceId, Kind, Definition),
     /// Removes a definition.
     RemoveDefinition(NamespaceId, Kind, String),
-    /// Makes a type of resource.
+    /// Creates a resource type.
     PutResourceType(ResourceType),
 }
 
@@ -221,7 +221,8 @@ impl<V: StateView> Draft<'_, V> {
         Ok(Outcome::Definition(id, new.kind, Box::new(after)))
     }
 
-    /// Adds definitions to a namespace whose definitions of the kind `removed` are going.
+    /// Adds definitions to a namespace. Existing definitions of the kind `removed` are being deleted by the same
+    /// command, so their names do not conflict.
     fn add_definitions(
         &mut self,
         namespace: &mut Namespace,
@@ -301,7 +302,7 @@ impl<V: StateView> Draft<'_, V> {
         }
     }
 
-    /// Writes a namespace in which something has changed.
+    /// Gives a namespace a new version after its contents have changed.
     fn touch(&mut self, namespace: Namespace) {
         self.change(MetadefChange::PutNamespace {
             renamed: None,
@@ -341,7 +342,7 @@ impl<V: StateView> Draft<'_, V> {
     }
 }
 
-/// Bytes that a definition counts.
+/// Returns the bytes that a definition counts toward its namespace's size limit.
 fn size(definition: &Definition) -> u64 {
     (definition.name.len() + definition.body.len()) as u64
 }

@@ -1,8 +1,8 @@
-//! Commands of tasks: begin with the lock of the image, claim, step, end, cancel, expire.
+//! Applies the task commands: begin, claim, step, end, cancel and expire.
 //!
-//! The lock is what makes an import safe: while a task holds it, nobody else writes under the image's
-//! key in any store. A task of an image that was deleted stays open until its process has removed what
-//! it put, as an upload does.
+//! Beginning a task locks its image. The lock makes an import safe: while a task holds it, nothing else writes under
+//! the image's key in any store. If the image is deleted, the task stays open until its process has removed the data it
+//! wrote, as an upload does.
 
 use std::sync::Arc;
 
@@ -91,7 +91,7 @@ impl<V: StateView> Draft<'_, V> {
             | Source::Signed { .. }
             | Source::Location { .. } => (Status::Queued, 0),
         };
-        // Uploading, but not at its end.
+        // An image can be `uploading` before its data is fully staged.
         let missing = *origin == Source::Staged && staged.is_none();
         if before.status != expected || missing {
             return Err(Rejection::ForbiddenMove {
@@ -108,7 +108,8 @@ impl<V: StateView> Draft<'_, V> {
         if let Some(store) = plan.stores.iter().find(|store| holds(store)) {
             return Err(Rejection::StoreHolds(store.clone()).into());
         }
-        // What is put there now lies under the same name, and would be removed instead.
+        // New data would be stored under the same name as the data queued for deletion, and the reaper would delete
+        // it.
         for store in &plan.stores {
             if self.view.is_leaving(image, store)? {
                 return Err(Rejection::StoreLeaving(store.clone()).into());
@@ -169,8 +170,8 @@ impl<V: StateView> Draft<'_, V> {
         Ok(self.put_task(None, task))
     }
 
-    /// Frees the lock of a task that gives no sign of life, and ends that task; gives it back with the
-    /// bytes that it had reserved.
+    /// Fails the task that holds the image's lock if it has been inactive for too long, so that the lock can be taken
+    /// over. Returns that task and the bytes it had reserved.
     fn steal(&mut self, import: &mut Import, after: u64) -> Stepped<(Option<Task>, u64)> {
         let Some(holder) = import.task else {
             return Ok((None, 0));
@@ -261,7 +262,7 @@ impl<V: StateView> Draft<'_, V> {
                 progress.failed.push(store.clone());
                 self.put_image(image, changed)?;
             }
-            // Told twice, since the first answer was lost.
+            // The step is being repeated because the first response was lost.
             Step::Located { .. } if !image.locations.is_empty() => {}
             Step::Located { data, quota } => {
                 let (version, attributes) = (image.version, &image.attributes);
@@ -288,7 +289,7 @@ impl<V: StateView> Draft<'_, V> {
                 after.size = Some(size);
             }
         }
-        // An active image keeps what it says of its data.
+        // Copying an active image must not change its formats or properties.
         if after.status == Status::Importing {
             let earlier = before.import.as_ref().and_then(|i| i.staged.as_ref());
             if let Some(staged) = &mut import(&mut after).staged {
@@ -307,7 +308,7 @@ impl<V: StateView> Draft<'_, V> {
         Ok(())
     }
 
-    /// Reserves `size` bytes for each store that is left, instead of what was reserved before.
+    /// Replaces the task's reservation with `size` bytes for each remaining store.
     fn reserve_for(&mut self, task: &mut Task, size: u64, quota: Option<u64>) -> Stepped<()> {
         let stores = u64::try_from(task.remaining().count()).unwrap_or(u64::MAX);
         let (old, reserved) = (task.run.reserved, size.saturating_mul(stores));
@@ -323,7 +324,7 @@ impl<V: StateView> Draft<'_, V> {
 
     fn stored(&mut self, task: &mut Task, before: Arc<Image>, data: &UploadedData) -> Stepped<()> {
         let store = &data.location.store;
-        // Told twice, since the first answer was lost.
+        // The step is being repeated because the first response was lost.
         if task.run.done.contains(store) {
             return Ok(());
         }
@@ -346,7 +347,7 @@ impl<V: StateView> Draft<'_, V> {
         Ok(())
     }
 
-    /// Takes bytes from what one owner has reserved, and counts bytes as another's data.
+    /// Releases `freed` reserved bytes of the owner `from`, and charges `live` stored bytes to the owner `to`.
     fn move_usage(
         &mut self,
         from: Option<String>,
@@ -392,7 +393,7 @@ impl<V: StateView> Draft<'_, V> {
         import.failure = (!success).then(|| message.to_owned());
         if let Some(progress) = &mut import.progress {
             let importing = std::mem::take(&mut progress.importing);
-            // What failed before the first store was tried failed for all of them.
+            // A failure before the first store was tried counts as a failure for every store.
             if !success && progress.failed.is_empty() && after.run.done.is_empty() {
                 progress.failed = importing;
             }
@@ -414,8 +415,8 @@ impl<V: StateView> Draft<'_, V> {
                 if let Some(staged) = &staged {
                     describe_as_before(staged, &mut changed.attributes);
                 }
-                // A location that was added stays, as in the reference, until other data comes; but not where the data
-                // that was refused, which is somebody else's, would be deleted with the image.
+                // As in Glance, an added location stays until other data arrives. The exception is a location that a
+                // node can delete: the rejected data belongs to someone else and would be deleted with the image.
                 changed
                     .locations
                     .retain(|location| !is_on_server(&location.url));
@@ -441,7 +442,7 @@ impl<V: StateView> Draft<'_, V> {
         Ok(self.put_task(Some(before), after))
     }
 
-    /// Ends the record.
+    /// Marks a task as ended and sets the time at which its record expires.
     fn close(&self, task: &mut Task, success: bool, message: &str) {
         task.status = match success {
             true => TaskStatus::Success,
@@ -460,7 +461,7 @@ impl<V: StateView> Draft<'_, V> {
         }
     }
 
-    /// The task, if it is this process' and open.
+    /// Returns the task if it is open and claimed by this process.
     fn own_task(&self, id: TaskId, incarnation: u128) -> Stepped<Task> {
         match self.view.task(id)? {
             Some(task) if task.is_open() && task.run.incarnation == incarnation => Ok(task),
@@ -484,12 +485,12 @@ impl<V: StateView> Draft<'_, V> {
     }
 }
 
-/// The task that holds the image.
+/// Returns the task that holds the image's lock.
 pub(super) fn holder(image: &Image) -> Option<TaskId> {
     image.import.as_ref().and_then(|import| import.task)
 }
 
-/// Gives the image data in one more store; it is active from the first on.
+/// Adds a location to the image. The first location also sets the size and hashes, and makes an importing image active.
 fn add_data(image: &mut Image, data: &UploadedData) {
     if image.locations.is_empty() {
         image.size = Some(data.size);
@@ -505,15 +506,17 @@ fn add_data(image: &mut Image, data: &UploadedData) {
     }
 }
 
-/// Metadata of staged data: how its image was described before it came. A failure gives it back.
+/// Keys in the metadata of staged data that save the image's original formats and properties. A failed import restores
+/// them.
 const DISK: &str = "before/disk_format";
 const CONTAINER: &str = "before/container_format";
 const PROPERTY: &str = "before/property/";
 const NULL: &str = "before/null/";
 const ABSENT: &str = "before/absent/";
 
-/// Notes with staged data what a change does away with, and what was noted with data that it was made of. What
-/// the import does not change is its users' meanwhile.
+/// Saves the image's formats, and the properties that `change` overwrites, in the metadata of `staged`. Values already
+/// saved with the `earlier` staged data take precedence. Other properties are not saved, because users may change them
+/// during the import.
 fn note(now: &Attributes, change: &ImageChange, earlier: Option<&Staged>, staged: &mut Staged) {
     let metadata = &mut staged.location.metadata;
     if let Some(earlier) = earlier {
@@ -542,7 +545,7 @@ fn note(now: &Attributes, change: &ImageChange, earlier: Option<&Staged>, staged
 
 fn describe_as_before(staged: &Staged, attributes: &mut Attributes) {
     let noted = &staged.location.metadata;
-    // An image that is imported has both.
+    // An image under import always has both formats, so if they are missing, nothing was saved.
     let (Some(disk), Some(container)) = (noted.get(DISK), noted.get(CONTAINER)) else {
         return;
     };
@@ -568,8 +571,8 @@ fn progress(image: &mut Image) -> &mut Progress {
     import(image).progress.get_or_insert_default()
 }
 
-/// Bytes of staged data that count as reserved by the image's owner. Once a task has it, the task
-/// counts them.
+/// Returns the staged bytes that count as reserved by the image's owner. Once a task holds the image, the task's
+/// reservation covers them instead.
 pub(super) fn staged_charge(image: &Image) -> u64 {
     match image.import.as_deref() {
         Some(Import {
@@ -581,7 +584,8 @@ pub(super) fn staged_charge(image: &Image) -> u64 {
     }
 }
 
-/// Whether it names an object that a client may have named and a node can delete (image-api 7.3).
+/// Returns true if the URL points to an RBD, S3 or Swift object, which a client may have supplied and a node is able to
+/// delete.
 fn is_on_server(url: &str) -> bool {
     matches!(url.split([':', '+']).next(), Some("rbd" | "s3" | "swift"))
 }

@@ -1,4 +1,4 @@
-//! Repairs and purges, and what each thing counts for its owner.
+//! Applies the repair and purge commands, and defines how images, uploads and tasks count toward an owner's usage.
 
 use super::{
     Change, Counters, Draft, StateView, Step, Usage, charged, is_copied, staged,

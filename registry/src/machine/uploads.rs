@@ -1,12 +1,12 @@
-//! Commands of an upload: begin, extend, finish, abort; and the owner's storage quota.
+//! Applies the upload commands (begin, extend, finish and abort) and enforces the owner's storage quota.
 //!
-//! Once the time in the log passes its lease, an upload can no longer finish. Its owner may still
-//! extend it: a clock that jumps (a machine that was suspended) kills no upload whose process lives.
-//! So whoever finds a lease over condemns the upload before removing its bytes: the one of both
-//! commands that comes first decides, and a condemned upload can only be aborted.
+//! An upload cannot finish once state machine time has passed the end of its lease. The uploading process can still
+//! renew the lease, so a clock jump, such as after a host was suspended, does not kill a live upload. A worker that
+//! finds an expired lease must therefore revoke it (`CondemnUpload`) before deleting the data. Whichever of renewal and
+//! revocation is applied first wins, and a revoked upload can only be aborted.
 //!
-//! The upload of a deleted image keeps its row and its reservation until it is aborted: its bytes are
-//! still in the store until then.
+//! The upload of a deleted image keeps its record and its reservation until it is aborted, because its bytes are in the
+//! store until then.
 
 use super::{Change, Draft, StateView, Step, UploadState, shown};
 use crate::{
@@ -17,7 +17,7 @@ use crate::{
     task::{STAGING, Staged},
 };
 
-/// The lease of a condemned upload.
+/// The lease expiry value that marks an upload as revoked.
 const CONDEMNED: Timestamp = Timestamp(0);
 
 impl<V: StateView> Draft<'_, V> {
@@ -38,7 +38,7 @@ impl<V: StateView> Draft<'_, V> {
         self.check_move(before.status, to)?;
         let attributes = &before.attributes;
         let unset = attributes.disk_format.is_none() || attributes.container_format.is_none();
-        // Staged data is judged when it is imported.
+        // Staged data is validated at import, so its formats are not needed yet.
         if unset && !staging {
             return Err(Rejection::FormatsUnset.into());
         }
@@ -51,7 +51,7 @@ impl<V: StateView> Draft<'_, V> {
             owner,
         };
         self.changes.push(Change::PutUpload(id, state));
-        // What a location that came to nothing has left gives way.
+        // Drop any location left by a failed attempt to add one, and release its quota.
         self.recharge(&before, before.attributes.owner.as_deref(), 0)?;
         let after = Image {
             status: to,
@@ -62,7 +62,8 @@ impl<V: StateView> Draft<'_, V> {
         Ok(shown(after, Some(upload)))
     }
 
-    /// Leaves the image record as it is: a lease is no change that a client sees.
+    /// Renews an upload's lease and raises its reservation. The image record is not modified, because leases are not
+    /// visible to clients.
     pub(super) fn extend_upload(
         &mut self,
         id: ImageId,
@@ -77,7 +78,7 @@ impl<V: StateView> Draft<'_, V> {
         }
         let already = state.upload.reserved;
         let reserved = already.max(reserve);
-        // What is reserved was allowed; a quota that shrank since does not end a lease.
+        // Check the quota only when the reservation grows, so that a lowered quota does not block a lease renewal.
         if reserved > already {
             let usage = self.view.usage(state.owner.as_deref())?;
             check_storage(usage.used().saturating_sub(already), reserved, quota)?;
@@ -124,7 +125,7 @@ impl<V: StateView> Draft<'_, V> {
         Ok(Outcome::Image(after))
     }
 
-    /// The image stays `uploading`, with its data in staging; the reservation stays.
+    /// Completes an upload to staging. The image stays `uploading`, and the staged bytes stay reserved.
     fn finish_staging(
         &mut self,
         before: std::sync::Arc<Image>,
@@ -140,7 +141,7 @@ impl<V: StateView> Draft<'_, V> {
                 .reserved
                 .saturating_sub(reserved)
                 .saturating_add(data.size);
-            // The image counts from now on.
+            // From here on, the staged bytes are counted through the image's size.
             usage.staged = usage.staged.saturating_sub(reserved);
         })?;
         self.changes.push(Change::RemoveUpload(before.id));
@@ -155,7 +156,7 @@ impl<V: StateView> Draft<'_, V> {
         Ok(Outcome::Image(after))
     }
 
-    /// Ends an upload's hope, if its lease is still the one that the caller saw.
+    /// Revokes an upload's lease so that it can never finish, unless the lease was renewed beyond `seen`.
     pub(super) fn condemn_upload(
         &mut self,
         id: ImageId,
@@ -191,7 +192,7 @@ impl<V: StateView> Draft<'_, V> {
         Ok(Outcome::Done)
     }
 
-    /// Changes what an upload has reserved. On the way to staging it counts as staged, too.
+    /// Changes an upload's reservation in its owner's usage. For an upload to staging, the bytes also count as staged.
     fn reserve(&mut self, owner: Option<&str>, upload: &Upload, from: u64, to: u64) -> Step<()> {
         self.put_usage(owner, |usage| {
             let moved = |bytes: u64| bytes.saturating_sub(from).saturating_add(to);
@@ -202,7 +203,7 @@ impl<V: StateView> Draft<'_, V> {
         })
     }
 
-    /// The upload, if it is this one.
+    /// Returns the image's upload if it has the given upload id.
     fn own_upload(&self, id: ImageId, upload: UploadId) -> Step<UploadState> {
         match self.view.upload(id)? {
             Some(state) if state.upload.id == upload => Ok(state),
@@ -210,7 +211,7 @@ impl<V: StateView> Draft<'_, V> {
         }
     }
 
-    /// The upload and its image, if neither is dead.
+    /// Returns the image and its upload, if the image still exists and the lease has not expired.
     fn living_upload(
         &self,
         id: ImageId,
@@ -225,7 +226,7 @@ impl<V: StateView> Draft<'_, V> {
     }
 }
 
-/// Refuses what would go over the owner's bytes.
+/// Rejects the command if `requested` more bytes would exceed the owner's storage quota.
 pub(super) fn check_storage(used: u64, requested: u64, quota: Option<u64>) -> Step<()> {
     match quota {
         Some(limit) if used.saturating_add(requested) > limit => Err(Rejection::StorageQuota {

@@ -1,4 +1,4 @@
-//! Changes of a mirror that nobody sees yet.
+//! Collects changes to a mirror. Readers do not see them until the draft is published.
 
 use std::time::Duration;
 
@@ -20,21 +20,23 @@ use crate::{
     writer::{self, Present},
 };
 
-/// An image that another service has made so far in the future at most moves the machine's time there.
+/// The clock skew tolerated from another service. An image created at most this far in the future advances state
+/// machine time to its creation time.
 const CLOCKS_DIFFER: Duration = Duration::from_secs(5);
 
-/// The tables with changes over them; cheap to clone.
+/// A private copy of the tables with unpublished changes on top. Cheap to clone.
 #[derive(Clone)]
 pub struct Draft {
     pub(super) state: State,
-    /// Stays empty: a database can be asked whether it has committed.
+    /// The deduplication history. It stays empty, because the database can be asked whether a transaction has
+    /// committed.
     memory: Memory,
-    /// See [`Mark::newest`].
+    /// The creation time of the newest image that is in creation order. See [`Mark::newest`].
     newest: Timestamp,
 }
 
 impl Draft {
-    /// One over any tables. Only that of a mirror can be published.
+    /// Starts a draft on any view. Only a draft of a mirror's view can be published.
     pub fn over(view: &View) -> Result<Self, Fault> {
         let state = view.state().clone();
         Ok(Self {
@@ -48,17 +50,18 @@ impl Draft {
         self.state
     }
 
-    /// As it is now.
+    /// Returns a view that includes the draft's changes.
     pub fn view(&self) -> View {
         View::new(self.state.clone())
     }
 
-    /// The record under a key.
+    /// Returns the record with this key.
     pub fn record(&self, key: &Key) -> Result<Option<Record>, Fault> {
         self.state.record(key)
     }
 
-    /// Has the machine decide on a command, as the next version. Gives the keys of the records that it has changed.
+    /// Runs a command through the state machine as the next version. Returns the outcome and the keys of the changed
+    /// records.
     pub fn decide(&mut self, envelope: &Envelope) -> Result<(Outcome, Vec<Key>), Fault> {
         let version = self.state.meta().applied + 1;
         let present = Present {
@@ -90,8 +93,10 @@ impl Draft {
         }
     }
 
-    /// Takes over what another service has made of a record, as the next version; whether that is a change. Rows,
-    /// sequences and versions in `record` are those of before, or anything where there was none. `now`: by this node's clock.
+    /// Adopts another service's change to a record as the next version. Returns false if the record is unchanged.
+    ///
+    /// Row numbers, sequence numbers and versions in `record` must be those of the existing record; for a new record
+    /// they are arbitrary. `now` is this node's wall-clock time.
     pub fn adopt(
         &mut self,
         key: &Key,
@@ -123,7 +128,8 @@ impl Draft {
         Ok(true)
     }
 
-    /// Gives an image its version, and its row if it is new.
+    /// Assigns an adopted image its version, and a row number if it is new. Marks it as out of order if its creation
+    /// time does not fit its row.
     fn place(
         &mut self,
         before: Option<&ImageRecord>,
@@ -154,7 +160,7 @@ impl Draft {
         Ok(())
     }
 
-    /// The state that it is, under that stamp.
+    /// Returns the mark that identifies the draft's current state, with the given stamp.
     pub fn mark(&self, stamp: i64) -> Mark {
         Mark {
             stamp,
@@ -163,13 +169,13 @@ impl Draft {
         }
     }
 
-    /// Notes how far it is filled.
+    /// Saves the progress of a new mirror's initial load.
     pub fn pause(&mut self, halfway: &Halfway) -> Result<(), Fault> {
         self.state.put(META, HALFWAY_KEY, Some(encode(halfway)?));
         Ok(())
     }
 
-    /// Notes that it has all records of that state.
+    /// Records that the draft has all records of the database state `mark`.
     pub fn reach(&mut self, mark: Mark) -> Result<(), Fault> {
         let meta = self.state.meta_mut();
         meta.applied = mark.version;

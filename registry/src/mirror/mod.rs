@@ -1,7 +1,8 @@
-//! The tables of a node whose registry is kept in a database: a copy, with all indexes, that can be made anew from there.
+//! The local tables of a node whose metadata backend is a database. They are a fully indexed copy that can be rebuilt
+//! from the database.
 //!
-//! Its home changes a [`Draft`], stores the records that have changed in it, and publishes it once the database has them.
-//! A draft that is dropped leaves nothing.
+//! The backend applies changes to a [`Draft`], writes the changed records to the database, and publishes the draft once
+//! the database has committed them. Dropping a draft discards its changes.
 
 mod draft;
 mod put;
@@ -22,53 +23,56 @@ use crate::{
     tables::{HALFWAY_KEY, MARK_KEY, META},
 };
 
-/// What the keys of notes begin with that say what is wrong with rows of the database. The rest names those.
+/// Key prefix of the internal records that describe invalid database rows. The rest of the key identifies the rows.
 pub const FLAW: &str = "flaw/";
 
-/// One state of the database: what a node needs beside the records to go on from there.
+/// Identifies one state of the database, and holds what a node needs besides the records to continue from it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
-    /// Of the last change; 0: there was none.
+    /// The version of the last change, or 0 if there has been none.
     pub version: LogIndex,
-    /// Random: tells this state from another one of that version, after the database has lost commits.
+    /// A random value that distinguishes this state from another with the same version, which can arise if the database
+    /// loses commits.
     pub stamp: i64,
-    /// The machine's time.
+    /// The state machine time.
     pub time: Timestamp,
-    /// When the last image was made that is in order.
+    /// The creation time of the newest image that is not marked as out of order.
     pub newest: Timestamp,
-    /// Row of the next image.
+    /// The row number for the next new image.
     pub next_row: u32,
-    /// Of the last delete that was queued.
+    /// The sequence number of the most recently queued delete.
     pub last_sequence: u64,
 }
 
-/// How far a new mirror is filled.
+/// The progress of a new mirror's initial load.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Halfway {
-    /// The version of the database when that began: what was removed before, it never had.
+    /// The database version when the load began. The mirror never held records that were removed before then.
     pub began: LogIndex,
-    /// The state of which it has the last page.
+    /// The database state from which the last page was read.
     pub last: Mark,
-    /// Version and name of the last record.
+    /// The version and name of the last record loaded.
     pub place: (LogIndex, String),
 }
 
-/// The tables. Whoever has it is the only one to change them.
+/// The local copy of a database's records. Only the owner of this value can change the tables.
 pub struct Mirror(Store);
 
 impl Mirror {
-    /// Opens or makes it. `memory_bytes` bounds what it takes in memory. Blocks.
+    /// Opens the mirror, creating it if necessary. `memory_bytes` limits its memory use. Blocks.
     pub fn open(path: &Path, memory_bytes: usize) -> Result<Self, OpenError> {
         Store::open(path, memory_bytes, Remember::STANDARD).map(Self)
     }
 
-    /// Makes it a copy of the tables in a snapshot, of whichever home. Blocks.
+    /// Replaces the mirror's contents with a snapshot taken from either kind of backend. Blocks.
     pub fn load(&mut self, from: &mut dyn io::Read) -> Result<(), Fault> {
         (self.0).replace(|transaction| snapshot::import(transaction, None, from))
     }
 
-    /// Makes it the registry of a new group, of which `raft_id` is the only voter so far; `id`: any random number. Its
-    /// file is `from`, beside which the log is made. Where that is broken off, it can be done again with [`crate::TABLES`]. Blocks.
+    /// Converts the mirror into the registry of a new Raft group whose only voter is `raft_id`. Blocks.
+    ///
+    /// `from` is the mirror's file, and the log is created next to it. `id` is the log's id and may be any random
+    /// number. An interrupted conversion can be repeated with the [`crate::TABLES`] file.
     pub fn stand_alone(mut self, from: &Path, raft_id: u64, id: u64) -> Result<(), OpenError> {
         let tables = |fault: Fault| OpenError::Tables(fault.to_string());
         let failed = |error| OpenError::Io {
@@ -76,7 +80,7 @@ impl Mirror {
             error,
         };
         self.checkpoint().map_err(tables)?;
-        // Before it is changed: it is no mirror then.
+        // Rename the file first, because it is no longer a valid mirror once it has been changed.
         fs::rename(from, from.with_file_name(crate::TABLES)).map_err(failed)?;
         let dir = from.parent().unwrap_or(from);
         (fs::File::open(dir).and_then(|dir| dir.sync_all())).map_err(failed)?;
@@ -97,43 +101,46 @@ impl Mirror {
         )?)
     }
 
-    /// What is published.
+    /// Returns a view of the published state.
     pub fn view(&self) -> View {
         self.reader().view()
     }
 
-    /// A door to that.
+    /// Returns a handle for reading the published state.
     pub fn reader(&self) -> Reader {
         self.0.reader()
     }
 
-    /// The last state that it has all of.
+    /// Returns the last database state that the mirror holds completely.
     pub fn mark(&self) -> Result<Mark, Fault> {
         Ok(self.view().state().mark()?.unwrap_or_default())
     }
 
-    /// How far it is filled, if that was begun and has not ended.
+    /// Returns the progress of the initial load, if it has started and not finished.
     pub fn halfway(&self) -> Result<Option<Halfway>, Fault> {
         self.view().state().get(META, HALFWAY_KEY)
     }
 
-    /// The last change that it has anything of: behind [`Mirror::mark`] while a new one is being filled.
+    /// Returns the highest version of which the mirror holds any data. During the initial load this is later than
+    /// [`Mirror::mark`].
     pub fn applied(&self) -> LogIndex {
         self.0.applied_index()
     }
 
-    /// What is published, to be changed.
+    /// Starts a draft on the published state.
     pub fn draft(&self) -> Result<Draft, Fault> {
         Draft::over(&self.view())
     }
 
-    /// Lets readers see a draft, which has to be one of what was published last. Blocks while the disk is far behind.
+    /// Makes a draft visible to readers. The draft must be based on the most recently published state. Blocks if
+    /// checkpoints have fallen far behind.
     pub fn publish(&mut self, draft: Draft) -> Result<(), Fault> {
         self.0.take_over(draft.into_state());
         self.0.settle()
     }
 
-    /// Makes or removes notes that the database does not hear of. They take no version.
+    /// Sets or removes internal key-value records that are local to this node. They are not written to the database and
+    /// do not advance the version.
     pub fn put_own_notes(
         &mut self,
         notes: impl IntoIterator<Item = (String, Option<String>)>,
@@ -145,24 +152,25 @@ impl Mirror {
         self.publish(draft)
     }
 
-    /// Begins to write what is published to the disk. What is lost before is fetched again.
+    /// Starts writing the published state to disk. Anything lost before the checkpoint completes is fetched from the
+    /// database again.
     pub fn begin_checkpoint(&mut self) -> Result<(), Fault> {
         self.0.begin_checkpoint()
     }
 
-    /// Writes it. Blocks.
+    /// Writes the published state to disk. Blocks.
     pub fn checkpoint(&mut self) -> Result<(), Fault> {
         self.0.checkpoint().map(drop)
     }
 
-    /// The last change that is on the disk.
+    /// Returns the version of the last change that is on disk.
     pub fn durable(&self) -> LogIndex {
         self.0.durable_index()
     }
 }
 
 impl State {
-    /// `None`: these tables are no mirror.
+    /// Returns the database state that these tables mirror, or `None` if they are not a mirror.
     pub(crate) fn mark(&self) -> Result<Option<Mark>, Fault> {
         self.get(META, MARK_KEY)
     }

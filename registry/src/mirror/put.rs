@@ -1,4 +1,4 @@
-//! A whole record takes the place of another one, and what follows from records follows.
+//! Replaces whole records in a mirror, and updates the indexes, usage and counters derived from them.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::{
 };
 
 impl Draft {
-    /// Makes a record what it was at a version; `None`: there was none. Records may come in any order.
+    /// Sets a record to its value at `version`, or removes it if `record` is `None`. Records may arrive in any order.
     pub fn put(
         &mut self,
         key: &Key,
@@ -59,7 +59,7 @@ impl Draft {
                 Ok(())
             }
             (Key::Note(key), _) => self.carry_out(Change::PutNote(key.clone(), None)),
-            // The cluster is only ever replaced.
+            // The cluster record is only ever replaced, never removed.
             _ => Ok(()),
         }
     }
@@ -123,7 +123,7 @@ impl Draft {
         })
     }
 
-    /// Adds what a record counts, or takes it away.
+    /// Adds a record's share to the counters and its owner's usage, or subtracts it, depending on `by`.
     fn count(&mut self, record: &Record, by: fn(u64, u64) -> u64) -> Result<(), Fault> {
         let whole = record.image();
         if let Some(image) = whole.and_then(|it| it.image.as_ref()) {

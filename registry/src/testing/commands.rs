@@ -1,4 +1,4 @@
-//! Random commands, often lawful.
+//! Generates commands for tests, including random ones that are often, but not always, valid.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use crate::{
     status::Status,
 };
 
-/// Those that own images.
+/// The projects that own the test images.
 pub const PROJECTS: [&str; 4] = ["p", "q", "r", ""];
 
 pub(super) const NAMES: [&str; 6] = ["", "a", "a\0", "aa", "b", "\u{e9}"];
@@ -39,7 +39,7 @@ fn maybe(rng: &mut StdRng, all: &[&str]) -> Option<String> {
     rng.random_bool(0.8).then(|| (*pick(rng, all)).to_owned())
 }
 
-/// A shared image of project `p`, ready for upload.
+/// Returns the attributes of a shared image of project `p` that is ready for an upload.
 pub fn attributes() -> Attributes {
     Attributes {
         name: Some("n".to_owned()),
@@ -56,7 +56,7 @@ pub fn attributes() -> Attributes {
     }
 }
 
-/// Begins an upload.
+/// Returns a command that begins an upload.
 pub fn begin(
     id: u128,
     upload: u128,
@@ -76,7 +76,7 @@ pub fn begin(
     }
 }
 
-/// Finishes it.
+/// Returns a command that finishes an upload.
 pub fn finish(id: u128, upload: u128, size: u64, quota: Option<u64>) -> Command {
     Command::FinishUpload {
         id: image_id(id),
@@ -102,7 +102,7 @@ pub fn finish(id: u128, upload: u128, size: u64, quota: Option<u64>) -> Command 
     }
 }
 
-/// Any.
+/// Returns random image attributes.
 pub fn random_attributes(rng: &mut StdRng) -> Attributes {
     let mut properties = BTreeMap::new();
     for name in ["os", "arch", "a\0"] {
@@ -139,7 +139,7 @@ pub fn random_attributes(rng: &mut StdRng) -> Attributes {
     }
 }
 
-/// Of an image with up to three locations, of few.
+/// Returns a random data description with up to two locations, drawn from a small set of URLs.
 fn random_data(rng: &mut StdRng) -> ImageData {
     let count = rng.random_range(0..3);
     let locations: Vec<_> = (0..count)
@@ -171,7 +171,8 @@ fn random_data(rng: &mut StdRng) -> ImageData {
     }
 }
 
-/// A command that is often lawful. `known`: what to expect of images as they are.
+/// Returns a random command that is often valid. `known` returns the current version and upload id of an existing
+/// image.
 pub fn random_command(
     rng: &mut StdRng,
     ids: u128,

@@ -1,4 +1,4 @@
-//! Random commands on metadata definitions.
+//! Generates random metadata definition commands for tests.
 
 use rand::{RngExt as _, rngs::StdRng};
 
@@ -7,10 +7,10 @@ use crate::metadef::{
     Kind, MetadefBounds, MetadefCommand, NamespaceAttributes, NamespaceId, NewDefinition,
 };
 
-/// Names of namespaces.
+/// The namespace names that the random commands use.
 pub const NAMESPACES: [&str; 5] = ["", "a", "a\0", "b", "\u{e9}"];
 const NAMES: [&str; 5] = ["x", "x\0", "y", "z", "w"];
-/// Tight enough to be reached now and then.
+/// Limits that are low enough for random commands to reach occasionally.
 pub const BOUNDS: MetadefBounds = MetadefBounds {
     namespaces: 4,
     resource_types: 4,
@@ -18,7 +18,7 @@ pub const BOUNDS: MetadefBounds = MetadefBounds {
     bytes: 60,
 };
 
-/// Of a namespace of this name.
+/// Returns the attributes of a private namespace with this name.
 pub fn attributes(name: &str) -> NamespaceAttributes {
     NamespaceAttributes {
         name: name.to_owned(),
@@ -30,7 +30,7 @@ pub fn attributes(name: &str) -> NamespaceAttributes {
     }
 }
 
-/// A definition without content.
+/// Returns a definition with an empty body.
 pub fn new(kind: Kind, name: &str) -> NewDefinition {
     NewDefinition {
         kind,
@@ -39,7 +39,7 @@ pub fn new(kind: Kind, name: &str) -> NewDefinition {
     }
 }
 
-/// A command that is often lawful.
+/// Returns a random metadata definition command that is often valid.
 pub fn random_metadef_command(rng: &mut StdRng) -> MetadefCommand {
     let id = NamespaceId(rng.random_range(0..6));
     let kind = *pick(rng, &Kind::ALL);

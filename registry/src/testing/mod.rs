@@ -1,5 +1,5 @@
-//! What tests of this crate and of those above it need: random commands and queries from a seed, and what a listing
-//! must give.
+//! Test support for this crate and its dependents: seeded generators of random commands and queries, and an oracle for
+//! listings.
 
 mod commands;
 pub mod metadefs;
@@ -17,10 +17,10 @@ pub use self::{
 };
 use crate::{cluster, image::ImageId};
 
-/// In the machine's time.
+/// One second in state machine time, which counts microseconds.
 pub const SECOND: u64 = 1_000_000;
 
-/// All that is in the tables.
+/// Returns the complete contents of a snapshot.
 pub fn bytes(snapshot: &dyn Snapshot) -> Vec<u8> {
     let mut bytes = Vec::new();
     let read = snapshot
@@ -30,7 +30,7 @@ pub fn bytes(snapshot: &dyn Snapshot) -> Vec<u8> {
     bytes
 }
 
-/// Compares two states without printing them.
+/// Asserts that two serialized states are equal, without printing them on failure.
 pub fn assert_same_state(left: &[u8], right: &[u8]) {
     let first = left.iter().zip(right).position(|(a, b)| a != b);
     assert!(
@@ -41,7 +41,7 @@ pub fn assert_same_state(left: &[u8], right: &[u8]) {
     );
 }
 
-/// A node of this program, named by its id.
+/// Returns a cluster node at the current feature level, named after its id.
 pub fn cluster_node(raft_id: u64) -> cluster::Node {
     cluster::Node {
         raft_id,
@@ -54,12 +54,12 @@ pub fn cluster_node(raft_id: u64) -> cluster::Node {
     }
 }
 
-/// An id that is easily told from others.
+/// Returns an easily recognizable image id made from a number.
 pub fn image_id(id: u128) -> ImageId {
     ImageId(id.to_be_bytes())
 }
 
-/// Any of them.
+/// Returns a random element of `all`.
 pub fn pick<'a, T>(rng: &mut StdRng, all: &'a [T]) -> &'a T {
     &all[rng.random_range(0..all.len())]
 }

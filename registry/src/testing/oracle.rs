@@ -1,4 +1,4 @@
-//! What a listing must give, by looking at every image: no index, no chunk, no plan.
+//! Computes the expected result of a listing by examining every image, without indexes, chunks or a query plan.
 
 use std::cmp::Ordering;
 
@@ -12,16 +12,16 @@ use crate::{
     status::Status,
 };
 
-/// Everything there is.
+/// All images and members that the oracle lists from.
 pub struct World<'w> {
-    /// The records.
+    /// All image records.
     pub images: Vec<&'w Image>,
-    /// The members.
+    /// Looks up a member by image id and project.
     pub member: &'w dyn Fn(ImageId, &str) -> Option<Member>,
 }
 
 impl World<'_> {
-    /// The page; `None`: the marker is not to be seen.
+    /// Returns the ids on the expected page, or `None` if the marker is unknown or not visible.
     pub fn list(&self, query: &ListQuery) -> Option<Vec<ImageId>> {
         let mut images: Vec<_> = self
             .images
@@ -41,7 +41,7 @@ impl World<'_> {
         Some(images.into_iter().map(|image| image.id).collect())
     }
 
-    /// Whether it is to be seen at all.
+    /// Returns true if `scope` may see the image when it asks by id.
     pub fn visible(&self, image: &Image, scope: &Scope) -> bool {
         let everyone = image.attributes.owner.is_none()
             || image.attributes.visibility == Visibility::Public

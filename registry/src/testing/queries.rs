@@ -1,4 +1,4 @@
-//! Random queries.
+//! Generates random listing queries for tests.
 
 use rand::{RngExt as _, rngs::StdRng};
 
@@ -16,7 +16,7 @@ use crate::{
     status::Status,
 };
 
-/// Any query; markers are among `ids`, times around `now`.
+/// Returns a random query. Markers are image numbers below `ids`, and times are close to `now`.
 pub fn random_query(rng: &mut StdRng, ids: u128, now: u64) -> ListQuery {
     let project = (*pick(rng, &PROJECTS)).to_owned();
     let scope = match rng.random_range(0..8) {

@@ -1,4 +1,5 @@
-//! The audit finds what is planted, and its repairs lead back to the tables of a node that was never damaged.
+//! Tests that the audit finds injected damage, and that its repairs produce the same tables as on a node that was never
+//! damaged.
 
 use glimpse_replication::StateMachine as _;
 
@@ -32,7 +33,7 @@ fn delete(node: &mut Node, id: u128) {
     node.run(Command::DeleteImage { id, expected });
 }
 
-/// Rows 0 to 2 are active, 3 is saving, 4 is deleted; 0 has a member.
+/// Returns a node on which images 0 to 2 are active, 3 is saving and 4 is deleted. Image 0 has a member.
 fn filled() -> Node {
     let mut node = Node::new();
     for (id, owner) in (0..).zip(["a", "b", "c"]) {
@@ -93,7 +94,7 @@ fn repairs_mend_the_one_node_that_is_damaged_and_leave_the_others_as_they_are() 
         let flaws = damaged.flaws();
         assert!(!flaws.is_empty(), "{case}");
         for node in [&mut damaged, &mut sound, &mut untouched] {
-            // Between the look and the repair.
+            // A write arrives between the audit and the repair.
             node.create_active(5, of("c"), 9);
         }
         for flaw in flaws {
@@ -121,7 +122,7 @@ fn id_entry(row: u32) -> Option<Vec<u8>> {
 
 const TASK: TaskId = TaskId([1; 16]);
 
-/// [`filled`], and image 0 is being copied; in a cluster of so many.
+/// Like [`filled`], but in a cluster of `nodes` nodes and with image 0 being copied.
 fn busy(nodes: u64) -> Node {
     let mut node = filled();
     let task = NewTask {

@@ -1,4 +1,4 @@
-//! Checkpoints on disks that take long to sync, or cannot.
+//! Tests checkpoints on disks whose syncs are slow or fail.
 
 use std::sync::atomic::Ordering;
 

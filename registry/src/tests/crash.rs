@@ -1,4 +1,4 @@
-//! Power cuts: any write of the tables' file that was not synced may be lost, whole or in part.
+//! Tests recovery from power cuts, in which any unsynced write to the tables' file may be lost in whole or in part.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -12,7 +12,7 @@ use super::fixture::{
 };
 use crate::{image::ImageId, store::Store};
 
-/// What can be lost on its own.
+/// The smallest unit of a write that can be lost, in bytes.
 const SECTOR: usize = 512;
 
 #[derive(Debug, Clone)]
@@ -22,12 +22,12 @@ enum Step {
     Sync,
 }
 
-/// A file in memory that keeps a record of what was done to it.
+/// An in-memory file that records every operation on it.
 #[derive(Debug, Clone, Default)]
 struct Traced {
     now: Arc<Mutex<Vec<u8>>>,
     steps: Arc<Mutex<Vec<Step>>>,
-    /// What a sync takes.
+    /// How long each sync takes.
     slow: Duration,
 }
 
@@ -81,7 +81,7 @@ impl StorageBackend for Traced {
     }
 }
 
-/// The file as a cut may leave it: what was synced, and of the rest whatever chance keeps.
+/// Returns the file as a power cut may leave it: the synced contents plus a random part of the unsynced operations.
 fn cut(synced: &[u8], unsynced: &[Step], rng: &mut StdRng) -> Vec<u8> {
     let mut file = synced.to_vec();
     let keep = *super::fixture::pick(rng, &[0.0, 0.1, 0.5, 0.9, 1.0]);
@@ -111,13 +111,13 @@ fn cut(synced: &[u8], unsynced: &[Step], rng: &mut StdRng) -> Vec<u8> {
     file
 }
 
-/// A log, and what the file went through while it was applied.
+/// A log and the file operations recorded while it was applied.
 struct Run {
     log: Vec<Committed>,
     steps: Vec<Step>,
-    /// After so many steps, this index was reported durable.
+    /// Pairs of a number of file operations and the log index that was reported durable after them.
     promised: Vec<(usize, u64)>,
-    /// The state after the whole log.
+    /// The state after the whole log has been applied.
     state: Vec<u8>,
 }
 
@@ -180,7 +180,7 @@ fn no_power_cut_loses_an_acknowledged_write() {
         let run = run(&mut rng);
         let per_run = left.min(25);
         left -= per_run;
-        // A cut before the first promise is a cut while the tables are made.
+        // A power cut before anything was reported durable interrupts the creation of the tables.
         let mut ends: Vec<_> = (0..per_run)
             .map(|_| rng.random_range(0..=run.steps.len()))
             .collect();
@@ -212,7 +212,8 @@ fn no_power_cut_loses_an_acknowledged_write() {
                     assert!(store.applied_index() >= promised.unwrap_or(0));
                     replays += usize::from(replay(store, &run));
                 }
-                // Never made whole, and nothing was promised: a start from nothing is right.
+                // The tables may fail to open only if nothing was reported durable, in which case starting from
+                // scratch is correct.
                 Err(error) => assert!(promised.is_none(), "{error}"),
             }
         }
@@ -220,7 +221,7 @@ fn no_power_cut_loses_an_acknowledged_write() {
     assert!(points() < 50 || replays > 0);
 }
 
-/// Applies what is missing and compares everything. Whether anything was missing.
+/// Applies the missing log entries and compares the resulting state. Returns true if any entries were missing.
 fn replay(mut store: Store, run: &Run) -> bool {
     let from = usize::try_from(store.applied_index()).unwrap();
     let missing = &run.log[from..];

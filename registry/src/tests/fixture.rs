@@ -1,4 +1,4 @@
-//! A store fed by hand.
+//! Test fixtures that apply commands directly to a store, without a Raft group.
 
 use std::{
     io,
@@ -32,7 +32,7 @@ use crate::{
 pub(super) const CACHE: usize = 1 << 20;
 pub(super) const REMEMBER: Remember = remember(100_000);
 
-/// So many commands.
+/// Returns limits for a deduplication history of `entries` commands.
 pub(super) const fn remember(entries: u64) -> Remember {
     Remember {
         entries,
@@ -40,7 +40,8 @@ pub(super) const fn remember(entries: u64) -> Remember {
     }
 }
 
-/// A seed: from `GLIMPSE_SEED`, or random; printed, so that a failure can be repeated.
+/// Returns a generator seeded from `GLIMPSE_SEED`, or randomly. The seed is printed so that a failure can be
+/// reproduced.
 pub(super) fn seeded() -> StdRng {
     let seed = std::env::var("GLIMPSE_SEED")
         .ok()
@@ -49,12 +50,12 @@ pub(super) fn seeded() -> StdRng {
     StdRng::seed_from_u64(seed)
 }
 
-/// A file in memory whose syncs can be held up, or fail.
+/// An in-memory file whose syncs can be blocked or made to fail.
 #[derive(Debug, Clone)]
 pub(super) struct Disk {
     file: Arc<InMemoryBackend>,
     gate: Arc<Mutex<()>>,
-    /// Syncs until one fails; the next ones do not.
+    /// Number of syncs that succeed before one fails. Later syncs succeed again.
     pub(super) good: Arc<AtomicUsize>,
 }
 
@@ -67,7 +68,7 @@ impl Disk {
         }
     }
 
-    /// No sync ends until this is dropped.
+    /// Blocks all syncs until the returned guard is dropped.
     pub(super) fn hold(&self) -> MutexGuard<'_, ()> {
         self.gate.lock()
     }
@@ -99,7 +100,7 @@ impl StorageBackend for Disk {
     }
 }
 
-/// A store and the position in its log.
+/// A store and its current log position.
 pub(super) struct Node {
     pub(super) store: Store,
     pub(super) index: u64,
@@ -129,18 +130,18 @@ impl Node {
         entry(self.index, id, self.clock, command)
     }
 
-    /// Applies a command under a fresh id.
+    /// Applies a command with a new id.
     pub(super) fn run(&mut self, command: Command) -> Outcome {
         let entry = self.entry(self.index + 1, command);
         self.store.apply(&[entry]).unwrap().remove(0)
     }
 
-    /// The same with bounds on what its owner may have.
+    /// Applies a command with limits on the owner's usage.
     pub(super) fn run_within(&mut self, command: Command, bounds: Bounds) -> Outcome {
         self.run_with(command, |envelope| envelope.bounds = bounds)
     }
 
-    /// The same in an envelope that says more.
+    /// Applies a command after `change` has modified its envelope.
     pub(super) fn run_with(
         &mut self,
         command: Command,
@@ -157,7 +158,7 @@ impl Node {
         self.store.reader().view()
     }
 
-    /// A new audit, with room for few owners.
+    /// Starts an audit that processes only two owners per batch.
     pub(super) fn audit(&self) -> Audit {
         let terms = Terms {
             node: 1,
@@ -169,7 +170,7 @@ impl Node {
         Audit::new(&self.view(), terms)
     }
 
-    /// What it finds, in small slices.
+    /// Runs a complete audit in small batches and returns its findings.
     pub(super) fn flaws(&self) -> Vec<Flaw> {
         let mut audit = self.audit();
         let mut slices = std::iter::repeat_with(|| audit.advance(7).unwrap());
@@ -192,7 +193,7 @@ impl Node {
         self.run(begin(id, upload, reserve, None, lease_until))
     }
 
-    /// Makes an active image of `size` bytes.
+    /// Creates an active image of `size` bytes.
     pub(super) fn create_active(&mut self, id: u128, attributes: Attributes, size: u64) -> Image {
         self.create(id, attributes);
         self.begin(id, id, size);
@@ -200,7 +201,7 @@ impl Node {
     }
 }
 
-/// All that is in the tables.
+/// Returns the complete contents of the tables as a snapshot.
 pub(super) fn state(store: &mut Store) -> Vec<u8> {
     bytes(store.snapshot().unwrap().as_ref())
 }
@@ -212,7 +213,7 @@ pub(super) fn entry(index: u64, id: u64, time: u64, command: Command) -> Committ
     }
 }
 
-/// A command as it stands in the log.
+/// Encodes a command as a log entry.
 pub(super) fn encoded(id: u64, time: u64, command: Command) -> Bytes {
     let envelope = Envelope {
         id: CommandId {

@@ -1,8 +1,8 @@
-//! The encodings as they stand in logs and tables that exist. A change of a type that is stored, be it
-//! only the order of two fields, is seen here, and needs a new version of its format: a log or a
-//! table of the old one must still be read, or be refused.
+//! Pins the encodings used in existing logs and tables. Any change to a stored type, even swapping two fields, fails
+//! these tests and needs a new format version. Logs and tables in the old format must then either remain readable or be
+//! refused.
 //!
-//! `GLIMPSE_GOLDEN=write` makes the file anew, after such a step.
+//! After such a change, run with `GLIMPSE_GOLDEN=write` to regenerate the golden file.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,7 +39,7 @@ const ID: ImageId = ImageId([0xa1; 16]);
 const TASK: TaskId = TaskId([0xd4; 16]);
 const UPLOAD: UploadId = UploadId(0xb2);
 
-/// No two fields of one type have one value, so that swapping them shows.
+/// Returns sample attributes. Fields of the same type have different values, so that swapping them is detected.
 fn attributes() -> Attributes {
     Attributes {
         name: Some("name".to_owned()),
@@ -501,7 +501,7 @@ fn rejections() -> Vec<Rejection> {
     ]
 }
 
-/// Encodings by name, each decoded again to what it was.
+/// Collects named encodings, and checks that each decodes to its original value.
 #[derive(Default)]
 struct Golden(String);
 
@@ -781,7 +781,7 @@ fn what_was_written_before_fields_were_appended_is_read_without_them() {
     assert!(matches!(envelope.command, Command::AddTag { .. }));
     let bounds = (envelope.bounds.images, envelope.bounds.staged);
     assert_eq!((bounds, envelope.only_at), ((Some(36), None), None));
-    // What ends sooner than that is no value.
+    // A value that ends even earlier is invalid.
     assert!(decode_envelope(&bytes(&tag[..tag.len() - 4])).is_err());
 }
 

@@ -1,4 +1,4 @@
-//! The handle, on a real disk and with the group's own thread.
+//! Tests the registry handle on a real disk, with the Raft group running on its own thread.
 
 use std::sync::Arc;
 
@@ -119,7 +119,7 @@ async fn on_a_full_disk_images_are_read_and_deleted_and_none_are_made() {
     let registry = open(1);
     let mut made = 0;
     loop {
-        // Whatever becomes free is taken by someone else.
+        // Simulate another process that takes any space that becomes free.
         if made > 5 {
             let used: usize = disk.image().values().map(Vec::len).sum();
             disk.set_capacity(Some(used));
@@ -130,7 +130,7 @@ async fn on_a_full_disk_images_are_read_and_deleted_and_none_are_made() {
             Err(other) => panic!("{other}"),
         }
         assert!(made < 1000, "the disk is never full");
-        // The disk is looked at once in a tick; in the meantime little is to be written.
+        // Free space is checked once per tick, so write little between checks.
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
     assert!(made > 5);

@@ -1,4 +1,4 @@
-//! Listing among many images, spread over several chunks of rows.
+//! Tests listings with many images, spread over several chunks of rows.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -18,7 +18,7 @@ use crate::{
 };
 
 const IMAGES: u128 = 20_000;
-/// Rows left out after every group, so that the images lie in several chunks.
+/// Number of rows skipped after each batch, so that the images span several chunks.
 const GAP: u32 = 800;
 
 fn fill(node: &mut Node, rng: &mut rand::rngs::StdRng) -> HashMap<(ImageId, String), Member> {
@@ -105,7 +105,7 @@ fn every_page_is_what_a_look_at_every_image_gives() {
     assert!(pages > 30, "only {pages} pages had images");
 }
 
-/// Walks a whole list page by page, as a client does.
+/// Fetches a whole listing page by page, as a client does.
 fn walk(node: &Node, mut query: ListQuery) -> Vec<ImageId> {
     let mut all = Vec::new();
     loop {
@@ -153,7 +153,7 @@ fn pages_from_marker_to_marker_give_every_image_once_in_every_order() {
             };
             let all = walk(&node, query.clone());
             assert_eq!(all.len(), by_id.len(), "{key:?} {direction:?}");
-            // A bound of weight ends pages earlier, and changes nothing else.
+            // A size limit ends pages earlier but does not change the overall result.
             let weight = 400 << 10;
             let light = ListQuery { weight, ..query };
             let page = node.view().list(&light).unwrap();

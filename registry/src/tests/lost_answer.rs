@@ -1,4 +1,4 @@
-//! A command whose answer is lost: proposed again under its own id, it is applied once.
+//! Tests that a command whose response is lost is proposed again with the same id and applied only once.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -13,12 +13,13 @@ use parking_lot::{Condvar, Mutex};
 use super::fixture::{CACHE, REMEMBER, attributes, image_id};
 use crate::{Config, Error, Registry, outcome::Rejection, store::Store};
 
-/// Long in the handle's time, which the test stops; the group's own time does not reach it.
+/// The proposal timeout. It is long enough that only the handle's paused test clock can reach it, never the Raft
+/// group's clock.
 const TIMEOUT: Duration = Duration::from_secs(3600);
 
 #[derive(Default)]
 struct Gate {
-    /// Whether syncs wait, and how many do.
+    /// Whether the gate is closed, and how many syncs are waiting at it.
     state: Mutex<(bool, u32)>,
     moved: Condvar,
 }
@@ -43,7 +44,7 @@ impl Gate {
         state.1 -= 1;
     }
 
-    /// Blocks until a sync waits.
+    /// Blocks until a sync is waiting at the gate.
     fn wait_for_one(&self) {
         let mut state = self.state.lock();
         while state.1 == 0 {
@@ -133,7 +134,7 @@ fn start(gate: &Arc<Gate>) -> Registry {
     Registry::start(settings, seams, store).unwrap()
 }
 
-/// Blocks, and the handle's time with it, until so many entries are applied.
+/// Blocks until `applied` entries have been applied. The handle's paused clock does not advance in the meantime.
 fn wait_for(registry: &Registry, applied: u64) {
     let deadline = std::time::Instant::now() + Duration::from_secs(60);
     while registry.status().applied < applied {
@@ -165,13 +166,13 @@ async fn a_write_whose_answer_comes_too_late_is_asked_for_again_and_applied_once
     });
     tokio::task::yield_now().await;
     gate.wait_for_one();
-    // A leader would have been followed by now: there is a second attempt.
+    // Wait longer than a leader election would take, which triggers a second attempt.
     tokio::time::sleep(TIMEOUT / 2).await;
     gate.open();
     // Both attempts are in the log.
     wait_for(&registry, before + 2);
     tokio::time::resume();
-    // Under two ids the second would be refused: the image has changed.
+    // If the attempts had different ids, the second would be rejected with a version conflict.
     let updated = update.await.unwrap().unwrap();
     assert_eq!(
         (updated.attributes.min_ram, updated.version),
@@ -179,7 +180,7 @@ async fn a_write_whose_answer_comes_too_late_is_asked_for_again_and_applied_once
     );
     let view = registry.read_local();
     assert_eq!(*view.image(made.id).unwrap().unwrap(), updated);
-    // Another caller's command is another command.
+    // A separate call gets a new id, so it is not deduplicated.
     let stale = registry.update_image(made.id, made.version, attributes());
     assert!(matches!(
         stale.await,

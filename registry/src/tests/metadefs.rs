@@ -1,4 +1,4 @@
-//! A small model of the rules of metadata definitions. It keeps no sums: it counts anew.
+//! A simple model of the rules for metadata definitions. It keeps no running totals and recounts every time.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ pub(super) struct Model {
 }
 
 impl Model {
-    /// A refusal leaves all as it was.
+    /// Applies a command to the model. A rejection leaves the model unchanged.
     pub(super) fn run(
         &mut self,
         index: u64,
@@ -163,7 +163,7 @@ impl Model {
         }
     }
 
-    /// Everything that a view shows.
+    /// Asserts that all metadata definitions in `view` match the model.
     pub(super) fn compare(&self, view: &View) {
         let mut shown = view.namespaces().unwrap();
         shown.sort_by_key(|namespace| namespace.id);

@@ -1,5 +1,5 @@
-//! Random commands against a small model of the rules, answer by answer, and random queries
-//! against a look at every image. The model keeps no sums and no indexes: it counts anew.
+//! Compares the outcome of each random command with a simple model of the rules, and the result of each random query
+//! with a scan of all images. The model keeps no totals or indexes and recounts every time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -496,7 +496,7 @@ impl Model {
         }
     }
 
-    /// Everything that a view shows, but lists.
+    /// Asserts that everything in `view` except listings matches the model.
     fn compare(&self, view: &View) {
         assert_eq!(view.time().0, self.time);
         assert_eq!(view.image_count(), self.images.len() as u64);
@@ -586,7 +586,7 @@ fn the_machine_and_the_lists_answer_as_the_model_does() {
         let store = Store::open_with(disk.clone(), CACHE, REMEMBER, false).unwrap();
         let mut node = Node::with(store);
         let mut model = Model::default();
-        // While it is held, the tables lie in three layers.
+        // While syncs are blocked, the state has three layers: checkpointed, frozen and new.
         let mut held = None;
         for _ in 0..60 {
             if rng.random_bool(0.1) {
@@ -620,7 +620,7 @@ fn the_machine_and_the_lists_answer_as_the_model_does() {
                 assert_eq!(outcome, answer, "{command:?}");
             }
             model.compare(&node.view());
-            // Random commands make records that the API would not.
+            // Random commands create records that the API never would, so ignore findings that need manual repair.
             let mut flaws = node.flaws();
             flaws.retain(|flaw| !matches!(flaw.remedy, Remedy::ByHand(_)));
             assert_eq!(flaws, []);

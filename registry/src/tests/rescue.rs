@@ -1,4 +1,4 @@
-//! The rescue of damaged tables keeps the intact records and builds consistent indexes for them.
+//! Tests that rescuing damaged tables keeps the intact records and builds consistent indexes for them.
 
 use std::{fs, path::Path};
 
@@ -19,7 +19,8 @@ fn open(path: &Path) -> Store {
     Store::open(path, 8 << 20, Remember::STANDARD).unwrap()
 }
 
-/// Returns the snapshot and the file of tables with images, members, an upload and a pending delete.
+/// Builds tables with images, members, an upload and a pending delete. Returns their snapshot and their file's
+/// contents.
 fn filled() -> (Vec<u8>, Vec<u8>) {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("tables");

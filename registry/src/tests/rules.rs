@@ -1,4 +1,4 @@
-//! One test per rule of the machine, by the family of commands.
+//! One test for each rule of the state machine, grouped by command family.
 
 mod applying;
 mod cluster;

@@ -1,5 +1,5 @@
-//! Whole nodes, log and tables on simulated disks, in one thread and from one seed; power cuts
-//! anywhere. Whatever was acknowledged must be answered the same when it is asked for again.
+//! Simulates whole nodes with their logs and tables on simulated disks, in one thread and from one seed, with power
+//! cuts at any point. Repeating an acknowledged command must give a result consistent with the first.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ fn small(id: u64) -> Config {
 
 struct Run {
     cluster: Cluster<Store>,
-    /// Where the tables of each node are.
+    /// The disk that holds each node's tables.
     disks: BTreeMap<u64, SimDisk>,
     rng: StdRng,
     clock: u64,
@@ -52,7 +52,7 @@ impl Run {
         }
     }
 
-    /// Proposes at any node.
+    /// Proposes a random command on a random node.
     fn propose(&mut self) {
         let id = self.rng.random_range(1..=self.disks.len() as u64);
         let Some(core) = self.cluster.core(id) else {
@@ -95,8 +95,8 @@ impl Run {
         }
     }
 
-    /// Cuts the power of a node: nothing that it does from now on reaches a disk, not even a
-    /// database that is closed in order.
+    /// Cuts a node's power and restarts it. Nothing that the old instance does after the cut reaches a disk, not even a
+    /// clean close of its database.
     fn cut(&mut self, id: u64) {
         let tables = &self.disks[&id];
         tables.cut_at(tables.operations());
@@ -106,7 +106,7 @@ impl Run {
         self.cluster.start(id).unwrap();
     }
 
-    /// Steps until the condition holds.
+    /// Advances the simulation until the condition holds.
     fn until(&mut self, what: &str, mut holds: impl FnMut(&mut Self) -> bool) {
         for _ in 0..5_000 {
             if holds(self) {
@@ -117,7 +117,7 @@ impl Run {
         panic!("never: {what}");
     }
 
-    /// Asks again for everything that was acknowledged.
+    /// Proposes every acknowledged command again and checks its outcome.
     fn ask_again(&mut self) {
         let expected = std::mem::take(&mut self.acknowledged);
         self.waiting.clear();
@@ -137,7 +137,7 @@ impl Run {
     }
 }
 
-/// Whether an answer shows what another one showed, as it is later.
+/// Returns true if the outcome `again` shows the same item as `first`, in the same or a later state.
 fn is_later(first: &Outcome, again: &Outcome) -> bool {
     match (first, again) {
         (Outcome::Image(first), Outcome::Image(again)) => {

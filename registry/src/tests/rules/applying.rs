@@ -1,4 +1,5 @@
-//! Applying: a command once, in order, known or not at all; snapshots and views.
+//! Tests that commands are applied once and in order, and that undecodable ones are not applied at all. Also tests
+//! snapshots and views.
 
 use glimpse_replication::{Committed, StateMachine as _};
 use redb::backends::InMemoryBackend;
@@ -51,7 +52,7 @@ fn a_refusal_is_remembered_too() {
 #[test]
 fn the_oldest_command_is_forgotten_first() {
     let mut node = Node::on(InMemoryBackend::new(), remember(2 * GROUP));
-    // Four groups: two that are whole and remembered, the newest, and before them one too many.
+    // Fill four groups: one that is evicted, two complete ones that are kept, and the newest.
     let last = 4 * GROUP - 1;
     for id in 1..=last {
         node.create(id.into(), attributes());
@@ -60,7 +61,7 @@ fn the_oldest_command_is_forgotten_first() {
         id: image_id(id.into()),
         attributes: attributes(),
     };
-    // Also where the tables are opened anew.
+    // The history must also survive reloading the tables.
     for reopened in [false, true] {
         if reopened {
             let state = state(&mut node.store);
@@ -72,7 +73,7 @@ fn the_oldest_command_is_forgotten_first() {
             assert_eq!(u64::from(image(outcome).row), id - 1);
         }
     }
-    // What is forgotten runs again, and is refused.
+    // An evicted command is applied again, and is rejected this time.
     let forgotten = node.entry(GROUP - 1, again(GROUP - 1));
     let outcome = node.store.apply(&[forgotten]).unwrap().remove(0);
     assert_eq!(rejection(outcome), Rejection::IdTaken);
@@ -147,7 +148,7 @@ fn a_snapshot_carries_everything_and_a_damaged_one_changes_nothing() {
     assert_eq!(other.store.durable_index(), node.index);
     assert_same_state(&state(&mut other.store), &snapshot);
     assert_eq!(other.view().image(image_id(9)).unwrap(), None);
-    // Both go on alike.
+    // Both nodes must stay identical after a further command.
     other.index = node.index;
     for node in [&mut node, &mut other] {
         image(node.run(finish(2, 2, 5, None)));
@@ -240,7 +241,7 @@ fn a_repeated_command_is_answered_with_what_it_made_as_it_is_now() {
     assert_eq!(image(again(103, &begin)), now);
     let shared = member(again(102, &share));
     assert_eq!(shared.status, MemberStatus::Accepted);
-    // Gone since: done all the same.
+    // After the image is deleted, a repeated command still reports success.
     again(200, &delete(1));
     assert_eq!(again(101, &create), Outcome::Done);
     assert_eq!(again(102, &share), Outcome::Done);
@@ -265,7 +266,7 @@ fn what_is_remembered_is_bounded_by_bytes_and_small_whatever_the_outcome() {
             a.properties.insert("big".to_owned(), value);
         })));
     }
-    // The record itself, and as much again for everything else.
+    // Allow for the record itself, and the same again for everything else.
     let after = state(&mut node.store).len();
     assert!(after < before + 2 * big.len(), "{after} bytes");
     for name in 0..500 {
@@ -279,10 +280,10 @@ fn what_is_remembered_is_bounded_by_bytes_and_small_whatever_the_outcome() {
         node.run(Command::RemoveMember { id, member: name });
     }
     let bytes = state(&mut node.store).len();
-    // The newest group, which does not count, and what is remembered of others.
+    // Allow for the history's byte limit plus the newest group, which does not count toward it.
     let most = 2000 + GROUP as usize * 300;
     assert!(bytes < after + most, "{bytes} bytes after {after}");
-    // The newest is still known.
+    // The newest command is still deduplicated.
     let last = Command::RemoveMember {
         id: image_id(1),
         member: "never".to_owned(),

@@ -1,4 +1,4 @@
-//! Who is a node of the cluster, and who does what only one may do.
+//! Tests cluster membership and the leases on singleton tasks.
 
 use crate::{
     cluster::{ClusterCommand, Duty, Node as Member},
@@ -42,7 +42,7 @@ fn a_name_is_one_nodes_and_an_id_never_comes_back() {
     assert_eq!(refused, Rejection::NodeHasOtherDisk);
     let taken = rejection(node.run(put(member(3, "a"), false)));
     assert_eq!(taken, Rejection::NodeNameTaken);
-    // In its place.
+    // With `replaces`, the new node takes over the name.
     assert_eq!(node.run(put(member(3, "a"), true)), Outcome::Done);
     let refused = rejection(node.run(put(moved, true)));
     assert_eq!(refused, Rejection::NodeRemoved);
@@ -66,7 +66,7 @@ fn what_not_all_nodes_know_is_not_used_and_who_knows_less_is_not_let_in() {
         node.run(put(knowing(raft_id, features), false));
         assert_eq!(level(&node), expected);
     }
-    // The last one that held the others back goes.
+    // Remove the last node that held the feature level back.
     node.run(Command::Cluster(ClusterCommand::RemoveNode { raft_id: 3 }));
     assert_eq!(level(&node), 2);
     for raft_id in [1, 4] {
@@ -90,7 +90,7 @@ fn a_duty_is_one_processes_until_another_one_has_seen_its_lease_stand_still() {
     };
     let take = |incarnation| take_from(incarnation, 9, None);
     assert_eq!(node.run(take_from(7, 1, None)), Outcome::Done);
-    // A clock that jumps ends nobody's lease.
+    // A clock jump does not end a lease.
     node.clock += 1000 * SECOND;
     assert_eq!(rejection(node.run(take(8))), Rejection::DutyHeld);
     assert_eq!(node.run(take_from(7, 2, None)), Outcome::Done);
@@ -103,7 +103,7 @@ fn a_duty_is_one_processes_until_another_one_has_seen_its_lease_stand_still() {
             incarnation,
         })
     };
-    // Who has it no more cannot give it away.
+    // A former holder cannot release the lease.
     assert_eq!(node.run(leave(7)), Outcome::Done);
     assert_eq!(rejection(node.run(take(7))), Rejection::DutyHeld);
     assert_eq!(node.run(leave(8)), Outcome::Done);

@@ -1,4 +1,4 @@
-//! What workers may change of an image's copies.
+//! Tests which changes workers may make to an image's copies.
 
 use crate::{
     cluster::{ClusterCommand, Duty},
@@ -136,7 +136,7 @@ fn the_copies_of_a_deleted_image_change_only_by_their_own_command_and_keep_its_t
     let (id, expected) = (image.id, None);
     node.run(Command::DelayDelete { id, expected });
     let kept = node.view().image(id).unwrap().unwrap();
-    // Logs of earlier releases must replay as they ran.
+    // `Set` must keep rejecting deleted images, so that logs of earlier releases replay with the same result.
     assert_eq!(
         rejection(node.run(set(&kept, &["b"], &[]))),
         Rejection::ImageNotFound

@@ -1,4 +1,4 @@
-//! What an image's data is known to be, changed as one.
+//! Tests the command that atomically replaces the description of an image's data.
 
 use crate::{
     command::{Command, ImageData},
@@ -87,7 +87,7 @@ fn each_location_counts_against_the_owners_bytes() {
     };
     assert_eq!(rejection(node.run(more(Some(19)))), refused);
     let two = image(node.run(more(Some(20))));
-    // What is over is no reason to refuse what takes nothing.
+    // Being over quota does not block a change that needs no more space.
     let fewer = set(&two, Some(0), |data| drop(data.locations.pop()));
     image(node.run(fewer));
     let deleted = Command::DeleteImage {

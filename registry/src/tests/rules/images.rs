@@ -1,4 +1,4 @@
-//! Commands on an image itself.
+//! Tests the commands that change an image's own record.
 
 use std::collections::BTreeMap;
 
@@ -235,7 +235,7 @@ fn a_deletion_that_is_delayed_can_be_undone_until_it_is_carried_out() {
     );
     assert_eq!(node.run(delay.clone()), Outcome::Done);
 
-    // For clients there is no such image, nor does it count.
+    // The image is invisible to clients and does not count toward usage.
     let admin = Scope::Admin { project: None };
     let view = node.view();
     let deleted = view.image(image_id(1)).unwrap().unwrap();
@@ -259,7 +259,7 @@ fn a_deletion_that_is_delayed_can_be_undone_until_it_is_carried_out() {
     assert_eq!(node.view().list(&query(admin)).unwrap().len(), 1);
     assert!(node.view().pending_deletes(0, 9).unwrap().is_empty());
 
-    // Carried out: its data goes to the reaper.
+    // The final deletion queues the image's data for the reaper.
     assert_eq!(node.run(delay), Outcome::Done);
     let version = node.view().image(image_id(1)).unwrap().unwrap().version;
     let carry_out = Command::DeleteImage {

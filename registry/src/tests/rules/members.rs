@@ -1,4 +1,4 @@
-//! Sharing, and who sees what.
+//! Tests image sharing and visibility.
 
 use super::{add_member, update};
 use crate::{
@@ -38,7 +38,7 @@ fn members_belong_to_shared_images_and_leave_the_record_alone() {
     assert!(accepted.updated_at > accepted.created_at);
     assert_eq!(rejection(node.run(accept("s"))), Rejection::MemberNotFound);
     assert_eq!(node.image(1), before);
-    // The rows stay when the visibility changes.
+    // Members are kept when the visibility changes.
     image(node.run(update(&node, 1, |a| a.visibility = Visibility::Private)));
     assert_eq!(node.view().members(image_id(1)).unwrap().len(), 2);
     assert_eq!(
@@ -55,7 +55,7 @@ fn members_belong_to_shared_images_and_leave_the_record_alone() {
     assert!(node.view().member(image_id(1), "r").unwrap().is_some());
 }
 
-/// Rows of the table of image-api 4.3: GET by id, and the lists of another project.
+/// Checks, for each visibility, what another project can get by id and what it can list.
 #[test]
 fn who_sees_what_follows_the_visibility_table() {
     let mut node = Node::new();
@@ -119,7 +119,7 @@ fn who_sees_what_follows_the_visibility_table() {
     assert_eq!(default(&node), [4, 2]);
     let shared = VisibilityFilter::Only(Visibility::Shared);
     assert_eq!(listed(&node, shared, MemberFilter::All), [2]);
-    // The owner lists all; a member's right ends with the sharing.
+    // The owner lists all its images. A member loses access once the image is no longer shared.
     let own = node
         .view()
         .list(&query(Scope::Project("p".to_owned())))
@@ -128,7 +128,7 @@ fn who_sees_what_follows_the_visibility_table() {
     image(node.run(update(&node, 2, |a| a.visibility = Visibility::Private)));
     assert_eq!(seen(&node), [3, 4]);
     assert_eq!(default(&node), [4]);
-    // Without an owner it is everyone's.
+    // An image without an owner is visible to everyone.
     image(node.run(update(&node, 1, |a| a.owner = None)));
     assert_eq!(seen(&node), [1, 3, 4]);
     assert_eq!(default(&node), [4, 1]);

@@ -1,4 +1,4 @@
-//! Metadata definitions: each refusal, and that a refusal changes nothing.
+//! Tests each rejection of a metadata definition command, and that a rejection changes nothing.
 
 use crate::{
     command::Command,

@@ -1,4 +1,4 @@
-//! Staging, and tasks that import.
+//! Tests staging and import tasks.
 
 use super::{abort, delete, update};
 use crate::{
@@ -58,7 +58,7 @@ impl Node {
         outcome
     }
 
-    /// A staged image.
+    /// Creates an image and stages `size` bytes for it.
     fn stage(&mut self, id: u128, size: u64) {
         self.create(id, attributes());
         let lease_until = Timestamp(self.clock + 60 * SECOND);
@@ -210,7 +210,7 @@ fn a_staging_that_is_given_up_leaves_the_image_queued() {
     }));
     assert_eq!(begun.status, Status::Uploading);
     assert_eq!(begun, node.image(1));
-    // Its data is not there yet.
+    // The import cannot start until staging has finished.
     let refused = rejection(node.import(1, 1, Source::Staged, &["a"]));
     assert_eq!(
         refused,
@@ -332,7 +332,7 @@ fn data_that_goes_straight_to_its_store_is_reserved_once_its_size_is_known() {
     ));
     assert_eq!(node.usage(), (0, 0));
     task(node.step(1, sized(Some(40))));
-    // Told twice, since the first answer was lost.
+    // Repeat the step, as if the first response had been lost.
     task(node.step(1, sized(Some(40))));
     assert_eq!(node.usage(), (0, 40));
     task(node.stored(1, "a", 40));
@@ -596,7 +596,7 @@ fn a_lock_without_a_sign_of_life_is_taken_and_the_old_task_has_failed() {
     node.create_active(1, attributes(), 50);
     task(node.import(1, 1, Source::Store, &["b"]));
     node.clock += HOUR + SECOND;
-    // Nobody has begun with it: it is given twice as long.
+    // No process has claimed the task, so it keeps the lock for twice as long.
     assert_eq!(
         rejection(node.import(2, 1, Source::Store, &["c"])),
         Rejection::ImportLocked
@@ -682,7 +682,7 @@ fn a_location_that_is_added_counts_until_its_data_is_refused_and_other_data_take
     for _ in 0..2 {
         task(node.step(1, located(Status::Importing, 40)));
         assert_eq!(node.usage(), (40, 0));
-        // It moves nowhere.
+        // Adding a location moves no data, so nothing counts as staged.
         assert_eq!(node.view().owned("p").unwrap().staged, 0);
     }
     task(node.end(1, false));
@@ -700,7 +700,7 @@ fn a_location_that_is_added_counts_until_its_data_is_refused_and_other_data_take
         (vec!["web"], (40, 0))
     );
 
-    // Without its location there is nothing that could be active.
+    // The task cannot succeed before its location is added, because the image would be active without data.
     node.create(2, attributes());
     let source = Source::Location {
         location: location("web"),
@@ -754,7 +754,7 @@ fn an_import_that_fails_leaves_the_image_described_as_it_was() {
             Some(format)
         );
     }
-    // What a user changes meanwhile stays.
+    // A user's changes during the import survive the rollback.
     let image = node.image(1);
     let mut attributes = image.attributes.clone();
     let mine = ("mine".to_owned(), Some("4".to_owned()));

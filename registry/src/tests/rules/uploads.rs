@@ -1,4 +1,4 @@
-//! Uploads and the storage quota.
+//! Tests uploads and the storage quota.
 
 use super::{abort, delete, extend, update};
 use crate::{
@@ -92,7 +92,7 @@ fn a_quota_holds_at_begin_extend_and_finish() {
     );
     assert_eq!(node.run(extend(&node, 2, 2, 50, Some(100))), Outcome::Done);
     assert_eq!(node.view().usage("p").unwrap(), (50, 50));
-    // A second upload sees the reservation of the first.
+    // The first upload's reservation counts against a second upload.
     node.create(3, attributes());
     assert_eq!(
         rejection(node.run(begin(3, 3, 1, Some(100), lease))),
@@ -149,13 +149,13 @@ fn after_its_lease_an_upload_cannot_finish_before_it_is_renewed() {
     let mut node = Node::new();
     node.create(1, attributes());
     node.begin(1, 1, 7);
-    // As a machine that was suspended.
+    // Jump the clock forward, as if the host had been suspended.
     node.clock += 3600 * SECOND;
     assert_eq!(
         rejection(node.run(finish(1, 1, 7, None))),
         Rejection::UploadLost
     );
-    // No clock brings it back.
+    // Setting the clock back does not revive the lease.
     node.clock -= 3600 * SECOND;
     assert_eq!(
         rejection(node.run(finish(1, 1, 7, None))),
@@ -176,7 +176,7 @@ fn a_condemned_upload_can_only_be_aborted() {
         upload: UploadId(1),
         lease_seen,
     };
-    // It was renewed meanwhile.
+    // Revocation fails if the lease has been renewed in the meantime.
     node.clock += 3600 * SECOND;
     assert_eq!(node.run(extend(&node, 1, 1, 0, None)), Outcome::Done);
     assert_eq!(rejection(node.run(condemn(seen))), Rejection::UploadAlive);
@@ -209,7 +209,7 @@ fn the_upload_of_a_deleted_image_is_found_until_it_is_aborted() {
         (rows[0].upload.id, rows[0].image_exists),
         (UploadId(5), false)
     );
-    // Its bytes may still be in the store.
+    // The reservation remains, because the bytes may still be in the store.
     assert_eq!(node.view().usage("p").unwrap(), (0, 40));
     assert_eq!(node.run(abort(1, 5)), Outcome::Done);
     assert_eq!(node.view().uploads(None, 10).unwrap(), []);
@@ -275,7 +275,7 @@ fn an_owner_has_no_more_images_and_transfers_than_its_bounds() {
             limit: 1,
         }
     );
-    // Neither what makes no more of it nor what ends it is refused, however low the bounds are.
+    // Commands that keep or lower a count are never rejected, however low the limits are.
     let none = bounds(Some(0), Some(0));
     let more = extend(&node, 1, 1, 5, None);
     assert_eq!(node.run_within(more, none), Outcome::Done);
@@ -284,7 +284,7 @@ fn an_owner_has_no_more_images_and_transfers_than_its_bounds() {
     assert_eq!(counts(&node, "p"), (2, 0));
     assert_eq!(node.run_within(delete(1), none), Outcome::Done);
     assert_eq!(counts(&node, "p"), (1, 0));
-    // Who takes an image over counts it, and who has no owner counts against nobody.
+    // A transferred image counts against its new owner, and an image without an owner is exempt from the limits.
     let give = update(&node, 2, |new| new.owner = Some("q".to_owned()));
     assert!(matches!(
         rejection(node.run_within(give, none)),
