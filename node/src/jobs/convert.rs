@@ -1,7 +1,8 @@
-//! Conversion by `qemu-img` (image-api 3.4), which works on hostile data: it is told the format and never
-//! guesses, has bounds on processor time, memory and size of files, a directory of its own and no
-//! environment, and is killed where it takes too long or nobody waits for it. What it says of the image is
-//! looked at before anything is converted: nothing may name other files.
+//! Converts disk images with `qemu-img`, treating the input as hostile.
+//!
+//! `qemu-img` is always given the source format, so it never guesses. It runs with limits on CPU time, memory and file
+//! size, in its own directory and without the inherited environment. It is killed on timeout or when the caller drops
+//! the future. The output of `qemu-img info` is checked before conversion: the image must not refer to other files.
 
 use std::{
     path::{Path, PathBuf},
@@ -17,30 +18,30 @@ use crate::{
     data::staging::{FOLDER, Space, Staging},
 };
 
-/// Seconds of processor time and bytes of memory for a look at an image (image-api 3.4).
+/// CPU time limit for `qemu-img info`. The next constant is its memory limit.
 const LOOK_SECONDS: u64 = 2;
 const LOOK_BYTES: u64 = 1 << 30;
-/// Bytes of what it says at most.
+/// Maximum number of bytes read from the standard output of `qemu-img`.
 const SAID: u64 = 256 << 10;
-/// Bytes that headers and tables of the result may take beyond the disk within.
+/// Allowance in bytes for the headers and tables of the output file, on top of the virtual disk size.
 const OVERHEAD: u64 = 64 << 20;
-/// Sets the bounds and becomes the program.
+/// Shell script that sets the resource limits and then executes the program.
 const CONFINE: &str = "ulimit -v \"$1\" && ulimit -t \"$2\" && ulimit -f \"$3\" && ulimit -c 0 && \
                        shift 3 && exec \"$@\"";
-/// Bytes of the unit of the bound on files: what a POSIX shell counts in.
+/// Size in bytes of the unit that `ulimit -f` uses in a POSIX shell.
 const BLOCK: u64 = 512;
 
-/// The result; gone with this.
+/// The output of a conversion. Dropping it deletes the file.
 pub(super) struct Converted {
-    /// The file.
+    /// Path of the output file.
     pub(super) file: PathBuf,
-    /// Its bytes.
+    /// Size of the output file in bytes.
     pub(super) size: u64,
     _folder: tempfile::TempDir,
     _held: Held,
 }
 
-/// Bytes of staging that a conversion holds.
+/// Staging space reserved for a conversion, released on drop.
 struct Held(std::sync::Arc<Space>, String);
 
 impl Drop for Held {
@@ -49,7 +50,7 @@ impl Drop for Held {
     }
 }
 
-/// Bounds of one run.
+/// Resource limits for one run of `qemu-img`.
 struct Confined {
     memory: u64,
     seconds: u64,
@@ -57,7 +58,7 @@ struct Confined {
     wall: Duration,
 }
 
-/// Converts a staged file that is `source`.
+/// Converts the staged `file` from the format `source` to the configured output format.
 pub(super) async fn run(
     config: &ConversionConfig,
     vmdk_allowed: &[String],
@@ -70,7 +71,7 @@ pub(super) async fn run(
         .prefix(FOLDER)
         .tempdir_in(&staging.root)
         .map_err(|error| format!("no directory for the conversion: {}", error.kind()))?;
-    // Whoever sweeps sees that it is in use.
+    // Register the directory so that the staging sweeper sees it is in use.
     let key = folder.path().display().to_string();
     staging.space.take(&key, 0);
     let held = Held(std::sync::Arc::clone(&staging.space), key.clone());
@@ -126,7 +127,7 @@ pub(super) async fn run(
     })
 }
 
-/// What QEMU calls the format; `-f` of any other name would leave the choice to the data.
+/// Returns QEMU's name for a disk format. `-f` needs this name so that the format is never inferred from the data.
 fn qemu_name(format: &str) -> &str {
     match format {
         "vhd" => "vpc",
@@ -134,7 +135,8 @@ fn qemu_name(format: &str) -> &str {
     }
 }
 
-/// Bytes of the disk within, if the image names no other file and is what it should be.
+/// Validates the output of `qemu-img info` and returns the virtual size in bytes. Fails if the image refers to another
+/// file, is not in the declared format, or has a VMDK type that is not allowed.
 fn judge(info: &Value, source: &str, vmdk_allowed: &[String]) -> Result<u64, String> {
     if info.get("format").and_then(Value::as_str) != Some(source) {
         return Err("The image is of another format than declared.".to_owned());
@@ -161,7 +163,7 @@ fn judge(info: &Value, source: &str, vmdk_allowed: &[String]) -> Result<u64, Str
     size.ok_or_else(|| "The image cannot be looked at.".to_owned())
 }
 
-/// Runs it within its bounds, and gives what it said.
+/// Runs `qemu-img` under the given resource limits and returns its standard output.
 async fn qemu_img(
     config: &ConversionConfig,
     folder: &Path,

@@ -1,6 +1,6 @@
 //! Expands compressed data and archives on a blocking thread, piece by piece.
 //!
-//! This module bounds the ratio of expansion and the number of layers. The caller bounds time and size, and stops the
+//! This module limits the expansion ratio and the number of layers. The caller limits time and size, and stops the
 //! thread by dropping the receiver.
 
 mod archive;
@@ -30,9 +30,9 @@ use self::{codec::Decoder, content::MAGIC_BYTES};
 
 const PIECE_BYTES: u64 = 1 << 20;
 const MAX_QUEUED_PIECES: usize = 2;
-/// The ratio applies only above this size, because a small disk may be nearly all zeros.
+/// The expansion ratio limit applies only above this output size, because a small disk may be nearly all zeros.
 const RATIO_FREE_BYTES: u64 = 64 << 20;
-/// Enough for a compressed disk in a compressed tar archive.
+/// Maximum nesting of compression and archives. This is enough for a compressed disk in a compressed tar archive.
 const MAX_LAYERS: usize = 3;
 
 /// Pieces of data from a thread. An error is the last item, and is a message for the user.
@@ -75,7 +75,7 @@ pub(super) fn decode(
         };
         worker.send_all(&mut Decoder::new(codec, input)?)
     });
-    // Ends with the error of the body, if there is one.
+    // Feeds the body to the decoder thread. Resolves to the body's error, if there is one.
     let feed = async move {
         let mut received = 0u64;
         loop {
@@ -169,8 +169,8 @@ impl Worker {
     }
 }
 
-/// A reader that fails when it exceeds the ratio, or when the receiver is gone. Each layer has one, because an inner
-/// layer can consume any amount of data without producing output.
+/// A reader that fails when its output exceeds the expansion ratio limit, or when the receiver has been dropped. Each
+/// layer has one, because an inner layer can consume any amount of data without producing output.
 struct Limited<'a, R> {
     inner: R,
     worker: &'a Worker,
@@ -229,7 +229,7 @@ fn refusal(text: impl Into<String>) -> io::Error {
     io::Error::other(Refusal(text.into()))
 }
 
-/// Returns the message for the user. It names no path of this host.
+/// Converts an error to a message for the user. The message contains no local paths.
 fn message(error: &io::Error) -> String {
     let inner = error.get_ref();
     if inner.is_some_and(|inner| inner.is::<Refusal>()) {

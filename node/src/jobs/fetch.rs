@@ -1,5 +1,7 @@
-//! Data from outside comes into staging; or, where nothing is to be done to it first and only one store is to
-//! have it, straight into that.
+//! Downloads the data of an import from an external source.
+//!
+//! The data normally goes to staging. If it needs no processing and has only one target store, it goes directly to that
+//! store.
 
 use std::sync::atomic::Ordering;
 
@@ -34,30 +36,30 @@ impl From<FetchError> for Failure {
     }
 }
 
-/// What is known of data before it is fetched.
+/// What is known about the data before it is fetched.
 #[derive(Default)]
 pub(super) struct Told {
-    /// Bytes.
+    /// Expected size in bytes.
     pub(super) size: Option<u64>,
-    /// What it must hash to.
+    /// The hash that the data must match.
     pub(super) hash: Option<Hash>,
-    /// What the image is told with it.
+    /// Changes to apply to the image once the data is staged.
     pub(super) change: ImageChange,
 }
 
-/// A hash of data.
+/// An expected hash of the data.
 pub(super) struct Hash {
     pub(super) algorithm: Algorithm,
-    /// Hex.
+    /// The digest in hexadecimal.
     pub(super) value: String,
 }
 
-/// What comes into staging must fit into what the owner has left, for each store. Only looked at while it
-/// comes; it is reserved once its size is known.
+/// Checks that incoming data, counted once per target store, fits in the owner's remaining quota. Nothing is reserved
+/// during the transfer; the reservation is made once the size is known.
 pub(super) struct Fits<'a> {
     job: &'a Job,
     owner: Option<String>,
-    /// Reserved by the task for what was staged before, which this replaces.
+    /// Bytes that the task has reserved for earlier staged data, which the incoming data replaces.
     reserved: u64,
     allowed: Allowed,
     stores: u64,
@@ -107,14 +109,15 @@ impl Room for Fits<'_> {
 }
 
 impl Job {
-    /// `web-download`: fetches into staging, and records what is there. A fetch that was cut is resumed; one
-    /// of a process that was killed begins anew.
+    /// Runs a `web-download` into staging and records the staged data. An interrupted transfer is resumed, but after
+    /// the process is killed the download starts over.
     pub(super) async fn download(&self, task: &Task, uri: &str) -> Result<(Task, Staged), Failure> {
         let fetch = self.open(uri).await?;
         self.receive(task, fetch, Told::default()).await
     }
 
-    /// The same into a store, past the hashes, the inspector and the signature, and records that it has it.
+    /// Runs a `web-download` directly into `store` and records that the store has the data. The data is hashed,
+    /// inspected and checked against the signature as it streams.
     pub(super) async fn download_into(
         &self,
         store: &str,
@@ -166,7 +169,7 @@ impl Job {
             key: &self.image.to_string(),
             size,
             cap: config.limits.image_size_cap,
-            // The fetch has bounds of its own.
+            // The fetch enforces its own timeouts.
             idle: config.outbound.timeout,
             inspector: Inspector::new(upload::rules(&image, config)),
             algorithm: Some(config.api.hashing_algorithm),
@@ -190,7 +193,8 @@ impl Job {
         self.answered(fetch.restart()).await
     }
 
-    /// What a source answers, which may take long. Tells the log why it failed.
+    /// Waits for a possibly slow response from the source, unless the job is cancelled first. Logs the cause of a
+    /// failure.
     pub(super) async fn answered<T>(
         &self,
         answer: impl Future<Output = Result<T, FetchError>>,
@@ -206,7 +210,7 @@ impl Job {
         tracing::info!(task.id = %self.id, image.id = %self.image, cause = error.cause(), "a fetch failed");
     }
 
-    /// Puts what is fetched into staging.
+    /// Writes the fetched data to staging and records it in the task.
     pub(super) async fn receive(
         &self,
         task: &Task,
@@ -248,9 +252,9 @@ impl Job {
             key: &staged_key(self.image, 0),
             size: told.size.or(size),
             cap: config.limits.image_size_cap,
-            // The fetch has bounds of its own.
+            // The fetch enforces its own timeouts.
             idle: config.outbound.timeout,
-            // What goes to stores is judged, and must fit the signature.
+            // The format and the signature are checked later, when the data is written to the stores.
             inspector: Inspector::idle(),
             algorithm: told.hash.as_ref().map(|hash| hash.algorithm),
             signature: None,

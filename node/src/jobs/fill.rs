@@ -1,4 +1,4 @@
-//! One store is filled: from staging, or from another store of the image.
+//! Writes an image's data to one store, reading it from staging or from another store that has the image.
 
 use std::sync::Arc;
 
@@ -23,13 +23,13 @@ use crate::{
 
 /// Where the data is read from.
 pub(super) enum Origin {
-    /// Staging.
+    /// The staging area.
     Staged(Arc<Image>, Staged),
-    /// The stores that the image has it in.
+    /// The stores that already hold the image's data.
     Image(Arc<Image>),
 }
 
-/// Nothing is reserved here: the task has done so.
+/// A quota check that always passes, because the task has already reserved the space.
 pub(super) struct Reserved;
 
 impl Room for Reserved {
@@ -38,13 +38,14 @@ impl Room for Reserved {
     }
 }
 
-/// A place to read from.
+/// A store and the URL of an object to read from it.
 type Place = (Arc<dyn Store>, String);
 
 impl Job {
-    /// Puts the data into a store, durably, and says what it has now. It is not the image's yet. The
-    /// hashes are those of the first store that has it: where there is one already (`hashed`), the
-    /// manifest alone tells that the data is the same.
+    /// Writes the data durably to `store` and describes the new object, without adding it to the image yet.
+    ///
+    /// Hashes are computed only for the first store. If they are already known (`hashed`), the manifest alone verifies
+    /// that the data is identical.
     pub(super) async fn fill(
         &self,
         store: &str,
@@ -62,7 +63,7 @@ impl Job {
                 (vec![place], staged.manifest.length, Some(staged.manifest))
             }
             Origin::Image(image) => {
-                // The default store's copy first (image-api 3.1).
+                // Try the copy in the default store first.
                 let prefer = [self.app.stores.default.clone()];
                 let locations = Locations::of(image, &self.app.stores, &prefer);
                 let places = locations
@@ -85,7 +86,7 @@ impl Job {
                 idle: config.limits.upload_idle_timeout,
                 inspector: match origin {
                     Origin::Staged(image, _) => Inspector::new(upload::rules(image, config)),
-                    // It was judged when it came.
+                    // The data was inspected when it first arrived.
                     Origin::Image(_) => Inspector::idle(),
                 },
                 algorithm,
@@ -102,7 +103,7 @@ impl Job {
         Err(failure)
     }
 
-    /// Copies `size` bytes that must be what is `expected`, if that is known.
+    /// Copies an object of `size` bytes and verifies it against the `expected` manifest, if there is one.
     async fn copy(
         &self,
         (source, url): &Place,

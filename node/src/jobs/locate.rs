@@ -1,8 +1,8 @@
-//! `location_import`: data of others becomes an image's where it lies (image-api 1.6).
+//! Runs `location_import` tasks, which attach existing external data to an image without moving it.
 //!
-//! With a hash that came along (and `locations.do_secure_hash`) the image is active once the data agrees
-//! with it; without one at once, and its hashes follow. Reading the data is the first read of data
-//! without a manifest (`data/rebuild.rs`), which a download that comes meanwhile joins.
+//! If the request includes a hash and `locations.do_secure_hash` is set, the image becomes active once the data matches
+//! that hash. Otherwise it becomes active immediately, and any hashes are computed afterwards. Hashing uses the same
+//! read that builds a missing manifest (`data/rebuild.rs`), so a concurrent download shares it.
 
 use glimpse_registry::{
     command::ImageData,
@@ -18,7 +18,7 @@ const DIFFERS: &str = "The data at the location is not what its hash says.";
 const UNREAD: &str = "The data at the location could not be read.";
 
 impl Job {
-    /// All of it. A process that was killed in between goes on by what the image has.
+    /// Runs a whole location import. After a crash, the state of the image determines where the job resumes.
     pub(super) async fn locate(
         &self,
         task: &Task,
@@ -40,7 +40,7 @@ impl Job {
         self.finish(message).await
     }
 
-    /// Gives the image its location, with the size that the data has now.
+    /// Adds the location to the image, with the current size of the data.
     async fn place(
         &self,
         task: &Task,
@@ -56,7 +56,7 @@ impl Job {
             return Err(Failure::Failed("Invalid location".to_owned()));
         };
         let (algorithm, os_hash_value) = hash.cloned().unzip();
-        // Who sees it alone knows that the hash is on its way.
+        // An algorithm without a value tells clients that the hash is still being computed.
         let follows = self.app.config.locations.do_secure_hash;
         let configured = self.app.config.api.hashing_algorithm.as_str().to_owned();
         let os_hash_algo = algorithm.or(follows.then_some(configured));
@@ -76,8 +76,8 @@ impl Job {
         Ok(())
     }
 
-    /// Reads the data until its hashes are known. An image that is active stays so without them; the
-    /// text says why.
+    /// Reads the data to compute its hashes, with retries, and returns the task's final message. If hashing fails, an
+    /// active image stays active and the message gives the reason; an image that is still importing fails the task.
     async fn hash(&self) -> Result<&'static str, Failure> {
         let mut tries = self.app.config.locations.http_retries;
         loop {
@@ -95,7 +95,7 @@ impl Job {
                 };
             }
             tries -= 1;
-            // Within it no other attempt is made.
+            // The manifest builder would not make another attempt during this pause.
             tokio::time::sleep(self.app.config.cache.manifest_rebuild_pause).await;
         }
     }

@@ -1,15 +1,18 @@
-//! Imports as jobs: what a task of the registry says is to be done, done (image-api 3.3).
+//! Executes the import tasks that are recorded in the registry.
 //!
-//! A job runs in a task of its own, which its worker (`workers/importer.rs`) starts and forgets. It claims
-//! the registry's task, works from the last step that is recorded there, and records each further one,
-//! so that a process that is killed leaves nothing but a task to go on with. What was under way then
-//! (an object that was put and not recorded) lies under the image's key, which nobody else may use
-//! while the task holds the image: it is removed before it is put again, or when all is undone.
+//! Each job runs in its own Tokio task, which the importer (`workers/importer.rs`) spawns and detaches. The job claims
+//! the registry task, resumes from its last recorded step, and records each further step. A killed process therefore
+//! leaves only a task that can be resumed. An object that was written but not recorded is stored under the image's key,
+//! which nothing else may use while the task holds the image. It is removed before the write is repeated, or during
+//! rollback.
 //!
-//! `work` has the steps, `fetch` brings data from outside into staging (`region` from another
-//! image service), `plugins` changes it, `fill` puts data into one store, `undo` takes everything back; `put`
-//! is the way that all data goes;
-//! `locate` adds a location, for which nothing is moved.
+//! - `work` runs the steps in order.
+//! - `fetch` downloads external data into staging, and `region` does so from another image service.
+//! - `plugins` transforms staged data.
+//! - `fill` writes data to one store.
+//! - `put` is the write path shared by all of them.
+//! - `undo` rolls a job back.
+//! - `locate` adds a location without moving data.
 
 mod convert;
 mod decompress;
@@ -46,44 +49,45 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{app::App, data::pipeline::Broken, quotas::Allowed};
 
-// No keys: they say how long a job waits for a registry or a store that is away, and it goes on for
-// as long as the node runs.
+// These delays are not configurable. They only pace the retries while the registry or a store is unavailable, and a
+// job keeps retrying for as long as the node runs.
 
-/// Pauses between attempts to reach the registry or a store again: from this,
+/// Initial delay before retrying an unavailable registry or store.
 const RETRY_FIRST: Duration = Duration::from_millis(100);
-/// doubled up to this.
+/// Maximum retry delay. The delay doubles until it reaches this value.
 const RETRY_MOST: Duration = Duration::from_secs(5);
 
-/// The jobs of this process.
+/// The import jobs running in this process.
 #[derive(Default)]
 pub struct Jobs {
-    /// There is a new task, or one that is to end.
+    /// Wakes the importer, for example when a task is created or has to be stopped.
     pub wake: Notify,
     live: Mutex<HashMap<TaskId, Live>>,
-    /// Whose token a task needs to fetch its data: never written anywhere.
+    /// The caller whose token each task needs to fetch its data. Tokens are never persisted.
     callers: Mutex<HashMap<TaskId, (Instant, Caller)>>,
 }
 
-/// A job as others see it.
+/// The state of a running job that other tasks can see.
 struct Live {
     image: ImageId,
-    /// The project whose it is.
+    /// The project that owns the task.
     owner: Option<String>,
-    /// Whether it moves data; a location is only read, and may be for long.
+    /// Whether the job transfers data. A location import only reads data, possibly for a long time.
     moves: bool,
-    /// It only waits until it can be undone.
+    /// Whether the job has failed and is only waiting to complete its rollback.
     undoing: bool,
     lost: CancellationToken,
 }
 
 impl Jobs {
-    /// How many run that keep one of this kind waiting: not those that wait for a store that is away, to
-    /// remove what they put there.
+    /// Counts the running jobs that share a concurrency limit with `kind`. Jobs in rollback are excluded, since they
+    /// may be waiting for an unavailable store in order to remove their data.
     pub fn running(&self, kind: TaskKind) -> usize {
         self.count(kind, |_| true)
     }
 
-    /// How many of them are a project's.
+    /// Counts the running jobs of project `owner` that share a concurrency limit with `kind`, excluding jobs in
+    /// rollback.
     pub fn running_of(&self, kind: TaskKind, owner: Option<&str>) -> usize {
         self.count(kind, |job| job.owner.as_deref() == owner)
     }
@@ -95,19 +99,19 @@ impl Jobs {
         counted.filter(|job| wanted(job)).count()
     }
 
-    /// Whether a task has a job here.
+    /// Returns true if this process is running a job for the task.
     pub fn is_live(&self, id: TaskId) -> bool {
         self.live.lock().contains_key(&id)
     }
 
-    /// Breaks off the job of a task; it finds out why by itself.
+    /// Interrupts the task's job. The job looks up the reason in the registry.
     pub fn end_task(&self, id: TaskId) {
         if let Some(job) = self.live.lock().get(&id) {
             job.lost.cancel();
         }
     }
 
-    /// Breaks off the jobs at an image that was deleted.
+    /// Interrupts all jobs of a deleted image.
     pub fn end_image(&self, id: ImageId) {
         for job in self.live.lock().values() {
             if job.image == id {
@@ -124,19 +128,20 @@ fn moves(kind: TaskKind) -> bool {
     }
 }
 
-/// Why a job does not come to its end.
+/// The reason why a job did not complete.
 #[derive(Debug, thiserror::Error)]
 enum Failure {
-    /// It is to be undone, and the message shown.
+    /// The job failed and must be rolled back. The message is shown to the user.
     #[error("{0}")]
     Failed(String),
-    /// The same, whatever other stores have taken: none may have this data.
+    /// No store may keep this data, so the job must be rolled back even if other stores have accepted it. The message
+    /// is shown to the user.
     #[error("{0}")]
     Refused(String),
-    /// Somebody broke it off.
+    /// The job was interrupted through its cancellation token.
     #[error("it was broken off")]
     BrokenOff,
-    /// It is not this process' any more, or the registry is ending: nothing may be touched.
+    /// This process no longer owns the task, or the registry is shutting down. The job must not change anything.
     #[error("the task is not ours any more")]
     NotOurs,
 }
@@ -175,7 +180,7 @@ impl From<Broken> for Failure {
     }
 }
 
-/// Bytes as they are put, counted.
+/// Counts the bytes transferred, both for one job and for all jobs.
 #[derive(Clone)]
 struct Moved {
     by_job: Arc<AtomicU64>,
@@ -190,20 +195,20 @@ impl Moved {
     }
 }
 
-/// One task that this process works on.
+/// The execution of one import task by this process.
 pub(crate) struct Job {
     app: Arc<App>,
     id: TaskId,
     image: ImageId,
-    /// As in [`Live`].
+    /// Whether the job transfers data. False for a location import.
     moves: bool,
-    /// Cancelled when there is no sense in going on.
+    /// Cancelled when the job should stop.
     lost: CancellationToken,
     moved: Moved,
 }
 
 impl Job {
-    /// A job for a task, unless there is one.
+    /// Creates and registers a job for `task`. Returns `None` if the task already has a job in this process.
     pub(crate) fn new(app: &Arc<App>, task: &Task) -> Option<Self> {
         let lost = CancellationToken::new();
         let mut live = app.data.jobs.live.lock();
@@ -231,13 +236,13 @@ impl Job {
         })
     }
 
-    /// Runs it to its end: committed, undone, or given up to whoever has it now. It may be dropped at any
-    /// point, as if the process ended.
+    /// Runs the job until it is committed, rolled back, or abandoned to the task's new owner. The future may be dropped
+    /// at any point, which has the same effect as a process exit.
     pub(crate) async fn run(self) {
         let result = match self.claim().await {
             Ok(task) => tokio::select! {
                 result = self.work(task) => result,
-                // Never comes to an end by itself: the work does.
+                // The heartbeat never completes, so the work branch always ends the select.
                 () = self.keep() => Err(Failure::NotOurs),
             },
             Err(failure) => Err(failure),
@@ -267,7 +272,7 @@ impl Job {
         }
     }
 
-    /// What the owner of the task's data may have.
+    /// Returns the quotas of the project that owns the task's data.
     async fn allowed(&self, task: &Task) -> Result<Allowed, Failure> {
         let allowed = self.app.allowed(task.run.owner.as_deref()).await;
         allowed.map_err(|cause| Broken::Fault(cause.to_string()).into())
@@ -277,12 +282,13 @@ impl Job {
         match self.app.registry.claim_task(self.id).await {
             Ok(task) => Ok(task),
             Err(RegistryError::Rejected(rejection)) => Err(rejection.into()),
-            // The worker tries again.
+            // The importer will retry the task.
             Err(_) => Err(Failure::NotOurs),
         }
     }
 
-    /// Says in intervals that the job is alive, and how far it is.
+    /// Periodically renews the task's lease and reports progress. Cancels the job if the registry rejects an update or
+    /// closes.
     async fn keep(&self) {
         let config = &self.app.config;
         let lease = config.limits.upload_lease / 3;
@@ -312,12 +318,13 @@ impl Job {
         )
     }
 
-    /// Records a step, however long the registry is away.
+    /// Records a step of the task, retrying for as long as the registry is unavailable.
     async fn step(&self, step: Step) -> Result<Task, Failure> {
         self.step_within(Bounds::default(), step).await
     }
 
-    /// The same, where it leaves the owner with no more than that.
+    /// Records a step of the task, provided that the owner stays within `bounds`. Retries for as long as the registry
+    /// is unavailable.
     async fn step_within(&self, bounds: Bounds, step: Step) -> Result<Task, Failure> {
         let registry = self.app.registry.within(bounds);
         let mut pause = RETRY_FIRST;
@@ -331,7 +338,7 @@ impl Job {
         }
     }
 
-    /// Waits before another attempt; not where the registry has ended.
+    /// Sleeps before a retry and doubles the delay. Fails if the registry has stopped.
     async fn pause(&self, pause: &mut Duration) -> Result<(), Failure> {
         if self.app.registry.status().stopped.is_some() {
             return Err(Failure::NotOurs);
@@ -341,7 +348,7 @@ impl Job {
         Ok(())
     }
 
-    /// What it means that the job was broken off.
+    /// Replaces an interruption with its cause, as found in the registry. Other failures are returned unchanged.
     fn explain(&self, failure: Failure) -> Failure {
         if !matches!(failure, Failure::BrokenOff) {
             return failure;
@@ -364,7 +371,7 @@ impl Job {
 impl Drop for Job {
     fn drop(&mut self) {
         self.app.data.jobs.live.lock().remove(&self.id);
-        // There is room for another.
+        // Tell the importer that a job slot is free.
         self.app.data.jobs.wake.notify_one();
     }
 }

@@ -1,7 +1,7 @@
-//! What is done to staged data before it goes to stores, in the order of `import.plugins` (image-api 3.4).
+//! Runs the import plugins on staged data, in the order of `import.plugins`, before the data goes to the stores.
 //!
-//! A plugin that makes other data puts it beside the old, as a staged file of its own; the step that
-//! records it comes between, so that a process that is killed does a plugin again on what it began with.
+//! A plugin that transforms the data writes a new staged file. The old file is removed only after the step has been
+//! recorded, so after a crash the plugin runs again on its original input.
 
 use std::sync::Arc;
 
@@ -21,12 +21,12 @@ use super::{
 };
 use crate::{data::objects, format::Inspector};
 
-/// What a plugin has made.
+/// The output of a plugin.
 #[derive(Default)]
 pub(super) struct Made {
-    /// Other data.
+    /// The new data, if the plugin replaced it.
     pub(super) data: Option<UploadedData>,
-    /// What the image is told.
+    /// Changes to apply to the image.
     pub(super) change: ImageChange,
 }
 
@@ -45,7 +45,7 @@ pub(super) fn refuse_archive(content: Content) -> Result<(), Failure> {
 }
 
 impl Job {
-    /// Runs the plugins that are left. Fails if the data of a disk is still compressed after them.
+    /// Runs the plugins that have not run yet. Fails if the data of a disk is still compressed afterwards.
     pub(super) async fn plugins(
         &self,
         mut task: Task,
@@ -63,7 +63,7 @@ impl Job {
                     self.decompress(&image, &staged, number + 1, &room).await?
                 }
                 "image_conversion" => self.convert(&image, &staged, number + 1, &room).await?,
-                // no_op: the configuration was checked.
+                // This is `no_op`; unknown names were rejected when the configuration was validated.
                 _ => Made::default(),
             };
             let next = made.data.map(|data| Staged {
@@ -97,7 +97,7 @@ impl Job {
         content.map_err(Failure::Failed)
     }
 
-    /// The configured properties.
+    /// Returns a change that adds the configured properties, if the task's plan asks for them.
     fn inject(&self, task: &Task) -> Made {
         let mut change = ImageChange::default();
         if task.made.plan.inject {
@@ -170,7 +170,7 @@ impl Job {
             container_format: Some("bare".to_owned()),
             ..ImageChange::default()
         };
-        // Judged as what it is to be.
+        // Inspect the output against the formats that the image will have after conversion.
         let mut changed = Image::clone(image);
         changed
             .attributes
@@ -230,7 +230,7 @@ impl Job {
         }
     }
 
-    /// Puts pieces into staging, under the name of the data past so many plugins.
+    /// Writes `pieces` to staging, under the key for data that has passed the first `plugins` plugins.
     async fn stage(
         &self,
         plugins: usize,
@@ -248,7 +248,7 @@ impl Job {
             idle: config.limits.upload_idle_timeout,
             inspector,
             algorithm: None,
-            // What goes to stores must fit it.
+            // The signature is verified later, against the data that is written to the stores.
             signature: None,
         };
         let pieces = stream::poll_fn(move |context| pieces.poll_recv(context));
@@ -256,7 +256,7 @@ impl Job {
         put.await.map_err(not_staged)
     }
 
-    /// Where staged data lies.
+    /// Returns the path of the staged file.
     fn path(&self, staged: &Staged) -> std::path::PathBuf {
         self.app
             .staging

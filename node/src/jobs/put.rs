@@ -1,4 +1,4 @@
-//! Data on its way into a store, or into staging: the one way of all jobs.
+//! The write path that all jobs use to put data into a store or into staging.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -21,28 +21,29 @@ use crate::{
     signatures::Signature,
 };
 
-/// What is known of data before it comes.
+/// The destination, limits and checks for one write.
 pub(super) struct Incoming<'a> {
-    /// Where it goes,
+    /// The destination store.
     pub(super) to: &'a NamedStore,
-    /// and under which key, which is this task's alone.
+    /// The object's key, which only this task may use.
     pub(super) key: &'a str,
-    /// Bytes, if that is known.
+    /// Size in bytes, if known.
     pub(super) size: Option<u64>,
-    /// Bytes at most.
+    /// Maximum size in bytes.
     pub(super) cap: u64,
-    /// The longest pause between two pieces.
+    /// Maximum time to wait for the next piece of data.
     pub(super) idle: Duration,
-    /// What judges it.
+    /// Validates the format of the data.
     pub(super) inspector: Inspector,
-    /// As in [`Bounds`].
+    /// The hash algorithm to apply to the data, if any. Passed on in [`Bounds`].
     pub(super) algorithm: Option<Algorithm>,
-    /// As in [`Bounds`].
+    /// The signature that the data must match, if any. Passed on in [`Bounds`].
     pub(super) signature: Option<&'a Arc<Signature>>,
 }
 
 impl Job {
-    /// Puts all of `data`, durably, if it passes `check` at its end; otherwise nothing is left of it.
+    /// Writes all of `data` durably, provided that it passes `check` at the end. Otherwise the partial object is
+    /// discarded.
     pub(super) async fn put<E: std::fmt::Display>(
         &self,
         incoming: Incoming<'_>,
@@ -51,7 +52,7 @@ impl Job {
         check: impl FnOnce(&Received) -> Result<(), Broken>,
     ) -> Result<UploadedData, Broken> {
         let Incoming { to, key, size, .. } = incoming;
-        // What an attempt that was not recorded may have left.
+        // Clear away anything left by an earlier attempt that was not recorded.
         if to.name != STAGING && !self.app.quarantine(to, self.image).await? {
             return Err(StoreError::Exists.into());
         }
@@ -91,7 +92,7 @@ impl Job {
     }
 }
 
-/// Why data did not come into staging, in words for who imports it.
+/// Converts a failed write to staging into a message for the user.
 pub(super) fn not_staged(broken: Broken) -> Failure {
     if let Broken::Store(StoreError::Full) = broken {
         return Failure::Failed("The staging area is full.".to_owned());
@@ -99,7 +100,8 @@ pub(super) fn not_staged(broken: Broken) -> Failure {
     not_fetched(broken)
 }
 
-/// Why data did not come from where it was: that says it better than the pipeline.
+/// Converts a failed transfer into a job failure. If the source broke off, its own error is used, because it is more
+/// informative than the pipeline's.
 pub(super) fn not_fetched(broken: Broken) -> Failure {
     if let Broken::Cut { cause, .. } = broken {
         return Failure::Failed(cause);

@@ -1,9 +1,8 @@
-//! `glance-download`: an image of another region's service, which asks the same identity service
-//! (image-api 3.1, 3.3).
+//! Implements `glance-download`, which imports an image from another region that uses the same Keystone.
 //!
-//! It is asked with the caller's own token, so that nobody gets there what it could not get itself. The
-//! token is in memory only, until the task ends: a process that comes after cannot go on with a fetch that
-//! was not done, and says so. No redirect is followed with it.
+//! Requests carry the caller's own token, so callers can only import what they could download themselves. The token is
+//! kept in memory only, until the task ends. After a restart, an unfinished fetch therefore fails with a message that
+//! explains this. Requests that carry the token do not follow redirects.
 
 use std::time::{Duration, Instant};
 
@@ -17,30 +16,32 @@ use super::{
 };
 use crate::{api::remote_image, auth::Context, data::hashes::Algorithm};
 
-/// A task that is not there after so long was never made: its caller left before.
+/// How long a caller's token is kept for a task that does not exist. After this time, the client is assumed to have
+/// disconnected before the task was created.
 const UNMADE: Duration = Duration::from_secs(60);
 
-/// Who asked for a task.
+/// The user who requested a task.
 #[derive(Clone)]
 pub struct Caller {
-    /// Its token.
+    /// The user's Keystone token.
     pub token: HeaderValue,
-    /// What it may do here.
+    /// The user's authorization context on this service.
     pub context: Context,
 }
 
 impl Jobs {
-    /// Keeps who asks for a task that is about to be made.
+    /// Remembers the caller of a task that is about to be created.
     pub fn keep_caller(&self, id: TaskId, caller: Caller) {
         self.callers.lock().insert(id, (Instant::now(), caller));
     }
 
-    /// Forgets one.
+    /// Discards the stored caller of a task.
     pub fn forget_caller(&self, id: TaskId) {
         self.callers.lock().remove(&id);
     }
 
-    /// Forgets those whose task has ended, or was never made. `is_open` says how a task is, if there is one.
+    /// Discards the callers of tasks that have ended or were never created. `is_open` returns whether a task is still
+    /// open, or `None` if it does not exist.
     pub fn forget_callers(&self, is_open: impl Fn(TaskId) -> Option<bool>) {
         self.callers
             .lock()
@@ -53,7 +54,7 @@ fn failed(text: impl Into<String>) -> Failure {
 }
 
 impl Job {
-    /// Fetches what the other service has into staging, and records it with what it says of it.
+    /// Downloads the remote image into staging, and records it together with the metadata taken from the remote record.
     pub(super) async fn download_from_region(
         &self,
         task: &Task,
@@ -95,7 +96,7 @@ impl Job {
         self.receive(task, self.answered(fetch).await?, told).await
     }
 
-    /// The record of an image.
+    /// Fetches the JSON record of the remote image.
     async fn describe(
         &self,
         url: &str,
@@ -113,7 +114,8 @@ impl Job {
     }
 }
 
-/// By what the data can be told: the hash that the record names, or else the MD5.
+/// Returns the hash to verify the data against: the record's `os_hash_value` if it is usable, otherwise its MD5
+/// checksum.
 fn hash(said: &Map<String, Value>) -> Option<Hash> {
     let text = |key| said.get(key).and_then(Value::as_str);
     let named = text("os_hash_algo").and_then(Algorithm::parse);

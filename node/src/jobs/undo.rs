@@ -1,5 +1,6 @@
-//! Everything that a task has done is taken back; then it ends as failed. The record stays open until
-//! nothing is left, so that whatever ends the process, somebody goes on.
+//! Rolls back an import and then marks its task as failed.
+//!
+//! The task stays open until the cleanup is complete, so the rollback is resumed if the process dies.
 
 use glimpse_registry::{Error as RegistryError, task::Task};
 use glimpse_store::StoreError;
@@ -9,7 +10,7 @@ use super::{Job, RETRY_FIRST};
 use crate::{app::NamedStore, data::objects};
 
 impl Job {
-    /// Removes what the task put and the image does not have, and ends the task.
+    /// Removes the data that the task wrote and the image does not use, then marks the task as failed.
     pub(super) async fn undo(&self, message: &str) {
         self.app.data.manifests.forget(self.image);
         let mut pause = RETRY_FIRST;
@@ -36,12 +37,12 @@ impl Job {
 
     async fn remove(&self) -> Result<(), StoreError> {
         let away = |error: RegistryError| StoreError::Unavailable(error.to_string());
-        // Of one that has moved nothing is confirmed.
+        // Use a confirmed read, which fails if the registry has moved to another backend.
         let view = self.app.registry.read().await.map_err(away)?;
         let task: Option<Task> = view.task(self.id).map_err(away)?;
         let image = view.image(self.image).map_err(away)?;
         drop(view);
-        // Another may have the image by now, and its data lies under the same key.
+        // Stop if this process has lost the task: another job may hold the image and use the same key.
         let incarnation = self.app.registry.incarnation();
         let ours = |task: &Task| task.is_open() && task.run.incarnation == incarnation;
         let Some(task) = task.filter(ours) else {
@@ -52,22 +53,22 @@ impl Job {
             if image.as_ref().is_some_and(|image| image.is_in(store)) {
                 continue;
             }
-            // An object that this task has not recorded may be older than the task.
+            // Quarantine an object that this task has not recorded, because it may predate the task.
             if let Some(named) = self.app.stores.get(store)
                 && !task.run.done.contains(store)
             {
                 match self.app.quarantine(named, self.image).await {
                     Ok(true) => {}
-                    // The image waits for a directory, but not for a server.
+                    // Keep the image locked and retry for an unavailable directory, but not for an unavailable server.
                     Err(error) if !named.store.capabilities().one_server => return Err(error),
                     Ok(false) | Err(_) => continue,
                 }
             }
-            // A store that is gone has taken its data with it.
+            // A store that is no longer configured has no data to remove.
             match self.app.stores.get(store) {
                 Some(named) if named.store.capabilities().one_server => {
                     match self.remove_on_server(named, &key).await {
-                        // It is another's by now.
+                        // Another process has taken over the task.
                         Err(RegistryError::Rejected(_)) => return Ok(()),
                         removed => removed.map_err(away)?,
                     }
@@ -83,8 +84,11 @@ impl Job {
         Ok(())
     }
 
-    /// Every node writes there, and this one may have been cut off: nothing is removed but within a new lease on the task.
-    /// What cannot be removed so is an orphan, for the reaper or the next import: the image does not wait for a server.
+    /// Removes the task's object from a store that all nodes share through one server.
+    ///
+    /// This node may have been partitioned, so it renews its lease on the task first and only deletes within that
+    /// lease. An object that cannot be deleted in time is left as an orphan for the reaper or the next import, so that
+    /// the image does not have to wait for the server.
     async fn remove_on_server(&self, named: &NamedStore, key: &str) -> Result<(), RegistryError> {
         let until = Instant::now() + self.app.config.limits.upload_lease / 2;
         self.app.registry.claim_task(self.id).await?;

@@ -1,4 +1,4 @@
-//! The steps of an import in their order.
+//! Runs the steps of an import in order: fetch the data, run the plugins, write to the stores, and commit.
 
 use std::sync::{
     Arc,
@@ -18,7 +18,7 @@ use super::{Failure, Job, RETRY_FIRST, fill::Origin};
 use crate::{app::NamedStore, signatures::Signature};
 
 impl Job {
-    /// Goes on where the record says, to the end.
+    /// Resumes the task from its last recorded step and runs it to completion.
     pub(super) async fn work(&self, task: Task) -> Result<(), Failure> {
         if task.run.cancelled {
             return Err(Rejection::TaskCancelled.into());
@@ -29,7 +29,7 @@ impl Job {
                 () = self.lost.cancelled() => Err(Failure::BrokenOff),
             };
         }
-        // The process before was undoing it.
+        // An earlier process was already rolling this task back.
         if task.made.plan.must_succeed
             && let Some(store) = task.run.failed.first()
         {
@@ -57,7 +57,7 @@ impl Job {
         self.finish(&message).await
     }
 
-    /// The image as it is now.
+    /// Returns the current record of the image.
     pub(super) fn image(&self) -> Result<Arc<Image>, Failure> {
         match self.app.registry.read_local().image(self.image) {
             Ok(Some(image)) => Ok(image),
@@ -66,27 +66,29 @@ impl Job {
         }
     }
 
-    /// A store that is to be had.
+    /// Returns the store with this name, or fails if it is not configured on this node.
     pub(super) fn store(&self, name: &str) -> Result<&NamedStore, Failure> {
         let store = self.app.stores.get(name);
         store.ok_or_else(|| Failure::Failed(format!("store {name:?} is not configured here")))
     }
 
-    /// The only store, and where the data is on the web, if it may go there without being staged.
+    /// Returns the target store and source URI if the task can skip staging: it is a web download to a single store,
+    /// with no plugin to run.
     fn straight<'a>(&self, task: &'a Task) -> Result<Option<(&'a str, &'a str)>, Failure> {
         let plan = &task.made.plan;
         let ([store], Source::Web { uri }) = (plan.stores.as_slice(), plan.origin()) else {
             return Ok(None);
         };
         let image = self.image()?;
-        // By a process before, which had plugins.
+        // An earlier process with plugins configured may have staged the data already.
         let is_staged = image.import.as_ref().is_some_and(|i| i.staged.is_some());
         let plugins = &self.app.config.import.plugins;
         let idle = plugins.iter().all(|plugin| plugin == "no_op");
         Ok((idle && !is_staged).then_some((store, uri)))
     }
 
-    /// Where the stores' data is read from; what is to be fetched first is in staging then.
+    /// Determines where to read the data for the stores. Data from an external source is first fetched into staging,
+    /// and staged data is run through the plugins.
     async fn origin(&self, task: Task) -> Result<(Task, Origin), Failure> {
         let image = self.image()?;
         let staged = image.import.as_ref().and_then(|i| i.staged.clone());
@@ -123,7 +125,8 @@ impl Job {
         }
     }
 
-    /// An image whose data was read and judged once: what lies at a location that was added may not have been.
+    /// Makes sure that the image's data has been read and inspected once, and returns the updated image. Data at an
+    /// externally added location may never have been read.
     async fn known(&self, image: Arc<Image>) -> Result<Arc<Image>, Failure> {
         if image.manifest.is_some() {
             return Ok(image);
@@ -137,15 +140,15 @@ impl Job {
         self.image()
     }
 
-    /// Staged data past its plugins.
+    /// Runs the plugins on the staged data and returns the result as the origin.
     async fn prepared(&self, task: Task, staged: Staged) -> Result<(Task, Origin), Failure> {
         let (task, staged) = self.plugins(task, staged).await?;
         Ok((task, Origin::Staged(self.image()?, staged)))
     }
 
-    /// Fills the stores that are left: one after the other, or some at once.
+    /// Writes the data to the remaining stores: in parallel from staging, or one at a time from another store.
     async fn distribute(&self, mut task: Task, origin: &Origin) -> Result<Task, Failure> {
-        // What was fetched before is told no more.
+        // Exclude the bytes of the earlier fetch from the progress report.
         self.moved.by_job.store(0, Ordering::Relaxed);
         let at_once = match origin {
             Origin::Image(_) => 1,
@@ -159,7 +162,8 @@ impl Job {
         let mut filled = stream::iter(stores)
             .map(|store| async move {
                 let hashed = hashed.load(Ordering::Relaxed);
-                // What another store has taken was verified; what is copied may be signed since.
+                // Staged data that another store has accepted is already verified. A copy is always verified, because
+                // the image may have been signed after its upload.
                 let anew = !hashed || matches!(origin, Origin::Image(_));
                 let signature = signature.filter(|_| anew);
                 let filled = self.fill(&store, origin, hashed, signature).await;
@@ -190,8 +194,8 @@ impl Job {
         Ok(task)
     }
 
-    /// Removes the staged data, before the image may be staged anew. What cannot be removed now is
-    /// swept up.
+    /// Removes the staged data, before the image can be staged again. If that fails, the staging sweeper removes it
+    /// later.
     async fn unstage(&self) {
         let Ok(image) = self.image() else { return };
         let Some(Staged { location, .. }) = image.import.as_ref().and_then(|i| i.staged.clone())
@@ -209,7 +213,7 @@ impl Job {
         }
     }
 
-    /// The commit.
+    /// Commits the import by marking the task as successful. Retries while the registry is unavailable.
     pub(super) async fn finish(&self, message: &str) -> Result<(), Failure> {
         let mut pause = RETRY_FIRST;
         loop {
@@ -220,7 +224,7 @@ impl Job {
             match ended.await {
                 Ok(_) => break,
                 Err(RegistryError::Rejected(rejection)) => {
-                    // An earlier attempt, whose answer was lost, may have been applied.
+                    // An earlier attempt may have been applied even though its response was lost.
                     return match rejection == Rejection::TaskLost {
                         true => Ok(()),
                         false => Err(rejection.into()),
@@ -235,14 +239,14 @@ impl Job {
     }
 }
 
-/// What the data must fit, if the image is signed.
+/// Returns the signature that the data must match, if the image is signed.
 pub(super) fn signature(task: &Task) -> Result<Option<Arc<Signature>>, Failure> {
     let signature = task.made.plan.signed().map(Signature::new).transpose();
     let signature = signature.map_err(|error| Failure::Failed(error.to_string()))?;
     Ok(signature.map(Arc::new))
 }
 
-/// The name of a staged file: the image's id, and behind it the number of plugins that it is past.
+/// Returns the key of a staged file: the image ID, followed by the number of plugins applied, if any.
 pub(super) fn staged_key(image: glimpse_registry::image::ImageId, plugins: usize) -> String {
     match plugins {
         0 => image.to_string(),

@@ -1,4 +1,4 @@
-//! From a replicated registry that runs to a database.
+//! Exports a running replicated registry to a database.
 
 use std::{
     sync::Arc,
@@ -11,14 +11,15 @@ use glimpse_sql::{Export, Finding, Readiness};
 use super::{Error, Result, Scratch, socket::Client, unless};
 use crate::clock::SystemClock;
 
-/// Who catches up in so little time is as near as it gets. No key: writers wait for one more such round.
+/// A catch-up round shorter than this is close enough to cut over. Not configurable; writers are blocked for about one
+/// more such round.
 const NEAR: Duration = Duration::from_millis(100);
-/// Rounds after which it is given up to get nearer.
+/// Maximum number of catch-up rounds before the export proceeds anyway.
 const MOST_ROUNDS: usize = 20;
 
 const REFUSED: &str = "the database does not take these: change them, and run this again; the registry goes on as it was";
 
-/// How far it is to go.
+/// The stage at which an export stops.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Until {
     Looked,
@@ -26,22 +27,22 @@ pub(crate) enum Until {
     CutOver,
 }
 
-/// What a run has done.
+/// The result of an export run.
 #[derive(Default)]
 pub(crate) struct Exported {
-    /// How many there were of what, at its beginning.
+    /// The number of records of each kind at the start of the run.
     pub(crate) counts: Vec<(&'static str, u64)>,
-    /// Records that the database had not, or had otherwise.
+    /// The number of records that were missing or different in the database.
     pub(crate) written: u64,
-    /// Deleted rows that it does not take.
+    /// Soft-deleted rows that the database does not accept.
     pub(crate) left_out: Vec<Finding>,
-    /// How long its steps took.
+    /// The duration of each step.
     pub(crate) times: Vec<(&'static str, Duration)>,
-    /// The database is the registry now.
+    /// Whether the cut-over is complete, so that the database holds the live registry.
     pub(crate) is_over: bool,
 }
 
-/// Exports the registry of a node. Blocks on that, and on the disk.
+/// Exports a node's registry to the database `to`. Blocks the thread on the node's socket and on disk I/O.
 pub(crate) async fn run(
     mut node: Client,
     to: &glimpse_sql::Config,
@@ -102,7 +103,7 @@ async fn cut_over(mut node: Client, mut export: Export, why: &str) -> Result<()>
     };
     node.set_closed(Some(why)).map_err(in_doubt)?;
     if let Err(error) = catch_up(&mut node, &mut export).await {
-        // Only where the database is closed for sure: another run may have opened it.
+        // Reopen the registry only if the database is certainly still closed. Another run may have opened it.
         let is_undone = export.is_still_held().await && node.set_closed(None).is_ok();
         return Err(if is_undone { error } else { in_doubt(error) });
     }
@@ -113,8 +114,8 @@ async fn cut_over(mut node: Client, mut export: Export, why: &str) -> Result<()>
     })
 }
 
-/// An export that has stored all of a registry at one moment, and found each row to be as it. `if_refused`: what to do
-/// about records that the database does not take.
+/// Copies a snapshot of the registry to the database, verifies every row against it, and returns the unfinished export.
+/// `if_refused` is the advice to show if the database rejects any records.
 pub(crate) async fn copied(
     to: &glimpse_sql::Config,
     cluster_id: &str,
@@ -131,7 +132,7 @@ pub(crate) async fn copied(
     Ok(export)
 }
 
-/// Carries what has changed, until nothing else has.
+/// Copies changed records to the database until no changes are left.
 async fn catch_up(node: &mut Client, export: &mut Export) -> Result<()> {
     loop {
         let records = node.changes()?;

@@ -1,7 +1,7 @@
-//! From a database to a replicated registry, of which this node is the first voter.
+//! Imports the registry from a database into a replicated registry, with this node as the first voter.
 //!
-//! It is still the same cluster, with its stores and its members, who serve what lies on their disks until they join.
-//! The copy grows in the data directory, where `glimpse serve` may wait for it.
+//! The cluster keeps its identity, stores and members. The other members keep serving the data on their disks until
+//! they join. The copy is built in the data directory, where `glimpse serve` may already be waiting for it.
 
 use std::{
     collections::BTreeMap,
@@ -25,39 +25,40 @@ use crate::{
     data_dir::{DataDir, Founder},
 };
 
-/// How often a node that waits looks whether the import has ended. No key: all writers wait that long.
+/// How often a waiting node checks whether the import has ended. Not configurable, and short because all writers are
+/// blocked during this time.
 const LOOK: Duration = Duration::from_millis(5);
 
-/// What is kept of an import that has not ended.
+/// The persisted state of an unfinished import.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct Kept {
-    /// Random: the database knows the import by it.
+    /// A random ID that identifies the import in the database.
     name: u32,
-    /// All rows were compared once, and found equal.
+    /// Whether all rows have been compared with the copy once and found equal.
     is_compared: bool,
 }
 
-/// How far it is to go.
+/// Options for an import run.
 #[derive(Clone, Copy)]
 pub(crate) struct Wishes {
     pub(crate) cut_over: bool,
     pub(crate) accept_flaws: bool,
 }
 
-/// What a run has done.
+/// The result of an import run.
 #[derive(Default)]
 pub(crate) struct Imported {
-    /// How many there are of what.
+    /// The number of records of each kind.
     pub(crate) counts: Vec<(&'static str, u64)>,
-    /// Rows that are not carried as they are.
+    /// Rows that cannot be imported unchanged.
     pub(crate) flaws: Vec<Finding>,
-    /// How long its steps took.
+    /// The duration of each step.
     pub(crate) times: Vec<(&'static str, Duration)>,
-    /// The data directory has the registry now.
+    /// Whether the cut-over is complete, so that the data directory holds the live registry.
     pub(crate) is_over: bool,
 }
 
-/// Copies what the data directory lacks, and cuts over on wish. Blocks on the disk.
+/// Copies whatever the data directory is missing, and cuts over if requested. Blocks the thread on disk I/O.
 pub(crate) async fn run(
     config: &Config,
     from: &glimpse_sql::Config,
@@ -65,17 +66,18 @@ pub(crate) async fn run(
 ) -> Result<Imported> {
     let (begun, mut done) = (Instant::now(), Imported::default());
     let (data_dir, mut kept) = prepare(config, from).await?;
-    // Not all, since the disk never follows an import: the changes that wait for it are as many as they may be.
+    // Use only part of the cache budget. The disk never keeps up with an import, so the buffer of unwritten changes is
+    // always full.
     let (name, memory) = (kept.name.to_string(), config.registry.table_cache / 3 * 2);
     let raft_id = data_dir.identity().raft_id;
-    // What would keep the node from starting is better found before the cut-over.
+    // Detect problems that would prevent the node from starting before the cut-over, not after it.
     let myself = Cluster::open(config, &data_dir)?
         .as_ref()
         .and_then(steward::myself);
     let [mirror, tables] = [MIRROR, TABLES].map(|file| data_dir.registry().join(file));
     let has_closed = Import::has_closed(from, &name).await?;
     if has_closed && tables.exists() {
-        // It was broken off at its very end.
+        // An earlier run was interrupted in its final step.
         let whole = Mirror::open(&tables, memory)?;
         done.counts = glimpse_sql::counts(&whole.view())?;
         whole.stand_alone(&tables, raft_id, rand::random())?;
@@ -85,7 +87,7 @@ pub(crate) async fn run(
     }
     data_dir.keep_database()?;
     if tables.exists() {
-        // Those of an earlier time, which must never be taken for the end of this import.
+        // Remove the stale tables, which must never be mistaken for the result of this import.
         fs::remove_file(&tables)?;
         fs::File::open(data_dir.registry())?.sync_all()?;
     }
@@ -138,7 +140,8 @@ pub(crate) async fn run(
     Ok(done)
 }
 
-/// Stores of files in which this node finds nothing of the oldest images, and which no other node is named to have.
+/// Reports file stores in which this node finds none of the files of the oldest images. Locations that name another
+/// node as their holder are ignored.
 pub(crate) fn unreached(config: &Config, view: &View) -> Result<Vec<Finding>> {
     let images = view.images_from(0, config.registry.page)?;
     let mut is_found = BTreeMap::new();
@@ -168,7 +171,8 @@ pub(crate) fn unreached(config: &Config, view: &View) -> Result<Vec<Finding>> {
     })))
 }
 
-/// Gives the database its triggers, and takes the data directory: a new one, or that of a node on this database.
+/// Installs the triggers in the database and opens the data directory, which must be new or belong to a node that uses
+/// this database.
 async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir, Kept)> {
     let (root, now) = (&config.node.data_dir, SystemClock::default().wall());
     let refused = |what| {
@@ -218,7 +222,7 @@ async fn prepare(config: &Config, from: &glimpse_sql::Config) -> Result<(DataDir
     }
 }
 
-/// Returns once no import into the data directory is under way.
+/// Waits until no import into the data directory is in progress.
 pub(crate) async fn ended(config: &Config) {
     let is_under_way =
         || !config.registry.is_database() && DataDir::is_importing(&config.node.data_dir);

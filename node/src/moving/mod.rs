@@ -1,8 +1,8 @@
-//! Moves the registry out of a database or into one while it is in use (ops/DATABASE.md).
+//! Migrates the registry into or out of a database while it is in use (see ops/DATABASE.md).
 //!
-//! Both ways go alike: copy all, compare, follow what has changed meanwhile, close the old home, carry the rest, open the new
-//! one. At no moment do both answer, and each step can be broken off and done again. The work is done by the command, not by a
-//! node.
+//! Both directions take the same steps: copy everything, compare, catch up with the changes made meanwhile, close the
+//! old backend, copy the last changes, and open the new backend. The two backends never serve requests at the same
+//! time, and every step can be interrupted and repeated. The work runs in the command's process, not in a node.
 
 pub(crate) mod export;
 pub(crate) mod import;
@@ -17,7 +17,7 @@ use tempfile::TempDir;
 
 use crate::{config::Config, data_dir::DataDirError};
 
-/// Why the registry has not moved, or cannot be looked at.
+/// An error in migrating or inspecting the registry.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error(transparent)]
@@ -36,16 +36,16 @@ pub(crate) enum Error {
     Fault(#[from] Fault),
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// For people.
+    /// A refusal, with a message for the operator.
     #[error("{0}")]
     Refused(String),
-    /// What stands in the way, and what is to be done about it.
+    /// The problems that block the migration, and advice on how to resolve them.
     #[error("{1}")]
     Findings(Vec<Finding>, &'static str),
 }
 
 impl Error {
-    /// With its findings, a line for each.
+    /// Formats the error followed by its findings, one per line.
     pub(crate) fn in_full(&self) -> String {
         let Self::Findings(findings, _) = self else {
             return self.to_string();
@@ -59,7 +59,7 @@ impl Error {
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Goes on only without findings.
+/// Fails with `advice` if there are any findings.
 fn unless(findings: Vec<Finding>, advice: &'static str) -> Result<()> {
     match findings.is_empty() {
         true => Ok(()),
@@ -67,7 +67,7 @@ fn unless(findings: Vec<Finding>, advice: &'static str) -> Result<()> {
     }
 }
 
-/// Room for copies of a registry, in the temporary directory; gone when dropped.
+/// A temporary directory for copies of a registry, deleted on drop.
 pub(crate) struct Scratch {
     folder: TempDir,
     memory: usize,
@@ -75,7 +75,7 @@ pub(crate) struct Scratch {
 
 impl Scratch {
     pub(crate) fn new(config: &Config) -> io::Result<Self> {
-        // Locations may hold secrets.
+        // Keep the directory private, because image locations may contain secrets.
         let mut folder = tempfile::Builder::new();
         folder
             .prefix("glimpse-")
@@ -86,13 +86,13 @@ impl Scratch {
         })
     }
 
-    /// A file that is not there yet, and the memory for it.
+    /// Returns an unused file path and the memory budget for a registry copy stored there.
     pub(crate) fn place(&self) -> (PathBuf, usize) {
         let name = format!("{:016x}", rand::random::<u64>());
         (self.folder.path().join(name), self.memory)
     }
 
-    /// An empty one.
+    /// Creates an empty registry copy in the directory.
     pub(crate) fn mirror(&self) -> Result<Mirror, OpenError> {
         let (path, memory) = self.place();
         Mirror::open(&path, memory)

@@ -1,11 +1,11 @@
-//! How a command on this host reads a running node's whole registry, follows it, and closes it.
+//! A local socket through which a command can read a running node's whole registry, follow its changes, and close it.
 //!
-//! The admin listener asks nobody who he is, so this is a Unix socket: in the abstract namespace, under a random name that the data
-//! directory tells.
-//! Each side talks only to root and to its own user or the owner of that directory.
+//! The admin listener has no authentication, so a Unix socket is used instead. It is in the abstract namespace, under a
+//! random name that is stored in the data directory. Each side accepts only root, its own user, or the owner of that
+//! directory as its peer.
 //!
-//! A question is a line of JSON. An answer is a byte that says whether it went well, a length (u32, little-endian) and that many
-//! bytes, or the cause. A snapshot follows its answer, and tells its own end.
+//! A request is one line of JSON. A response is a success byte, a length (u32, little-endian), and that many bytes of
+//! payload or error message. A snapshot follows its response and is self-delimiting.
 
 use std::{
     fs,
@@ -34,17 +34,18 @@ use tokio::{runtime::Handle, sync::Semaphore};
 use super::{Error, Result, Scratch};
 use crate::{app::App, data_dir::SOCKET};
 
-/// Commands that are answered at once, and bytes of a question. No keys: only the operator gets here.
+/// Maximum number of concurrent connections. The next constant limits the size of a request. Neither is configurable,
+/// because only the operator can connect.
 const MOST_CALLERS: usize = 4;
 const LINE: u64 = 64 << 10;
 
 #[derive(Serialize, Deserialize)]
 enum Question {
-    /// Answered with the id of the cluster.
+    /// Requests a snapshot. The response payload is the cluster ID.
     Snapshot,
-    /// From now on changes are noted for this connection.
+    /// Starts recording changes for this connection.
     Follow,
-    /// Answered with [`Records`].
+    /// Requests the next batch of recorded changes, returned as [`Records`].
     Changes,
     SetClosed(Option<String>),
 }
@@ -62,13 +63,13 @@ fn trust(stream: &UnixStream, data_dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Listens from now on, and answers for as long as what it gives is polled.
+/// Binds the socket immediately and returns a future that serves requests for as long as it is polled.
 pub(crate) fn serve(app: Arc<App>, cluster_id: String) -> impl Future<Output = ()> {
     let listen = || {
-        // Nobody can take it beforehand.
+        // The name is random so that no other process can bind it first.
         let name = format!("glimpse/{:032x}", rand::random::<u128>());
         let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
-        // It need not outlast the process, and the start does not wait for a disk.
+        // The file is not synced: it need not outlive the process, and startup should not wait for the disk.
         let file = app.config.node.data_dir.join(SOCKET);
         drop(fs::remove_file(&file));
         let mut options = fs::OpenOptions::new();
@@ -110,7 +111,7 @@ async fn accept(listener: tokio::net::UnixListener, app: Arc<App>, cluster_id: S
             runtime: Handle::current(),
             follower: None,
         };
-        // Not one of the runtime's threads, which its end would wait for.
+        // Use a plain thread, because the runtime would wait for its own threads at shutdown.
         let thread = std::thread::Builder::new().name("registry-socket".to_owned());
         drop(thread.spawn(move || drop((caller.converse(&stream), place))));
     }
@@ -126,7 +127,7 @@ struct Caller {
 impl Caller {
     fn converse(&mut self, mut stream: &UnixStream) -> io::Result<()> {
         stream.set_nonblocking(false)?;
-        // Who takes no more of a snapshot holds the tables as they were.
+        // Time out a client that stops reading a snapshot, because it pins an old version of the tables.
         stream.set_write_timeout(Some(self.app.config.workers.registry_auditor.max_hold))?;
         let mut questions = BufReader::new(stream);
         loop {
@@ -182,11 +183,11 @@ impl Caller {
     }
 }
 
-/// A connection to the node. All its methods block.
+/// A connection to the node's registry socket. All methods block.
 pub(crate) struct Client(BufReader<UnixStream>);
 
 impl Client {
-    /// To the one that runs on a data directory, which has `timeout` for each answer.
+    /// Connects to the node that is running on `data_dir`. `timeout` applies to each read from the node.
     pub(crate) fn connect(data_dir: &Path, timeout: Duration) -> Result<Self> {
         let connect = || {
             let stream = UnixStream::connect_addr(&SocketAddr::from_abstract_name(fs::read(
@@ -228,7 +229,8 @@ impl Client {
         }
     }
 
-    /// The id of its cluster, and a copy of its registry with all that was acknowledged before this call.
+    /// Returns the node's cluster ID and a copy of its registry that includes every write acknowledged before this
+    /// call.
     pub(crate) fn snapshot(&mut self, scratch: &Scratch) -> Result<(String, Mirror)> {
         let mut copy = scratch.mirror()?;
         let cluster_id = String::from_utf8_lossy(&self.ask(&Question::Snapshot)?).into_owned();
@@ -236,17 +238,17 @@ impl Client {
         Ok((cluster_id, copy))
     }
 
-    /// Has it note what changes from now on.
+    /// Asks the node to start recording changes.
     pub(super) fn follow(&mut self) -> Result<()> {
         self.ask(&Question::Follow).map(drop)
     }
 
-    /// Some of that.
+    /// Fetches the next batch of recorded changes.
     pub(super) fn changes(&mut self) -> Result<Records> {
         Ok(Records::decode(&self.ask(&Question::Changes)?)?)
     }
 
-    /// See [`glimpse_registry::Registry::set_closed`].
+    /// Closes the node's registry with the reason `why`, or reopens it. See [`glimpse_registry::Registry::set_closed`].
     pub(crate) fn set_closed(&mut self, why: Option<&str>) -> Result<()> {
         self.ask(&Question::SetClosed(why.map(str::to_owned)))
             .map(drop)

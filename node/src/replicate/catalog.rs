@@ -1,4 +1,6 @@
-//! Which chunks the target has, and in which of its images: learned from the manifests that it gives this caller.
+//! Tracks which chunks the target site has, and in which of its images, so that only missing chunks are sent.
+//!
+//! The information comes from the manifests that the target lets this user read.
 
 use std::collections::{HashMap, HashSet};
 
@@ -14,19 +16,20 @@ use crate::{
     data::delta::{Entry, Holder},
 };
 
-/// Manifests that are asked for at once.
+/// Maximum number of concurrent manifest requests.
 const AT_ONCE: usize = 8;
 
-/// The record of an image takes about the memory of so many chunks: a target cannot have it filled by a list without end.
+/// Approximate memory cost of one image record, in chunk entries. It limits the image listing, so that a target cannot
+/// exhaust memory with an endless list.
 const CHUNKS_OF_A_RECORD: usize = 64;
 
-/// An image waits for others that are bringing more than one in so many of its missing chunks.
+/// An image waits if other transfers are already sending more than `1 / WORTH_WAITING` of its missing chunks.
 const WORTH_WAITING: usize = 8;
 
 pub(super) struct Catalog {
-    /// Chunks that are remembered at most; those of the newest images first.
+    /// Maximum number of chunks to remember. Chunks of the newest images take priority.
     most: usize,
-    /// Held while the target is asked.
+    /// Held while the catalog is refreshed from the target.
     asking: tokio::sync::Mutex<()>,
     state: Mutex<State>,
     arrived: Notify,
@@ -37,11 +40,11 @@ struct State {
     is_fresh: bool,
     images: HashSet<ImageId>,
     held: HashMap<ChunkName, Holder>,
-    /// What each transfer is bringing.
+    /// The chunks that each running transfer is sending.
     coming: HashMap<ImageId, HashSet<ChunkName>>,
 }
 
-/// The entries of one image, and the promise to bring what they say is sent.
+/// The delta entries for one image. While it exists, other transfers treat the chunks that it sends as in flight.
 pub(super) struct Delta<'c> {
     catalog: &'c Catalog,
     image: ImageId,
@@ -58,18 +61,18 @@ impl Catalog {
         }
     }
 
-    /// The target is asked what it has before the next delta is made.
+    /// Marks the catalog as stale, so that it is refreshed from the target before the next delta is built.
     pub(super) fn doubt(&self) {
         self.state.lock().is_fresh = false;
     }
 
-    /// The same, and all that was learned is asked again.
+    /// Clears the catalog, so that it is rebuilt in full before the next delta.
     fn forget(&self) {
         let mut state = self.state.lock();
         (state.is_fresh, state.images, state.held) = Default::default();
     }
 
-    /// The target has an image with these chunks.
+    /// Records that the target has `image` with the chunks in `manifest`.
     pub(super) fn learn(&self, image: ImageId, manifest: &Manifest) {
         let mut state = self.state.lock();
         state.images.insert(image);
@@ -83,7 +86,7 @@ impl Catalog {
         }
     }
 
-    /// What is to be sent of an image.
+    /// Computes which chunks of an image must be sent. Waits first if other transfers are sending many of them.
     pub(super) async fn delta(
         &self,
         target: &Endpoint,
@@ -113,7 +116,7 @@ impl Catalog {
             return Ok(());
         }
         let listed = target.list(self.most.div_ceil(CHUNKS_OF_A_RECORD)).await?;
-        // A chunk is known in one image only, and others may have it too.
+        // Rebuild if a known image is gone. Each chunk is recorded for only one image, but others may contain it too.
         if self
             .state
             .lock()
@@ -132,7 +135,7 @@ impl Catalog {
             }
             let asked = Vec::from_iter(some.iter().map(|image| target.manifest_of(image.id)));
             for (image, manifest) in some.iter().zip(join_all(asked).await) {
-                // What cannot be had costs bytes, and nothing else.
+                // Ignore failures: a missing manifest only means that more data is sent.
                 if let Ok(Some(manifest)) = manifest {
                     self.learn(image.id, &manifest);
                 }
@@ -144,7 +147,8 @@ impl Catalog {
 }
 
 impl State {
-    /// `None`: it is better to wait for others. Who has entries waits for nobody.
+    /// Builds an image's entries and marks its missing chunks as in flight. Returns `None` if it is better to wait for
+    /// other transfers. A transfer that holds entries never waits for another one.
     fn claim(&mut self, image: ImageId, manifest: &Manifest) -> Option<Vec<Entry>> {
         let names = manifest.names().iter().copied();
         let missing: HashSet<_> = names.filter(|name| !self.held.contains_key(name)).collect();
@@ -165,7 +169,8 @@ impl State {
 }
 
 impl Delta<'_> {
-    /// The target says which image has not given a chunk. That one is gone or damaged, and must not keep others out.
+    /// Forgets the chunks of the images named in the target's error message. Such an image failed to supply a chunk, so
+    /// it is deleted or damaged and must not hide other images that have the chunk.
     pub(super) fn shun_those_named_in(&self, refusal: &str) {
         let holder = |entry: &Entry| match entry {
             Entry::Held(_, holder) => Some(holder.image),

@@ -1,4 +1,5 @@
-//! Brings images to one target: looks, decides, takes the first step, and looks again.
+//! Copies images to one target site. For each image it reads the target's state, plans the remaining steps, performs
+//! the first one, and repeats.
 
 use glimpse_cache::CHUNK_SIZE;
 use tokio::sync::OnceCell;
@@ -16,7 +17,7 @@ use super::{
 };
 use crate::{client::transfer::Broken, data::delta::Entry};
 
-/// More than any image needs: past them somebody else keeps changing it.
+/// Maximum number of steps per image. No image needs this many unless something else keeps changing it.
 const MOST_STEPS: usize = 12;
 
 pub(crate) struct Copier {
@@ -28,17 +29,17 @@ pub(crate) struct Copier {
     catalog: Catalog,
 }
 
-/// How data is moved.
+/// Limits and thresholds for data transfer.
 pub(crate) struct Bounds {
-    /// Bytes a second; 0: any.
+    /// Rate limit in bytes per second, or 0 for no limit.
     pub(crate) rate: u64,
-    /// Chunks of the target that are remembered.
+    /// Maximum number of the target's chunks to remember.
     pub(crate) known_chunks: usize,
-    /// From so many bytes to be sent on, an upload is one in parts. The target writes those twice.
+    /// Minimum number of bytes to send for a resumable upload to be used. The target writes resumable uploads twice.
     pub(crate) resumable_size: u64,
 }
 
-/// How far one image has come.
+/// The progress of one image: its completed steps and its retry state.
 struct Way {
     done: Vec<Step>,
     tries: Tries,
@@ -56,12 +57,12 @@ impl Copier {
         }
     }
 
-    /// The target may have got or lost images since it was asked which chunks it has.
+    /// Marks the list of the target's chunks as stale, because the target may have gained or lost images.
     pub(crate) fn doubt_chunks(&self) {
         self.catalog.doubt();
     }
 
-    /// Makes the target's image what `wanted` is. `there` is what the target was seen to have.
+    /// Makes the target's image match `wanted`. `there` is the record last seen at the target.
     pub(crate) async fn keep(
         &self,
         source: &dyn Source,
@@ -154,7 +155,8 @@ impl Copier {
         }
     }
 
-    /// How far an upload of this data is that was cut. A dry run does not ask, which would disturb one that is not.
+    /// Returns the offset of an interrupted resumable upload of this data, if there is one. A dry run does not check,
+    /// because the request would abort an upload that is still running.
     async fn begun(
         &self,
         wanted: &Record,
@@ -216,7 +218,8 @@ impl Copier {
         sent
     }
 
-    /// In parts, where such have begun or are worth their cost and the target takes them.
+    /// Sends the data to a Glimpse target. Uses a resumable upload if one has already begun, or if the data is large
+    /// enough and the target accepts it.
     async fn send_to_ours(
         &self,
         transfer: &Transfer<'_>,

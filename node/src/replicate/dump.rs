@@ -1,7 +1,7 @@
-//! Images in a directory: `ID.json` with record and members, `ID.data` with the bytes.
+//! Stores images in a directory: `ID.json` holds the record and members, and `ID.data` holds the data.
 //!
-//! Data is written to `ID.part`, and gets its name when it is verified; the record comes last. So an image is in a dump
-//! when its record is, and the next run goes on where a part ends.
+//! Data is written to `ID.part` and renamed once it is verified. The record is written last, so an image is complete
+//! exactly when its record exists. The next run resumes from the end of a partial file.
 
 use std::{
     fs::{DirBuilder, TryLockError},
@@ -30,23 +30,24 @@ use crate::client::transfer::{Broken, Hashes, piece};
 
 pub(crate) struct Dump(pub(crate) PathBuf);
 
-/// What the data in a dump is compared by.
+/// How existing data in a dump is verified.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Proof {
     Hash,
     Size,
 }
 
-/// Images may be private, and a directory that was there before may not be.
+/// Files are readable by their owner only, because images may be private and a pre-existing directory may not be.
 const FILE_MODE: u32 = 0o600;
 
-/// What says which file an error is about.
+/// Returns a function that adds `path` to an I/O error.
 fn at(path: &Path) -> impl Fn(io::Error) -> Broken + Copy {
     move |cause| Broken::Refused(format!("{}: {cause}", path.display()))
 }
 
 impl Dump {
-    /// Makes the directory, for its owner alone, and keeps other writers out for as long as the result lives.
+    /// Creates the directory, accessible to its owner only, and locks out other writers until the returned file is
+    /// dropped.
     pub(crate) fn claim(&self) -> Result<std::fs::File, Broken> {
         let made = DirBuilder::new()
             .recursive(true)
@@ -59,12 +60,12 @@ impl Dump {
             Err(TryLockError::WouldBlock) => {
                 Err(at(&self.0)(io::Error::other("another command writes it")))
             }
-            // Some file systems know no locks.
+            // Some file systems do not support locks.
             Ok(()) | Err(TryLockError::Error(_)) => Ok(folder),
         }
     }
 
-    /// Its images, and a line for each one that is not whole.
+    /// Returns the dump's complete images, and a report line for each incomplete or unreadable one.
     pub(crate) async fn list(&self) -> Result<(Vec<Record>, Vec<Line>), Broken> {
         let mut ids = std::collections::BTreeSet::new();
         let mut entries = fs::read_dir(&self.0).await.map_err(at(&self.0))?;
@@ -100,7 +101,7 @@ impl Dump {
         Ok((whole, broken))
     }
 
-    /// Makes the dump's image what `wanted` is.
+    /// Makes the image in the dump match `wanted`.
     pub(crate) async fn keep(
         &self,
         source: &dyn Source,
@@ -123,7 +124,8 @@ impl Dump {
             if !manner.is_dry_run {
                 let damaged = self.path(wanted.id, "damaged");
                 if is_damaged {
-                    // It may be the best there is, until the source has given all. It may be gone already, too.
+                    // Keep the damaged file until the download completes, since it may be the best copy left. It may
+                    // also be missing.
                     drop(fs::rename(self.path(wanted.id, "data"), &damaged).await);
                 }
                 self.write(source, wanted, lacks_data, meter, manner)
@@ -186,13 +188,13 @@ impl Dump {
         tries: &mut Tries,
     ) -> Result<(), Broken> {
         let (part, data) = (self.path(image.id, "part"), self.path(image.id, "data"));
-        // Data without its record is proved like a part.
+        // Treat a data file without a record as a partial download, so that it is verified.
         drop(fs::rename(&data, &part).await);
         let mut options = File::options();
         let file = options.read(true).append(true).create(true);
         let mut file = file.mode(FILE_MODE).open(&part).await.map_err(at(&part))?;
         if image.size().is_none() {
-            // Nobody can tell whether anything is missing.
+            // Without a known size there is no way to tell whether the file is complete, so start over.
             file.set_len(0).await.map_err(at(&part))?;
         }
         let mut hashes = hash(&mut file, &part, image).await?;
@@ -202,7 +204,7 @@ impl Dump {
             while let Some(piece) = pieces.try_next().await? {
                 meter.pass(piece.len()).await;
                 file.write_all(&piece).await.map_err(at(&part))?;
-                // Nothing may be on its way into the file when the next try reads it.
+                // Flush so that no write is still in flight when a retry reads the file.
                 file.flush().await.map_err(at(&part))?;
                 hashes.update(&piece).await.map_err(Broken::Refused)?;
                 tries.reached(hashes.at);
@@ -217,7 +219,7 @@ impl Dump {
         };
         if let Err(cause) = verified {
             fs::remove_file(&part).await.map_err(at(&part))?;
-            // What was there before may be to blame.
+            // If the download was resumed, the old partial data may be at fault, so allow a retry.
             return Err(if known > 0 {
                 Broken::Cut(cause)
             } else {
@@ -227,7 +229,7 @@ impl Dump {
         self.publish(file, &part, &data).await
     }
 
-    /// Gives a file its name, durably.
+    /// Syncs the file and durably renames it to `to`.
     async fn publish(&self, mut file: File, from: &Path, to: &Path) -> Result<(), Broken> {
         let published = async {
             file.flush().await?;
@@ -258,7 +260,7 @@ impl Dump {
     }
 }
 
-/// Of a file, from where it stands to its end.
+/// Hashes a file from its current position to its end.
 async fn hash(file: &mut File, path: &Path, image: &Record) -> Result<Hashes, Broken> {
     let mut hashes = Hashes::start(&image.image).map_err(Broken::Refused)?;
     loop {

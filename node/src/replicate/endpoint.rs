@@ -1,4 +1,4 @@
-//! The Image API of a site, as far as replication asks it.
+//! A client for the parts of a site's Image API that replication uses.
 
 use std::collections::BTreeMap;
 
@@ -27,13 +27,13 @@ const PATCH: &str = "application/openstack-images-v2.1-json-patch";
 
 pub(crate) struct Endpoint(pub(crate) Client);
 
-/// The path of an image, or of what is below it.
+/// Returns the URL path of an image, with `below` appended.
 pub(super) fn path(id: ImageId, below: &str) -> String {
     format!("/v2/images/{id}{below}")
 }
 
 impl Endpoint {
-    /// Logs in. Without a URL the API is where the cloud or its catalog says.
+    /// Logs in to the cloud. Without `url`, the endpoint comes from the cloud's settings or its service catalog.
     pub(crate) async fn connect(cloud: &Cloud, url: Option<&str>) -> Result<Self, NoClient> {
         let login = Login::of(cloud).map_err(NoClient::Settings)?;
         let url = url.or_else(|| login.endpoint(cloud)).map(str::to_owned);
@@ -41,7 +41,8 @@ impl Endpoint {
         client.await.map(Self)
     }
 
-    /// The images that the caller sees, the newest first; no more pages are asked for once there are `most`.
+    /// Lists the images visible to the user, fetching the newest first. Stops requesting pages once it has `most`
+    /// images.
     pub(crate) async fn list(&self, most: usize) -> Result<BTreeMap<ImageId, Record>, Broken> {
         let mut all = BTreeMap::new();
         for hidden in [false, true] {
@@ -57,7 +58,8 @@ impl Endpoint {
         Ok(all)
     }
 
-    /// Fails unless it is an Image API that takes this login. No answer at all is final: most likely the address is wrong.
+    /// Checks that the endpoint is an Image API that accepts this login. A missing response is a permanent error,
+    /// because the address is most likely wrong.
     pub(crate) async fn answers(&self) -> Result<(), Broken> {
         let answer = self.ask(Method::GET, "/v2/images?limit=1", None).await;
         let answer = answer.map_err(|broken| Broken::Refused(broken.cause()))?;
@@ -70,7 +72,7 @@ impl Endpoint {
         items_of(&mut answer.told()?, "images").map(drop)
     }
 
-    /// One image, without its members.
+    /// Fetches an image's record without its members. Returns `None` if it is not found.
     pub(crate) async fn show(&self, id: ImageId) -> Result<Option<Record>, Broken> {
         let answer = self.ask(Method::GET, &path(id, ""), None).await?;
         if answer.status == StatusCode::NOT_FOUND {
@@ -81,7 +83,7 @@ impl Endpoint {
             .map_err(Broken::Refused)
     }
 
-    /// The members of an image; `None` where it is not shared.
+    /// Fetches an image's members. Returns `None` if the image is not shared.
     pub(crate) async fn members(&self, image: &Record) -> Result<Option<Members>, Broken> {
         if !image.is_shared() {
             return Ok(None);
@@ -104,7 +106,7 @@ impl Endpoint {
         id: ImageId,
         attributes: &Map<String, Value>,
     ) -> Result<(), Broken> {
-        // Unless it is said, the owner is the caller.
+        // Default to a null owner, because omitting the field would make the caller the owner.
         let mut body = Map::from_iter([("owner".to_owned(), Value::Null)]);
         body.extend(attributes.clone());
         body.insert("id".to_owned(), id.to_string().into());
@@ -134,7 +136,7 @@ impl Endpoint {
             .map(drop)
     }
 
-    /// `deactivate` or `reactivate`.
+    /// Performs an image action: `deactivate` or `reactivate`.
     pub(super) async fn act(&self, id: ImageId, action: &str) -> Result<(), Broken> {
         let path = path(id, &format!("/actions/{action}"));
         self.must(Method::POST, &path, None).await.map(drop)
@@ -167,7 +169,7 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Whether the service knows chunks, by what it answers about an image that it has.
+    /// Returns true if the service supports chunk manifests, by requesting the manifest of an image that it has.
     pub(super) async fn knows_chunks(&self, id: ImageId) -> Result<bool, Broken> {
         let path = path(id, "/glimpse/v1/manifest?wait=false");
         let answer = self.ask(Method::GET, &path, None).await?;
@@ -177,7 +179,7 @@ impl Endpoint {
         }
     }
 
-    /// The manifest of an image, if the service knows chunks and has it at hand.
+    /// Fetches an image's manifest, if the service supports manifests and has this one ready.
     pub(crate) async fn manifest_of(&self, id: ImageId) -> Result<Option<Manifest>, Broken> {
         let path = path(id, "/glimpse/v1/manifest?wait=false");
         let answer = self.ask(Method::GET, &path, None).await?;
@@ -233,7 +235,7 @@ impl Source for Endpoint {
         let range = (start > 0 || end.is_some()).then(|| format!("bytes={start}-{last}"));
         let mut response = self.download(image.id, range.as_deref()).await?;
         if range.is_some() && response.status() == StatusCode::BAD_REQUEST {
-            // The reference has no ranges in most of its stores.
+            // Most Glance stores do not support range requests.
             response = self.download(image.id, None).await?;
         }
         let begins = response.headers().get(header::CONTENT_RANGE);
@@ -263,7 +265,7 @@ impl Source for Endpoint {
     }
 }
 
-/// The next piece of an answer, of which so many bytes are still to be passed over.
+/// Reads the next piece of a response body, discarding the `skip` bytes that precede the requested range.
 async fn next(
     (mut response, skip): (Response, u64),
 ) -> Result<Option<(Bytes, (Response, u64))>, Broken> {

@@ -1,4 +1,4 @@
-//! Counts the image data that all transfers of a run move, and holds them to a rate.
+//! Counts the image data moved by all transfers of a run, and limits their combined rate.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -8,13 +8,13 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-/// So much time that was not used may be made up for: timers are late, and pieces small.
+/// How much unused time a transfer may catch up on. This is needed because timers fire late and pieces are small.
 const BURST: Duration = Duration::from_millis(100);
 
 pub(crate) struct Meter {
-    /// Bytes a second; 0: any.
+    /// Rate limit in bytes per second, or 0 for no limit.
     pub(crate) rate: u64,
-    /// When all that has passed is paid for.
+    /// The time at which the bytes admitted so far will be within the rate limit.
     paid: Mutex<Instant>,
     moved: AtomicU64,
 }
@@ -28,12 +28,12 @@ impl Meter {
         }
     }
 
-    /// Bytes so far.
+    /// Returns the number of bytes transferred so far.
     pub(crate) fn moved(&self) -> u64 {
         self.moved.load(Ordering::Relaxed)
     }
 
-    /// Waits until so many more may pass.
+    /// Waits until the rate limit allows `bytes` more, then counts them.
     pub(super) async fn pass(&self, bytes: usize) {
         if self.rate > 0 {
             let due = {

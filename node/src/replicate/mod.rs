@@ -1,8 +1,8 @@
-//! Images from one site to another, over the Image API v2 of either kind of service: for `glimpse replicate` and the
-//! worker `site-replicator`.
+//! Copies images between sites over the Image API v2. Either site may run Glimpse or Glance. Used by `glimpse
+//! replicate` and the `site-replicator` worker.
 //!
-//! Nothing is remembered of a copy that is under way. What the target has says what is left to do (`plan.rs`), so any
-//! run may be broken off at any point.
+//! No state is kept about a copy in progress. The remaining work is derived from what the target has (`plan.rs`), so a
+//! run can be interrupted at any point.
 
 mod catalog;
 pub(crate) mod copier;
@@ -25,16 +25,16 @@ use glimpse_cache::Manifest;
 use self::record::Record;
 use crate::client::transfer::Broken;
 
-/// Image data as it comes.
+/// A stream of image data.
 pub(crate) type Pieces = BoxStream<'static, Result<Bytes, Broken>>;
 
-/// Where the data of images is read: a service, a dump, or this node.
+/// A source of image data: a remote service, a dump, or this node.
 #[async_trait]
 pub(crate) trait Source: Sync {
-    /// The bytes from `start` on; those from `end` on need not come.
+    /// Streams the data from offset `start`. The stream may stop at `end`, but does not have to.
     async fn read(&self, image: &Record, start: u64, end: Option<u64>) -> Result<Pieces, Broken>;
 
-    /// The names of the chunks, where the source knows such.
+    /// Returns the image's chunk manifest, if the source has one.
     async fn manifest(&self, _image: &Record) -> Result<Option<Manifest>, Broken> {
         Ok(None)
     }

@@ -1,4 +1,4 @@
-//! Uploads in parts to a target that is ours: it keeps what has come, so that a cut costs nothing.
+//! Resumable uploads to a Glimpse target. The target keeps the data it has received, so an interruption loses nothing.
 
 use glimpse_registry::image::ImageId;
 use http::{HeaderMap, Method, StatusCode, header};
@@ -10,14 +10,15 @@ use crate::{
     data::delta,
 };
 
-/// Below an image.
+/// The path of an image's open upload, relative to the image's URL.
 pub(super) const CURRENT: &str = "/uploads/current";
 
 impl Endpoint {
-    /// Whether an upload of so many bytes has begun. A target that has no room for parts, or takes none that are deltas,
-    /// may still take the whole; or else it says why then.
+    /// Starts a resumable upload of `size` bytes. Returns false if the target refuses, for example for lack of space,
+    /// or does not accept delta parts. A single-request upload may still succeed then, or will report the reason.
     pub(super) async fn begin_parts(&self, id: ImageId, size: u64) -> Result<bool, Broken> {
-        // With the size, a server that misses what is asked does not take nothing for the data.
+        // Declare the size, so that a server without resumable uploads does not take the empty body for the image
+        // data.
         let with = |request: RequestBuilder| {
             request
                 .header(header::CONTENT_TYPE, "application/octet-stream")
@@ -38,7 +39,8 @@ impl Endpoint {
         Ok(takes_deltas)
     }
 
-    /// How far an open upload of so many bytes is; `None`: there is none. It ends a request that is at work.
+    /// Returns the offset of an open upload of `size` bytes, or `None` if there is none. This aborts any request that
+    /// is still writing to the upload.
     pub(super) async fn parts_end_at(&self, id: ImageId, size: u64) -> Result<Option<u64>, Broken> {
         let answer = self.ask(Method::HEAD, &path(id, CURRENT), None).await?;
         if let passing @ Broken::Cut(_) = Broken::of_status(answer.status, &answer.body) {
@@ -49,14 +51,14 @@ impl Endpoint {
         Ok(number("upload-offset").filter(|at| fits && *at <= size))
     }
 
-    /// Whether there was an open upload; the image is `queued` then.
+    /// Cancels the open upload, which returns the image to `queued`. Returns false if there was none.
     pub(crate) async fn cancel_parts(&self, id: ImageId) -> Result<bool, Broken> {
         let answer = self.ask(Method::DELETE, &path(id, CURRENT), None).await?;
         Ok(answer.status.is_success())
     }
 }
 
-/// Whether an answer says that the upload can go on.
+/// Returns true if the response headers say that the upload can be resumed.
 pub(super) fn is_open(headers: &HeaderMap) -> bool {
     header_text(headers, "upload-complete") == Some("?0")
 }

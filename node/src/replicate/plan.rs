@@ -1,4 +1,4 @@
-//! What is left to do until the target has an image as the source does. Pure.
+//! Plans the steps that make the target's image match the source's. This module does no I/O.
 
 use std::fmt;
 
@@ -7,23 +7,23 @@ use serde_json::{Map, Value, json};
 use super::record::Record;
 use crate::api::attribute::{self, Kind};
 
-/// What an operator chooses of a copy.
+/// The operator's options for a copy.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Choices {
-    /// The project that owns the copy, in place of the image's own.
+    /// The project that should own the copy, instead of the original owner.
     pub(crate) owner: Option<String>,
-    /// Images stay `queued` there.
+    /// Whether to skip the data, which leaves the images `queued` at the target.
     pub(crate) without_data: bool,
-    /// A signature is set after the data, so that the target does not verify it.
+    /// Whether to set the signature after uploading the data, so that the target does not verify it.
     pub(crate) unchecked_signatures: bool,
 }
 
-/// One change of the target.
+/// One change to make at the target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// With these attributes.
+    /// Create the image with these attributes.
     Create(Map<String, Value>),
-    /// With these operations.
+    /// Update the image with these JSON Patch operations.
     Patch(Vec<Value>),
     Data,
     Deactivate,
@@ -31,20 +31,20 @@ pub(crate) enum Step {
     Reactivate,
 }
 
-/// Why nothing is done.
+/// The reason why an image cannot be copied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Obstacle {
     #[error("the target has other data under this id")]
     OtherData,
-    /// Anybody can make an image of any id, and so wait for the data of another.
+    /// Any user can create an image with any ID, and could do so to receive another project's data.
     #[error("the target has an image of this id that another project owns")]
     OtherOwner,
-    /// It may pass.
+    /// The image is in a transitional status at the target, so a retry may succeed.
     #[error("the image is {0} at the target")]
     Unsettled(String),
 }
 
-/// The steps in their order; none where both are equal.
+/// Returns the steps to perform, in order. The list is empty if the images already match.
 pub(crate) fn decide(
     wanted: &Record,
     there: Option<&Record>,
@@ -70,7 +70,8 @@ pub(crate) fn decide(
     let mut steps = Vec::new();
     let mut meanwhile = attributes.clone();
     if lacks_data && is_withheld {
-        // It is active for a moment, or for as long as a run stays broken off.
+        // Keep it private for now: the copy is active until it is deactivated, which can be long if the run is
+        // interrupted.
         meanwhile.insert("visibility".to_owned(), "private".into());
     }
     if lacks_data && choices.unchecked_signatures {
@@ -104,7 +105,7 @@ pub(crate) fn decide(
     Ok(steps)
 }
 
-/// Whether the upload that the target has under way may be one of this data that was cut, and is to be gone on with.
+/// Returns true if the target's open upload may be an interrupted upload of this data that should be resumed.
 pub(super) fn may_go_on(wanted: &Record, there: &Record, choices: &Choices) -> bool {
     there.status() == "saving"
         && wanted.hashes().is_some()
@@ -149,7 +150,7 @@ impl fmt::Display for Step {
 mod tests {
     use super::*;
 
-    /// An active, public image but for this.
+    /// Returns an active, public image with the fields of `other` overridden.
     fn image(other: &Value) -> Record {
         let mut image = json!({
             "id": "71c675ab-d94f-49cd-a114-e12490b328d9", "status": "active", "visibility": "public",

@@ -1,4 +1,4 @@
-//! A range of the source's data. It goes on at the byte where it was cut, and the target sees only a pause.
+//! Reads a range of the source's data, resuming at the same byte after an interruption. The target only sees a pause.
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
@@ -14,16 +14,16 @@ pub(super) struct Reading<'a> {
     source: &'a dyn Source,
     image: &'a Record,
     tries: Tries,
-    /// Where the source is.
+    /// Offset of the next byte to fetch from the source.
     at: u64,
     end: Option<u64>,
     pieces: Option<Pieces>,
-    /// Has come, and is not taken yet.
+    /// Data that has been received but not yet returned.
     unread: Bytes,
 }
 
 impl<'a> Reading<'a> {
-    /// From a byte on; those from `end` on are not wanted.
+    /// Creates a reader that starts at offset `at`. Data from `end` onwards is not needed.
     pub(super) fn new(
         source: &'a dyn Source,
         image: &'a Record,
@@ -42,7 +42,7 @@ impl<'a> Reading<'a> {
         }
     }
 
-    /// One byte or more, `most` at most; `None`: the end.
+    /// Returns between one and `most` bytes, or `None` at the end of the data.
     pub(super) async fn next(&mut self, most: u64) -> Result<Option<Bytes>, Broken> {
         while self.unread.is_empty() {
             match self.attempt().await {

@@ -1,4 +1,4 @@
-//! An image as a service shows it, with its members where they were asked for.
+//! An image record as returned by the Image API, with its members if they were requested.
 
 use std::collections::BTreeMap;
 
@@ -12,16 +12,16 @@ use crate::{
     workers::purger::secrets::DELETION_POLICY,
 };
 
-/// The status of each, by project.
+/// The membership status of each member, by project ID.
 pub(crate) type Members = BTreeMap<String, String>;
 
-/// One image. A dump has it in this form.
+/// An image and its members. This is also the format of the record in a dump.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
     #[serde(skip, default = "no_id")]
     pub(crate) id: ImageId,
     pub(crate) image: Value,
-    /// `None`: not asked for, or the image is not shared.
+    /// The members, or `None` if they were not requested or the image is not shared.
     pub(crate) members: Option<Members>,
 }
 
@@ -30,7 +30,7 @@ fn no_id() -> ImageId {
 }
 
 impl Record {
-    /// Of what a service shows. The id becomes part of paths and of names of files, so it must be a UUID.
+    /// Wraps an image from an API response. The ID must be a UUID, because it is used in URL paths and file names.
     pub(crate) fn new(image: Value) -> Result<Self, String> {
         let id = image["id"].as_str().and_then(|id| id.parse().ok());
         let id = id.ok_or_else(|| format!("{} is not the id of an image", image["id"]))?;
@@ -38,7 +38,7 @@ impl Record {
         Ok(Self { id, image, members })
     }
 
-    /// An attribute that is text and not empty.
+    /// Returns an attribute if it is a non-empty string.
     pub(crate) fn text(&self, name: &str) -> Option<&str> {
         self.image[name].as_str().filter(|text| !text.is_empty())
     }
@@ -55,7 +55,7 @@ impl Record {
         matches!(self.status(), "active" | "deactivated")
     }
 
-    /// Whether it has data or waits for some; in any other status something is happening to it.
+    /// Returns true if the image has data or is `queued`. Any other status means that an operation is in progress.
     pub(crate) fn is_settled(&self) -> bool {
         self.has_data() || self.status() == "queued"
     }
@@ -64,24 +64,24 @@ impl Record {
         self.text("visibility") == Some("shared")
     }
 
-    /// What a target can prove its data by; `None`: too little is known of it.
+    /// Returns the hashes that a target can verify the data against, or `None` if the record has too few.
     pub(super) fn hashes(&self) -> Option<Expected> {
         let md5 = self.text("checksum").map(|value| ("md5", value));
         let other = self.text("os_hash_algo").zip(self.text("os_hash_value"));
         Expected::of(md5.into_iter().chain(other))
     }
 
-    /// The same as it would be without the upload that it has.
+    /// Returns a copy of the record with the status `queued`, as if no upload had begun.
     pub(super) fn as_queued(&self) -> Self {
         let mut queued = self.clone();
         queued.image["status"] = "queued".into();
         queued
     }
 
-    /// What clients set. What is null is left out, and tags are in order.
+    /// Returns the attributes that clients can set, with null values omitted and tags sorted.
     ///
-    /// A copy does not take its key with it when it is deleted: the original needs that too, and the account that deletes
-    /// copies may be allowed to delete any key that a tenant has named.
+    /// The key deletion policy is omitted, so that deleting a copy never deletes the encryption key. The original still
+    /// needs the key, and the account that deletes copies may be allowed to delete any key that a tenant names.
     pub(crate) fn attributes(&self) -> Map<String, Value> {
         let is_left_behind = |name: &str| {
             name == DELETION_POLICY
@@ -101,7 +101,7 @@ impl Record {
         set
     }
 
-    /// Whether both have data, and size and hashes agree as far as both tell them.
+    /// Returns true if both images have data, and their sizes and hashes match wherever both provide them.
     pub(crate) fn has_data_of(&self, other: &Self) -> bool {
         let agree = |name| match (self.text(name), other.text(name)) {
             (Some(own), Some(its)) => own.eq_ignore_ascii_case(its),

@@ -1,33 +1,33 @@
-//! What became of each image.
+//! The per-image results of a replication run.
 
 use serde::Serialize;
 
 use super::record::Record;
 
-/// In a word.
+/// The outcome for one image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Outcome {
     /// There was nothing to do.
     Equal,
     Copied,
-    /// Its metadata, status or members.
+    /// The metadata, status or members were updated.
     Updated,
-    /// It would be copied.
+    /// Dry run: the image would be copied.
     Missing,
-    /// It would be updated.
+    /// Dry run: the image would be updated.
     Differs,
-    /// Only the target has it.
+    /// The image exists only at the target.
     Extra,
-    /// Its data is only arriving at the source.
+    /// The source is still receiving the image's data.
     Skipped,
-    /// The target has another image of this id, which stays.
+    /// The target has a different image with this ID, which is left alone.
     Conflict,
     Failed,
 }
 
 impl Outcome {
-    /// Of an image for which something was done, or would be.
+    /// Returns the outcome for an image that was changed, or would be changed in a dry run.
     pub(super) fn of(is_copy: bool, is_dry_run: bool) -> Self {
         match (is_copy, is_dry_run) {
             (true, false) => Self::Copied,
@@ -38,13 +38,13 @@ impl Outcome {
     }
 }
 
-/// One image.
+/// The report entry for one image.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Line {
     pub(crate) id: String,
     pub(crate) name: Option<String>,
     pub(crate) result: Outcome,
-    /// What was done or would be, or why not.
+    /// What was done or would be done, or the reason why it was not.
     pub(crate) detail: String,
 }
 

@@ -1,6 +1,7 @@
-//! The data of one image on its way to the target: all of it, the chunks that are missing there, or the rest of an upload
-//! in parts. No image becomes active with other bytes: the request does not come to its end unless the data is the
-//! source's, or the target is told what to compare it with.
+//! Uploads one image's data to the target: in full, as a delta of missing chunks, or as the rest of a resumable upload.
+//!
+//! An image must never become active with wrong data. Either the request is only completed after the data has been
+//! verified against the source's hashes, or the target is given digests to verify it with.
 
 use std::{io, time::Duration};
 
@@ -31,17 +32,19 @@ use crate::{
     },
 };
 
-/// Bytes that pass the meter at once, and pieces that wait for the connection.
+/// Maximum size in bytes of a piece passed to the rate limiter. The next constant is the number of pieces queued for
+/// the connection.
 const PIECE: usize = 256 << 10;
 const QUEUE: usize = 4;
 
-/// Bytes a second that a target is trusted to store. It reads nothing while it copies chunks that it has, and may say
-/// nothing while it hands a whole image to its store.
+/// The slowest rate, in bytes per second, at which a target is assumed to store data. It extends the timeout, because a
+/// target reads nothing while it copies chunks that it already has, and may be silent while it writes a whole image to
+/// its store.
 const SLOWEST_TARGET: u64 = 4 << 20;
 
 const DATA: &str = "application/octet-stream";
 
-/// One transfer.
+/// The upload of one image's data.
 pub(super) struct Transfer<'a> {
     pub(super) source: &'a dyn Source,
     pub(super) target: &'a Endpoint,
@@ -50,11 +53,12 @@ pub(super) struct Transfer<'a> {
     pub(super) manner: Manner,
 }
 
-/// The body of the request; `None` is its end.
+/// The sender for a request body. `None` marks the end of the body.
 type Out = mpsc::Sender<Option<Bytes>>;
 
 impl Transfer<'_> {
-    /// All of it, compared with the hashes of the source before the last piece goes.
+    /// Uploads all of the data. The last piece is held back until the data has been verified against the source's
+    /// hashes.
     pub(super) async fn whole(&self) -> Result<(), Broken> {
         let mut request = self.request(Method::PUT, "/file", DATA);
         if let Some(size) = self.image.size() {
@@ -64,7 +68,7 @@ impl Transfer<'_> {
         verdict(self.exchange(request, body, self.write_whole(&out)).await?).await
     }
 
-    /// By these entries; the target compares each chunk with its name.
+    /// Uploads the data as a delta made of `entries`. The target verifies each chunk against its digest.
     pub(super) async fn delta(&self, entries: &[Entry]) -> Result<(), Broken> {
         let request = self.request(Method::PUT, "/glimpse/v1/delta", DATA);
         let (out, body) = mpsc::channel(QUEUE);
@@ -72,8 +76,9 @@ impl Transfer<'_> {
         verdict(self.exchange(request, body, writing).await?).await
     }
 
-    /// What an upload in parts lacks from this byte on: by the entries of the whole, or bare where there are none. The
-    /// target compares the whole with these hashes, whoever has sent its beginning.
+    /// Completes a resumable upload from offset `from`. `entries` describe the whole image; if there are none, the raw
+    /// bytes are sent. The target verifies the whole image against `hashes`, regardless of which client sent the
+    /// beginning.
     pub(super) async fn rest(
         &self,
         entries: &[Entry],
@@ -89,7 +94,7 @@ impl Transfer<'_> {
         let writing = self.write_delta(&out, entries, from);
         let broken = match self.exchange(request, body, writing).await {
             Ok(response) => {
-                // The upload is gone, or takes no more in one request.
+                // Retry if the upload is gone, or if the target only refused more data in this request.
                 let goes_on = response.status() == StatusCode::NOT_FOUND
                     || response.status() == StatusCode::PAYLOAD_TOO_LARGE
                         && is_open(response.headers());
@@ -104,11 +109,11 @@ impl Transfer<'_> {
         let Broken::Refused(cause) = broken else {
             return Err(broken);
         };
-        // The target ends it by itself where this does not.
+        // If cancelling fails, the target eventually ends the upload itself.
         drop(self.target.cancel_parts(self.image.id).await);
         Err(match from {
             0 => Broken::Refused(cause),
-            // What was there before may be to blame.
+            // The data uploaded earlier may be at fault, so allow a retry.
             _ => Broken::Cut(cause),
         })
     }
@@ -172,7 +177,7 @@ impl Transfer<'_> {
         Reading::new(self.source, self.image, self.manner, at, end)
     }
 
-    /// Sends so many bytes of the source.
+    /// Sends `left` bytes from the source.
     async fn copy(&self, from: &mut Reading<'_>, out: &Out, mut left: u64) -> Result<(), Broken> {
         while left > 0 {
             let piece = from.next(left).await?.ok_or_else(too_short)?;
@@ -182,7 +187,7 @@ impl Transfer<'_> {
         Ok(())
     }
 
-    /// Sends image data.
+    /// Sends image data, subject to the rate limit.
     async fn pass(&self, out: &Out, mut data: Bytes) -> Result<(), Broken> {
         while !data.is_empty() {
             let piece = data.split_to(PIECE.min(data.len()));
@@ -193,7 +198,7 @@ impl Transfer<'_> {
     }
 
     async fn put(&self, out: &Out, piece: Option<Bytes>) -> Result<(), Broken> {
-        // Where the request is over, its answer says why.
+        // Ignore a closed channel: the request has ended, and its response gives the reason.
         let sent = timeout(self.patience(), out.send(piece)).await;
         sent.map(drop).map_err(|_| silent())
     }
@@ -211,7 +216,7 @@ impl Transfer<'_> {
         }
     }
 
-    /// Sends the request while its body is written.
+    /// Sends the request while `writing` produces its body.
     async fn exchange(
         &self,
         request: RequestBuilder,
@@ -219,7 +224,7 @@ impl Transfer<'_> {
         writing: impl Future<Output = Result<(), Broken>>,
     ) -> Result<Response, Broken> {
         let body = stream::try_unfold(body, |mut body| async move {
-            // Without its end a body must not look whole.
+            // A body without its end marker must fail, so that it does not look complete.
             let piece = body
                 .recv()
                 .await
@@ -241,7 +246,7 @@ impl Transfer<'_> {
     }
 }
 
-/// What the answer to an upload means.
+/// Converts the response to an upload into success, a retryable error or a permanent error.
 async fn verdict(response: Response) -> Result<(), Broken> {
     let status = response.status();
     if status.is_success() {
@@ -251,7 +256,7 @@ async fn verdict(response: Response) -> Result<(), Broken> {
         .await
         .unwrap_or_else(|_| silent());
     Err(match status {
-        // The token has expired, or the target is not as it was seen: the next try looks anew.
+        // The token has expired or the target's state has changed. A retry reads the state again.
         StatusCode::UNAUTHORIZED | StatusCode::CONFLICT => Broken::Cut(broken.cause()),
         _ => broken,
     })

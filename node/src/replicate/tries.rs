@@ -1,21 +1,23 @@
-//! What may pass is tried again, for as long as it gets further or has not failed for long; and somebody is told why.
+//! Retries transient errors and reports their causes.
+//!
+//! Retries continue for as long as the operation makes progress or has been failing for less than a time limit.
 
 use std::time::Duration;
 
 use crate::client::transfer::{Attempts, Broken};
 
-/// How one image is seen to.
+/// The dry-run and retry settings for copying an image.
 #[derive(Clone, Copy)]
 pub(crate) struct Manner {
-    /// Nothing is changed.
+    /// Whether to only report what would be changed.
     pub(crate) is_dry_run: bool,
-    /// What may pass is tried again for so long after it first happened.
+    /// How long to keep retrying after a transient error first occurs.
     pub(crate) retry_for: Duration,
-    /// Hears what is tried again, and why.
+    /// Callback that receives a message about what is being retried and why.
     pub(crate) tell: fn(&str),
 }
 
-/// The tries of one thing.
+/// The retry state of one operation.
 pub(crate) struct Tries {
     manner: Manner,
     subject: String,
@@ -33,12 +35,12 @@ impl Tries {
         }
     }
 
-    /// See [`Attempts::reached`].
+    /// Records progress up to offset `at`. See [`Attempts::reached`].
     pub(super) fn reached(&mut self, at: u64) {
         self.attempts.reached(at);
     }
 
-    /// Waits before the next try, or gives it back where there is none.
+    /// Waits before the next attempt, or returns the error if there will be no further attempt.
     pub(crate) async fn again(&mut self, broken: Broken) -> Result<(), Broken> {
         let Manner {
             retry_for, tell, ..

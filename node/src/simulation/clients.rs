@@ -1,4 +1,5 @@
-//! Clients: some ask for the same few images and write down what they are told, one sends any command there is.
+//! Simulated clients. Some operate on a few shared images and record the responses in the history, and one sends random
+//! commands of every kind.
 
 use std::sync::Arc;
 
@@ -14,9 +15,9 @@ use rand::{Rng as _, RngExt as _, rngs::StdRng};
 
 use super::world::{Shared, pause};
 
-/// Images below this are [`meddle`]'s.
+/// Image numbers below this value belong to [`meddle`].
 const ANY: u128 = 60;
-/// The first one whose history is written down.
+/// The first image number whose history is recorded.
 const WATCHED: u128 = 1 << 32;
 
 fn named(name: Name) -> Attributes {
@@ -31,18 +32,19 @@ fn name_of(registry: &Registry, id: ImageId) -> Option<(u64, Name)> {
     Some((image.version, image.attributes.name.as_ref()?.parse().ok()?))
 }
 
-/// Whether it was done, as far as the answer says; `None`: there was none.
+/// Interprets a response: `Some(Some(applied))` if the outcome is known, `Some(None)` if it is ambiguous, and `None` if
+/// there was no response.
 fn done<T>(answer: Result<T, Error>) -> Option<Option<bool>> {
     match answer {
         Ok(_) => Some(Some(true)),
-        // Nothing is left to show. A command whose first answer was lost may have been carried out before that.
+        // The image is gone, but the command may have been applied earlier, in an attempt whose response was lost.
         Err(Error::Rejected(Rejection::ImageNotFound)) => Some(None),
         Err(Error::Rejected(_)) => Some(Some(false)),
         Err(Error::Unavailable(_) | Error::Fault(_)) => None,
     }
 }
 
-/// Asks any node for one of a few images.
+/// Runs a client that sends operations on a few images to random nodes and records them in the history.
 pub(super) async fn ask(shared: Arc<Shared>, mut rng: StdRng) {
     while shared.is_open() {
         pause(&mut rng, 30).await;
@@ -60,7 +62,7 @@ pub(super) async fn ask(shared: Arc<Shared>, mut rng: StdRng) {
                 (call, done.map(|done| Operation::Create { name, done }))
             }
             2..6 => {
-                // What this node has, which may be old.
+                // Use this node's local state, which may be stale.
                 let Some((version, seen)) = name_of(&registry, id) else {
                     continue;
                 };
@@ -95,7 +97,7 @@ pub(super) async fn ask(shared: Arc<Shared>, mut rng: StdRng) {
     }
 }
 
-/// Sends any command to any node.
+/// Runs a client that sends random commands to random nodes.
 pub(super) async fn meddle(shared: Arc<Shared>, mut rng: StdRng) {
     while shared.is_open() {
         pause(&mut rng, 8).await;
@@ -115,11 +117,11 @@ pub(super) async fn meddle(shared: Arc<Shared>, mut rng: StdRng) {
         if let Command::BeginUpload { lease_until, .. }
         | Command::ExtendUpload { lease_until, .. } = &mut command
         {
-            // Nobody is at it, and its end is waited for.
+            // Keep the lease short: no client is running this upload, and the simulation waits for it to expire.
             lease_until.0 = now + rng.random_range(0..SECOND);
         }
         drop(view);
-        // It may be refused, or get no answer: what became of it shows in the end.
+        // The command may be rejected or get no response. Its effect shows up in the final checks.
         drop(registry.propose(command).await);
     }
 }

@@ -1,4 +1,5 @@
-//! What fails. Each run has its own choice of it, so that rare things also happen without common ones.
+//! Fault injection. Each run enables its own random subset of faults, so that rare faults also occur without the common
+//! ones.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,34 +8,34 @@ use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 
 use super::{host::Host, workers, world::World};
 
-/// A kind of trouble.
+/// A kind of injected fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
-    /// One node hears nobody and is heard by nobody.
+    /// One node is partitioned from all others in both directions.
     Isolated,
     /// One direction between two nodes is cut.
     OneWay,
-    /// Two halves that do not hear each other.
+    /// The cluster is partitioned into two halves.
     Split,
-    /// Messages are lost, late, out of order and doubled.
+    /// Messages are lost, delayed, reordered and duplicated.
     BadNetwork,
-    /// The power of a machine.
+    /// A machine loses power.
     PowerCut,
-    /// The same in the midst of writing.
+    /// A machine loses power in the middle of a write.
     TornWrite,
-    /// A read or write fails, an fsync for example.
+    /// A disk operation, such as a read, write or fsync, fails.
     DiskError,
     /// A disk fills up.
     FullDisk,
-    /// A disk gives no answer for a while.
+    /// A disk stalls for a while.
     SlowDisk,
-    /// The time of day is set.
+    /// A machine's wall clock jumps.
     ClockJump,
-    /// Another node is to lead.
+    /// A node is asked to transfer leadership.
     HandOver,
     /// A machine is replaced by another one, whether or not it still works.
     Replaced,
-    /// A bit of a log that was written long ago changes. Its node is replaced.
+    /// A bit flips in an old part of a node's log. The node is then replaced.
     BitRot,
 }
 
@@ -54,12 +55,12 @@ const ALL: [Fault; 13] = [
     Fault::BitRot,
 ];
 
-/// Those of one run.
+/// The fault injection state of one run.
 pub(super) struct Faults {
     chosen: Vec<Fault>,
-    /// Chance of another one in each millisecond.
+    /// Probability of a new fault in each millisecond.
     rate: f64,
-    /// Those that were replaced and still work.
+    /// Raft IDs of the nodes that have been replaced but are still running.
     leaving: Vec<u64>,
 }
 
@@ -73,14 +74,14 @@ impl Faults {
         }
     }
 
-    /// Nothing fails any more.
+    /// Stops injecting faults.
     pub(super) fn end(&mut self) {
         self.chosen.clear();
     }
 }
 
 impl World {
-    /// What fails in this millisecond, and what is repaired.
+    /// Injects and repairs faults for the current millisecond.
     pub(super) fn trouble(&mut self) {
         self.let_go();
         self.disturb_elections();
@@ -129,7 +130,7 @@ impl World {
             Fault::PowerCut => {
                 host.power_cut(&self.shared, &mut self.rng);
                 if self.rng.random_bool(0.5) {
-                    // Nobody answers at its address: the others notice.
+                    // Connections to its address are refused, so the other nodes notice at once.
                     for registry in self.shared.doors.lock().values() {
                         registry.gone(id);
                     }
@@ -161,7 +162,7 @@ impl World {
             }
             Fault::Replaced => {
                 let works = self.rng.random_bool(0.5);
-                // What a majority loses is lost: the others must be able to do without it.
+                // Data lost by a majority cannot be recovered, so the other nodes must be able to do without this one.
                 if self.is_whole() {
                     self.put_in_place_of(id, works);
                 }
@@ -170,7 +171,7 @@ impl World {
         }
     }
 
-    /// A node that has given its vote, and starts again before anybody leads, must know it.
+    /// Restarts a node that has voted while there is no leader yet, to check that it remembers its vote.
     fn disturb_elections(&mut self) {
         if !self.faults.chosen.contains(&Fault::PowerCut) || !self.rng.random_bool(0.1) {
             return;
@@ -188,7 +189,7 @@ impl World {
         }
     }
 
-    /// Takes those away that were replaced and are no members any more.
+    /// Removes the machines of replaced nodes that are no longer cluster members.
     pub(super) fn let_go(&mut self) {
         if self.faults.leaving.is_empty() {
             return;
@@ -204,21 +205,21 @@ impl World {
         }
     }
 
-    /// Changes a bit in the oldest part of a log. The node must notice, and is replaced.
+    /// Flips a bit in the oldest log segment of a node. The node must refuse to start, and is then replaced.
     fn rot(&mut self, id: u64) {
         if !self.is_whole() {
             return;
         }
         let host = self.hosts.get_mut(&id).unwrap();
-        // As the node left it: of a frame that was not written whole nobody could say what it was.
+        // Copy the log before the power cut. Corruption in a partly written frame could not be detected.
         let mut image = host.log.image();
         host.power_cut(&self.shared, &mut self.rng);
         let mut segments = image.iter_mut().filter(|(name, _)| name.ends_with(".log"));
-        // The last frame would be taken for one that was never written whole.
+        // Require a second segment, because corruption in the last frame would look like a torn write.
         let (Some((_, oldest)), Some(_)) = (segments.next(), segments.next()) else {
             return;
         };
-        // What is no zero is not between the frames.
+        // Pick a non-zero byte, which cannot be padding between frames.
         let mut written = oldest.iter_mut().filter(|byte| **byte != 0);
         let place = self.rng.random_range(0..100);
         *written.nth(place).unwrap() ^= 1 << self.rng.random_range(0..8);
@@ -228,7 +229,7 @@ impl World {
         self.put_in_place_of(id, false);
     }
 
-    /// Puts a new machine in the place of one.
+    /// Replaces node `id` with a new machine of the same name. If `works` is set, the old machine keeps running.
     fn put_in_place_of(&mut self, id: u64, works: bool) {
         let name = self.hosts[&id].node.name.clone();
         if works {
@@ -243,7 +244,7 @@ impl World {
         self.clients.spawn(join);
     }
 
-    /// Cuts the power again soon after a start, while the node takes over what it lacks.
+    /// Sometimes schedules another power cut soon after a node starts, while it is catching up.
     pub(super) fn interrupt(&mut self, id: u64) {
         if !self.faults.chosen.contains(&Fault::TornWrite) || self.rng.random_bool(0.5) {
             return;

@@ -1,4 +1,4 @@
-//! One machine: its disks, its clock, and the node that runs on it, if one does.
+//! A simulated machine: its disks, its clock, and the node running on it, if any.
 
 use std::{
     path::PathBuf,
@@ -23,23 +23,23 @@ use tokio::{task::JoinSet, time::Instant};
 
 use super::{healing, uploads, workers, world::Shared};
 
-/// How long uploads and duties last without a sign of life.
+/// How long an upload lease or a duty lease lasts without renewal.
 pub(super) const LEASE: Duration = Duration::from_secs(1);
-/// How long a command waits for its answer.
+/// How long a command waits for its response.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(1);
 const TABLE_CACHE: usize = 1 << 20;
 
-/// A clock that is a little wrong, and may jump.
+/// A clock that drifts slightly and may jump.
 pub(super) struct HostClock {
     start: Instant,
-    /// Of a second, how many microseconds it is too fast.
+    /// Microseconds gained per second.
     drift: i64,
-    /// Microseconds that the time of day has jumped.
+    /// The sum of all wall clock jumps, in microseconds.
     jumped: AtomicI64,
 }
 
 impl HostClock {
-    /// Sets the time of day.
+    /// Moves the wall clock by `by` microseconds.
     pub(super) fn jump(&self, by: i64) {
         self.jumped.fetch_add(by, Ordering::Relaxed);
     }
@@ -62,15 +62,15 @@ impl Clock for HostClock {
     }
 }
 
-/// A node at work.
+/// A running node.
 pub(super) struct Running {
     pub(super) registry: Registry,
     pub(super) group: Driven<Store>,
-    /// Its own, which end with it.
+    /// The node's tasks, which are aborted when it stops.
     pub(super) tasks: JoinSet<()>,
 }
 
-/// One machine.
+/// A simulated machine.
 pub(super) struct Host {
     pub(super) node: Node,
     pub(super) log: SimDisk,
@@ -78,16 +78,16 @@ pub(super) struct Host {
     pub(super) clock: Arc<HostClock>,
     pub(super) running: Option<Running>,
     beginning: Beginning,
-    /// Its disk gives no answer before that.
+    /// The machine's disk is stalled until this simulated time, in milliseconds.
     pub(super) stalled: u64,
-    /// Whether a message has come since it was looked at.
+    /// Whether a message has arrived since the invariants were last checked for this node.
     pub(super) heard: bool,
-    /// Something was done to its disks that may stop it.
+    /// Whether a disk fault was injected that may legitimately stop the node.
     pub(super) suffers: bool,
 }
 
 impl Host {
-    /// A machine with empty disks.
+    /// Creates a machine with empty disks.
     pub(super) fn new(raft_id: u64, name: String, beginning: Beginning, rng: &mut StdRng) -> Self {
         Self {
             node: Node {
@@ -114,7 +114,7 @@ impl Host {
         }
     }
 
-    /// Starts a node on what its disks hold.
+    /// Starts a node from the contents of the machine's disks.
     pub(super) fn start(
         &mut self,
         shared: &Arc<Shared>,
@@ -165,10 +165,10 @@ impl Host {
         Ok(())
     }
 
-    /// Cuts the power, and turns it on again. Of what was not synced the disks keep any part.
+    /// Simulates a power cut. The disks keep an arbitrary part of the data that was not synced.
     pub(super) fn power_cut(&mut self, shared: &Shared, rng: &mut StdRng) {
         shared.doors.lock().remove(&self.node.raft_id);
-        // Not even a database that is closed in order writes anything any more.
+        // Cut the disks first, so that the database cannot write anything while it is dropped.
         self.tables.cut_at(self.tables.operations());
         self.log.cut_at(self.log.operations());
         drop(self.running.take());
@@ -178,7 +178,7 @@ impl Host {
         self.heard = false;
     }
 
-    /// Repairs its disks; a node that suffered from them has to start again.
+    /// Clears the disk faults. A node that was exposed to them is stopped and has to restart.
     pub(super) fn mend(&mut self, shared: &Shared, rng: &mut StdRng) {
         let disks = [&self.log, &self.tables];
         for disk in disks {
@@ -186,7 +186,7 @@ impl Host {
             disk.fail_at(u64::MAX);
             disk.set_capacity(None);
         }
-        // A node that has met the trouble may not have noticed yet.
+        // A node that has hit the fault may not have noticed it yet.
         if std::mem::take(&mut self.suffers) {
             self.power_cut(shared, rng);
         }

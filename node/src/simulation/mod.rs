@@ -1,10 +1,12 @@
-//! Whole clusters in one thread, from one seed, on time that passes only when nobody has anything to do: the
-//! registry with its log and tables, the steward, duties, uploads and the reaper's work, on machines whose disks,
-//! clocks and network fail. What is promised is checked while it runs, after all faults are gone, and once more by
-//! applying the whole log again.
+//! Deterministic simulation of whole clusters, each in one thread and driven by one seed. Simulated time advances only
+//! when all tasks are idle.
 //!
-//! `cargo xtask simulate` runs many seeds; `GLIMPSE_SEED` repeats one. With the same seed all happens again;
-//! `GLIMPSE_SIMULATION_LOG=1` prints what the nodes log meanwhile.
+//! It runs the registry with its log and tables, the membership controller, duty leases, uploads and the reaper's work,
+//! on machines whose disks, clocks and network fail. The guarantees are checked during the run, after all faults have
+//! ended, and once more by replaying the whole log.
+//!
+//! `cargo xtask simulate` runs many seeds, and `GLIMPSE_SEED` repeats one. The same seed always gives the same run.
+//! `GLIMPSE_SIMULATION_LOG=1` prints the nodes' logs.
 
 mod clients;
 mod faults;
@@ -31,18 +33,18 @@ use parking_lot::Mutex;
 
 use self::world::World;
 
-/// What a run was like.
+/// The statistics of one run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Summary {
-    /// Of everything that happened.
+    /// A hash of the run's events, used to check determinism.
     trace: u64,
-    /// Entries that were committed.
+    /// The number of committed log entries.
     entries: u64,
-    /// Calls of clients that had an answer.
+    /// The number of client calls that received a response.
     answers: u64,
 }
 
-/// Runs one cluster. A promise that is broken is a panic.
+/// Simulates one cluster. Panics if a guarantee is violated.
 fn simulate(seed: u64) -> Summary {
     on_paused_time(async {
         let mut world = World::with(seed, None);
@@ -52,7 +54,7 @@ fn simulate(seed: u64) -> Summary {
     })
 }
 
-/// On time that passes only when nobody has anything to do.
+/// Runs a future on a single-threaded runtime whose clock advances only when all tasks are idle.
 fn on_paused_time<T>(run: impl Future<Output = T>) -> T {
     let log = std::env::var_os("GLIMPSE_SIMULATION_LOG")
         .map(|_| tracing_subscriber::fmt().without_time().finish());
@@ -64,12 +66,12 @@ fn on_paused_time<T>(run: impl Future<Output = T>) -> T {
     runtime.unwrap().block_on(run)
 }
 
-/// One cluster; `None`: a promise was broken.
+/// Simulates one cluster. Returns `None` if a guarantee was violated.
 fn keeps_its_promises(seed: u64) -> Option<Summary> {
     catch_unwind(AssertUnwindSafe(|| simulate(seed))).ok()
 }
 
-/// Does this with each of them, as many at a time as there are processors.
+/// Calls `run` on every item, with one thread per CPU. The results are in completion order.
 fn with_each<T: Sync, R: Send>(all: &[T], run: impl Fn(&T) -> R + Sync) -> Vec<R> {
     let (next, done) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
@@ -85,7 +87,8 @@ fn with_each<T: Sync, R: Send>(all: &[T], run: impl Fn(&T) -> R + Sync) -> Vec<R
     done.into_inner()
 }
 
-/// The seeds to run: one that was asked for, so many from it on, or a few.
+/// Returns the seeds to run, starting at `GLIMPSE_SEED` or 1. Their number is `GLIMPSE_SEEDS` if set, otherwise one if
+/// a seed was given, otherwise `few`.
 fn seeds(few: u64) -> Vec<u64> {
     let first = number_from("GLIMPSE_SEED");
     let count = number_from("GLIMPSE_SEEDS").unwrap_or(if first.is_some() { 1 } else { few });
@@ -123,7 +126,8 @@ fn the_same_seed_gives_the_same_run() {
     assert_eq!(simulate(seed), simulate(seed));
 }
 
-/// Bugs that are put into the code to see that they are found. CONTRIBUTING.md says how soon each is.
+/// Bugs that are injected into the code to check that the simulation detects them. CONTRIBUTING.md says how quickly
+/// each one is found.
 const BUGS: &[&str] = &[
     "the log is not synced",
     "a vote is forgotten by a restart",
@@ -146,16 +150,16 @@ fn every_planted_bug_is_found() {
     find_planted(BUGS, &[], |seed| keeps_its_promises(seed).is_some());
 }
 
-/// Plants each bug in turn, and runs clusters until one does not keep its promises. The `likely` seeds come first: they
-/// have found the rare ones before, which saves minutes for as long as they still do.
+/// Injects each bug and runs clusters until one violates a guarantee. The `likely` seeds run first. They are known to
+/// expose the rare bugs, which saves minutes as long as they still do.
 fn find_planted(
     bugs: &'static [&'static str],
     likely: &[u64],
     keeps_its_promises: fn(u64) -> bool,
 ) {
-    /// Clusters in which each may hide.
+    /// Maximum number of clusters to run for each bug.
     const MOST: u64 = 300;
-    // What is found panics, and would bury the true failures of a run.
+    // Silence the expected panics from injected bugs, which would hide real failures.
     let tell = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if !bugs.iter().any(|bug| is_planted(bug)) {

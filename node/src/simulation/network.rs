@@ -1,27 +1,27 @@
-//! The network between the nodes: it loses, delays, reorders, doubles and cuts.
+//! The simulated network between the nodes. It loses, delays, reorders and duplicates messages, and cuts links.
 
 use std::collections::BTreeSet;
 
 use glimpse_replication::{testing::Wire, transport::Message};
 use rand::{RngExt as _, rngs::StdRng};
 
-/// What happens to messages.
+/// The messages in flight and the current network faults.
 #[derive(Default)]
 pub(super) struct Network {
     pub(super) wire: Wire,
     under_way: Vec<(u64, Message)>,
-    /// The share that is lost.
+    /// Probability that a message is lost.
     pub(super) loss: f64,
-    /// The share that arrives twice.
+    /// Probability that a message arrives twice.
     pub(super) doubled: f64,
-    /// Milliseconds that a message takes at most, beyond the one that it takes at least.
+    /// Maximum extra delay in milliseconds, on top of the minimum of one.
     pub(super) delay: u64,
-    /// Pairs (from, to) between which nothing passes.
+    /// The cut links, as (from, to) pairs.
     pub(super) cut: BTreeSet<(u64, u64)>,
 }
 
 impl Network {
-    /// Makes it whole.
+    /// Clears all network faults.
     pub(super) fn heal(&mut self) {
         self.cut.clear();
         self.loss = 0.0;
@@ -29,7 +29,7 @@ impl Network {
         self.delay = 0;
     }
 
-    /// Takes what was sent.
+    /// Collects the messages that were sent and schedules their delivery.
     pub(super) fn carry(&mut self, now: u64, rng: &mut StdRng) {
         for message in self.wire.take() {
             if rng.random_bool(self.loss) {
@@ -44,7 +44,7 @@ impl Network {
         }
     }
 
-    /// Gives what has arrived by now.
+    /// Returns the messages that are due by `now`, dropping those on cut links.
     pub(super) fn arrived(&mut self, now: u64) -> Vec<Message> {
         let due = self.under_way.extract_if(.., |(due, _)| *due <= now);
         let cut = &self.cut;

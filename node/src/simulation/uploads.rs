@@ -1,4 +1,4 @@
-//! Uploads to a store that all nodes share, and downloads: an image that is active has its data.
+//! Simulates uploads to a store that all nodes share, and downloads which check that every active image has its data.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,15 +24,15 @@ use crate::data::upload::settle::{Settled, settled};
 
 /// The name of the store.
 const STORE: &str = "local";
-/// The first image that takes data here.
+/// The first image number used for these uploads.
 pub(super) const UPLOADED: u128 = 1 << 64;
 
-/// Objects by their key, each with its size, by which it is known.
+/// The objects in the shared store, by key. An object's size stands in for its content.
 #[derive(Default)]
 pub(super) struct Objects(Mutex<BTreeMap<ImageId, u64>>, AtomicU64);
 
 impl Objects {
-    /// Whether there was none.
+    /// Stores an object unless the key is taken. Returns true if it was stored.
     async fn put(&self, id: ImageId, size: u64) -> bool {
         tokio::time::sleep(Duration::from_millis(3)).await;
         let mut objects = self.0.lock();
@@ -42,7 +42,7 @@ impl Objects {
     }
 
     pub(super) async fn remove(&self, id: ImageId) {
-        // Now and then the store takes longer than any lease.
+        // Every eighth delete takes longer than any lease.
         let number = self.1.fetch_add(1, Ordering::Relaxed);
         let takes = if number % 8 == 7 { 1500 } else { 10 };
         tokio::time::sleep(Duration::from_millis(takes)).await;
@@ -58,11 +58,11 @@ impl Objects {
     }
 }
 
-/// Uploads that somebody is at.
+/// The uploads that a client is still working on.
 #[derive(Default)]
 pub(super) struct Live(Mutex<BTreeSet<UploadId>>);
 
-/// Until it is dropped, somebody is.
+/// Marks an upload as in progress until dropped.
 pub(super) struct Alive(Arc<Live>, UploadId);
 
 impl Live {
@@ -82,7 +82,7 @@ impl Drop for Alive {
     }
 }
 
-/// What a node's clients upload and download there.
+/// A client that uploads, deletes and downloads images through one node.
 pub(super) struct Uploader {
     registry: Registry,
     shared: Arc<Shared>,
@@ -114,7 +114,7 @@ impl Uploader {
     async fn upload(&mut self, number: u128) {
         let id = image_id(number);
         let registry = &self.registry;
-        // Whoever comes first makes it.
+        // Another client may have created the image already.
         drop(registry.create_image(id, attributes()).await);
         let upload = UploadId(self.rng.random());
         let size = self.rng.random_range(1..1 << 40);
@@ -123,13 +123,13 @@ impl Uploader {
         if begun.await.is_err() {
             return;
         }
-        // Some are so slow that their lease is over.
+        // Some uploads are slow enough for their lease to expire.
         let most = *[200, 200, 200, 1500].choose(&mut self.rng).unwrap();
         pause(&mut self.rng, most).await;
         if registry.extend_upload(id, upload, 0, None).await.is_err() {
             return;
         }
-        // What another one has left there is in the way; while the upload is ours, the key is.
+        // An earlier upload left an object behind. It can be removed, because the key belongs to the current upload.
         if !self.shared.objects.put(id, size).await {
             self.shared.objects.remove(id).await;
             drop(registry.abort_upload(id, upload).await);
@@ -168,7 +168,7 @@ impl Uploader {
             if self.shared.objects.get(id) == image.size {
                 return;
             }
-            // It may have been deleted between these two lines: then the next look says so.
+            // The image may have been deleted since the read above. The next iteration will show that.
         }
         panic!("image {id} is active and its data is gone");
     }

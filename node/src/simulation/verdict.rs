@@ -1,5 +1,7 @@
-//! What must hold when all is over: every node has the same state, which is that of the whole log applied command by
-//! command; indexes say what records say; what clients were told can have happened; data is where images say.
+//! The final checks of a simulation run.
+//!
+//! Every node must have the same state, equal to that of replaying the whole log command by command. Indexes must agree
+//! with the records, the responses to clients must form a possible history, and active images must have their data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,10 +18,10 @@ use glimpse_tests::history::Name;
 
 use super::{Summary, uploads::UPLOADED, world::World};
 
-/// Queries that are answered from indexes and by looking at every image.
+/// The number of random queries whose indexed results are compared with a full scan.
 const QUERIES: usize = 20;
 
-/// Judges a run whose nodes have nothing to do any more.
+/// Runs the final checks on a cluster whose nodes are idle.
 pub(super) fn judge(world: &mut World) -> Summary {
     let views: Vec<View> = world
         .hosts
@@ -64,7 +66,7 @@ fn moves_lawfully(statuses: &mut BTreeMap<ImageId, Status>, image: &Image) {
     let Some(before) = before.filter(|before| *before != now) else {
         return;
     };
-    // Commands whose answer is no image may have moved it in between.
+    // Allow one intermediate status, set by a command that does not return the image.
     let between = |by: &Status| before.may_become(*by) && by.may_become(now);
     let lawful = before.may_become(now) || Status::ALL.iter().any(between);
     assert!(lawful, "image {} went from {before:?} to {now:?}", image.id);
@@ -88,7 +90,7 @@ fn compare_lists(world: &mut World, view: &View) {
 fn data_is_there(world: &World, view: &View) {
     let mut objects = world.shared.objects.all();
     for image in view.images_from(0, usize::MAX).unwrap() {
-        // Those of other clients never had any.
+        // The other clients' images never had any data in the store.
         if image.id >= image_id(UPLOADED) {
             let object = objects.remove(&image.id);
             let expected = image.size.filter(|_| image.status == Status::Active);

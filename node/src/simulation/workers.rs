@@ -1,4 +1,5 @@
-//! The periodic work of a node: the members, and what nobody needs any more. What decides is the node's own.
+//! The periodic work of a simulated node: membership management and the removal of unused data. The decisions are made
+//! by the production code.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -18,25 +19,25 @@ use crate::{
     },
 };
 
-/// Looks after the members.
+/// Runs the membership controller.
 pub(super) async fn steward(registry: Registry, node: Node) {
     loop {
         tokio::time::sleep(Duration::from_millis(50)).await;
         let known = registry.read_local().cluster().unwrap();
-        // What cannot be done now can be later.
+        // Failures are retried in the next iteration.
         drop(tend(&registry, &known, Some(node.clone()), TIMEOUT).await);
     }
 }
 
-/// Asks nodes to take one in, until one has done so.
+/// Asks the running nodes to admit `node` to the cluster, until one does.
 pub(super) async fn join(shared: Arc<Shared>, node: Node, replaces: bool) {
     loop {
         tokio::time::sleep(Duration::from_millis(50)).await;
-        // The node itself can do nothing before that.
+        // Skip the joining node, which can do nothing until it is admitted.
         let doors = shared.doors.lock().clone();
         for registry in doors.into_values().filter(|one| one.node() != node.raft_id) {
             match registry.put_node(node.clone(), replaces).await {
-                // It was replaced itself meanwhile.
+                // `NodeRemoved` means that the joining node has itself been replaced meanwhile.
                 Ok(()) | Err(Error::Rejected(Rejection::NodeRemoved)) => return,
                 Err(_) => {}
             }
@@ -44,15 +45,15 @@ pub(super) async fn join(shared: Arc<Shared>, node: Node, replaces: bool) {
     }
 }
 
-/// Who does what only one may do.
+/// Checks that only one node at a time performs a singleton task.
 #[derive(Default)]
 pub(super) struct Acting(Mutex<Turns>);
 
 #[derive(Default)]
 struct Turns {
-    /// When each node was last told that it is the one: a number that grows.
+    /// The logical time at which each node last acquired or renewed the lease.
     told: BTreeMap<u64, u64>,
-    /// Who did something last, and when.
+    /// The node that acted last, and the logical time at which it did.
     last: (u64, u64),
     now: u64,
 }
@@ -65,7 +66,7 @@ impl Acting {
         turns.told.insert(node, now);
     }
 
-    /// The node does something: nobody else may have since it was told.
+    /// Records an action by `node`. Panics if another node has acted since `node` last acquired or renewed the lease.
     fn act(&self, node: u64) {
         let mut turns = self.0.lock();
         turns.now += 1;
@@ -79,11 +80,11 @@ impl Acting {
     }
 }
 
-/// Removes data that no record names any more, where it is this node's duty.
+/// Removes data that no record refers to, while this node holds the reaper's lease.
 pub(super) async fn reaper(registry: Registry, shared: Arc<Shared>) {
     let mut duty = Duty::new("reaper", Some(LEASE));
     loop {
-        // So that there is something to do, and what was read is old when its turn comes.
+        // Run slowly, so that work accumulates and what was read is stale by the time it is used.
         tokio::time::sleep(Duration::from_millis(300)).await;
         if !matches!(duty.take(&registry).await, Ok(true)) {
             continue;
@@ -105,7 +106,7 @@ pub(super) async fn reaper(registry: Registry, shared: Arc<Shared>) {
             }
             shared.reaping.act(registry.node());
             shared.objects.remove(pending.image_id).await;
-            // It stays in the queue if nobody hears this.
+            // If this command is lost, the deletion stays in the queue.
             drop(registry.data_reaped(vec![pending.sequence]).await);
         }
     }
@@ -123,7 +124,7 @@ async fn remove(
     Ok(())
 }
 
-/// As the reaper finds them, on what this node has.
+/// Finds the dead uploads in this node's local state, in the same way as the reaper.
 pub(super) fn dead_uploads(registry: &Registry, shared: &Shared) -> Vec<Dead> {
     let view = registry.read_local();
     let rows = view.uploads(None::<ImageId>, 20).unwrap();

@@ -1,4 +1,4 @@
-//! The machines, the network between them and who uses them, millisecond by millisecond.
+//! The simulated world: machines, network and clients, advanced one millisecond at a time.
 
 use std::{
     collections::BTreeMap,
@@ -33,30 +33,30 @@ use super::{
     workers::{self, Acting},
 };
 
-/// How long clients and faults go on.
+/// How long the clients and the faults run, in milliseconds.
 const RUN: u64 = 4_000;
-/// How long it may take until all is well once there are no more faults.
+/// How long the cluster may take to recover after the faults end, in milliseconds.
 pub(super) const PATIENCE: u64 = 20_000;
 
-/// What is the same for all tasks.
+/// The state shared by all tasks of a simulation.
 pub(super) struct Shared {
     began: Instant,
-    /// The nodes that run, by raft id.
+    /// The registries of the running nodes, by Raft ID.
     pub(super) doors: Mutex<BTreeMap<u64, Registry>>,
     /// A store that all nodes share.
     pub(super) objects: Objects,
-    /// `Some`: the nodes have stores of their own, and the workers that look after them.
+    /// The simulated storage, if the nodes have their own stores and run the workers that maintain them.
     pub(super) estate: Option<Estate>,
-    /// Who reaps.
+    /// Tracks which node acts as the reaper.
     pub(super) reaping: Acting,
     pub(super) live: Arc<Live>,
     pub(super) history: Mutex<History>,
-    /// Whether clients begin anything.
+    /// Whether clients may start new operations.
     open: AtomicBool,
 }
 
 impl Shared {
-    /// Any node that runs.
+    /// Returns the registry of a random running node.
     pub(super) fn any(&self, rng: &mut StdRng) -> Option<Registry> {
         let doors = self.doors.lock();
         let count = doors.len();
@@ -67,19 +67,20 @@ impl Shared {
         self.open.load(Ordering::Relaxed)
     }
 
-    /// A number that moves on with time, so that those who look at the same images do so together and not for ever.
+    /// Returns a number that increases over time. Clients use it to pick the same images as each other, and to move on
+    /// after a while.
     pub(super) fn window(&self) -> u128 {
         self.began.elapsed().as_millis() / 700
     }
 }
 
-/// Waits for so many milliseconds at most.
+/// Sleeps for a random time of up to `most` milliseconds.
 pub(super) async fn pause(rng: &mut StdRng, most: u64) {
     let pause = Duration::from_millis(rng.random_range(0..=most));
     tokio::time::sleep(pause).await;
 }
 
-/// All of it.
+/// The complete state of one simulation.
 pub(super) struct World {
     pub(super) rng: StdRng,
     pub(super) now: u64,
@@ -87,7 +88,7 @@ pub(super) struct World {
     pub(super) network: Network,
     pub(super) shared: Arc<Shared>,
     pub(super) invariants: Invariants,
-    /// Those that outlive nodes.
+    /// Client tasks, which outlive node restarts.
     pub(super) clients: JoinSet<()>,
     pub(super) faults: Faults,
     next_id: u64,
@@ -95,7 +96,7 @@ pub(super) struct World {
 }
 
 impl World {
-    /// Starts a cluster: three nodes, and others that join them.
+    /// Starts a cluster of three founding nodes, and a random number of nodes that join them.
     pub(super) fn with(seed: u64, estate: Option<Estate>) -> Self {
         let mut rng = StdRng::seed_from_u64(Random::new(seed).next_u64());
         let shared = Arc::new(Shared {
@@ -123,7 +124,7 @@ impl World {
         for _ in 0..3 {
             world.add(None, Beginning::Group(vec![1, 2, 3]));
         }
-        // Now and then a large one, most of which only learn.
+        // Occasionally build a large cluster, in which most nodes are learners.
         let more = match world.rng.random_range(0..40) {
             _ if world.shared.estate.is_some() => world.rng.random_range(0..=2),
             0 => 12,
@@ -148,7 +149,7 @@ impl World {
         world
     }
 
-    /// A new machine whose node starts; gives what the registry is to know of it.
+    /// Adds a machine and starts its node. Returns the node's record for the registry.
     pub(super) fn add(
         &mut self,
         name: Option<String>,
@@ -165,7 +166,7 @@ impl World {
         node
     }
 
-    /// Clients and faults for a while.
+    /// Runs the main phase, with clients and faults active.
     pub(super) async fn run(&mut self) {
         for _ in 0..RUN {
             self.trouble();
@@ -173,7 +174,7 @@ impl World {
         }
     }
 
-    /// One millisecond.
+    /// Advances the simulation by one millisecond.
     pub(super) async fn step(&mut self) {
         self.now += 1;
         for message in self.network.arrived(self.now) {
@@ -208,11 +209,11 @@ impl World {
         }
         self.network.carry(self.now, &mut self.rng);
         check(self.clients.try_join_next());
-        // Everybody else has their turn until then.
+        // All other tasks run during this sleep.
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 
-    /// Nothing fails any more, and clients begin nothing.
+    /// Ends all faults and stops clients from starting new operations.
     pub(super) fn end_faults(&mut self) {
         self.faults.end();
         self.shared.open.store(false, Ordering::Relaxed);
@@ -221,7 +222,7 @@ impl World {
         self.revive();
     }
 
-    /// Ends all faults and waits until all is well.
+    /// Ends all faults and waits until the cluster has recovered and all nodes agree.
     pub(super) async fn settle(&mut self) {
         self.end_faults();
         let until = self.now + PATIENCE;
@@ -231,7 +232,7 @@ impl World {
             self.revive();
             self.let_go();
         }
-        // Nobody writes any more, so that all nodes can be compared.
+        // Stop all writers, so that the nodes can be compared.
         self.clients.shutdown().await;
         for host in self.hosts.values_mut() {
             if let Some(running) = &mut host.running {
@@ -272,7 +273,7 @@ impl World {
         }
     }
 
-    /// What the leader says.
+    /// Returns the status of the leader with the highest term.
     pub(super) fn leader(&self) -> Option<Status> {
         let doors = self.shared.doors.lock();
         let status = doors.values().map(Registry::status);
@@ -280,7 +281,8 @@ impl World {
         leaders.max_by_key(|status| status.term)
     }
 
-    /// Whether there is a leader, and registry and group have the members that there are.
+    /// Returns true if there is a leader, and both the registry and the Raft group have all machines as members, with
+    /// enough voters and none lagging far behind.
     pub(super) fn is_whole(&self) -> bool {
         let Some(leader) = self.leader() else {
             return false;
@@ -306,7 +308,7 @@ impl World {
                 .all(|member| member.matched + 100 >= leader.committed)
     }
 
-    /// Whether nothing is left of uploads and deletes.
+    /// Returns true if no uploads or pending deletions remain.
     fn is_tidy(&self) -> bool {
         let doors = self.shared.doors.lock();
         let mut views = doors.values().map(Registry::read_local);
@@ -316,7 +318,7 @@ impl World {
         })
     }
 
-    /// Whether all nodes have applied the same.
+    /// Returns true if all nodes have applied the log up to the same index.
     fn agree(&self) -> bool {
         let mut applied = self.hosts.values().map(|host| {
             let running = host.running.as_ref()?;
@@ -327,7 +329,7 @@ impl World {
         first.is_some() && applied.all(|one| one == first)
     }
 
-    /// What the nodes say of themselves.
+    /// Formats the status of every node for a failure message.
     fn report(&self) -> String {
         let hosts = self.hosts.iter().map(|(id, host)| {
             let status = host
@@ -344,13 +346,13 @@ impl World {
         hosts.chain(left).collect()
     }
 
-    /// Of everything that happened.
+    /// Returns a hash of the run's events, used to check determinism.
     pub(super) fn trace(&self) -> u64 {
         self.trace.finish()
     }
 }
 
-/// A task that panicked has found something.
+/// Propagates a task's panic, which means that one of its checks failed.
 fn check(ended: Option<Result<(), JoinError>>) {
     if let Some(Err(error)) = ended
         && error.is_panic()

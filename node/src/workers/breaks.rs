@@ -1,8 +1,8 @@
-//! The workers of a node share a small part of its processors while clients need them, and take it in small pieces.
+//! Limits the workers of a node to a small shared fraction of the CPUs, used in short bursts, while clients need them.
 //!
-//! A rest between steps does not do that: a step may compute for many milliseconds, and all workers may begin one at
-//! the same moment. So a step is held wherever it waits anyway, once it has used a [`QUANTUM`] of a processor, and
-//! stands in one line with those of the others. Time spent waiting for a store is not counted here (see `pace::rest`).
+//! A delay between steps is not enough: a step may compute for many milliseconds, and all workers may start one at the
+//! same moment. So once a step has used a [`QUANTUM`] of CPU time, it is paused at its next await point and joins a
+//! queue shared by all workers. Time spent waiting for a store is not counted here (see `pace::rest`).
 
 use std::{cell::Cell, future::poll_fn, pin::pin, sync::Arc, task::Poll, time::Duration};
 
@@ -15,23 +15,24 @@ use tokio::{
 
 use crate::config::WorkersConfig;
 
-/// What a step may compute in one go, and is charged for its beginning. Less is not worth a timer.
+/// The CPU time that a step may use without a pause, and the amount it is charged for starting. A shorter time is not
+/// worth a timer.
 const QUANTUM: Duration = Duration::from_micros(200);
 
-/// A timer would make this of a shorter break, which is therefore put off until there are more.
+/// The timer's resolution. Shorter pauses are deferred until they add up to this.
 const SHORTEST: Duration = Duration::from_millis(1);
 
 tokio::task_local! {
     static STEP: Step;
 }
 
-/// The one that is being done.
+/// The accounting state of the step that the current task is running.
 struct Step {
-    /// Time on a processor for which it has not had its break yet.
+    /// CPU time for which the step has not been paused yet.
     used: Cell<Duration>,
-    /// Shared with each [`Unbroken`].
+    /// Cloned by each [`Unbroken`], so the reference count shows whether any exist.
     unbroken: Arc<()>,
-    /// It has had to stand in line.
+    /// Whether the step has been paused at least once.
     has_waited: Cell<bool>,
 }
 
@@ -41,21 +42,23 @@ impl Step {
     }
 }
 
-/// While there is one, the step that has made it is not held: it has what clients may be waiting for.
+/// A guard that prevents the current step from being paused, because the step holds a resource that clients may be
+/// waiting for.
 #[derive(Debug, Default)]
 pub(crate) struct Unbroken {
     _of: Option<Arc<()>>,
 }
 
 impl Unbroken {
-    /// Outside of a step it means nothing.
+    /// Creates a guard for the current step. It has no effect outside a step.
     pub(crate) fn new() -> Self {
         let _of = STEP.try_with(|step| Arc::clone(&step.unbroken)).ok();
         Self { _of }
     }
 }
 
-/// The bytes that a step is to read in one go: one chunk where clients need the processors, since a read is [`Unbroken`].
+/// Returns how many bytes a step should read at once. This is a single chunk if the step has been paused for clients,
+/// because a read holds an [`Unbroken`] guard and cannot be paused.
 pub(super) fn slice(configured: u64) -> u64 {
     match STEP.try_with(|step| step.has_waited.get()) {
         Ok(true) => CHUNK_SIZE.into(),
@@ -63,13 +66,13 @@ pub(super) fn slice(configured: u64) -> u64 {
     }
 }
 
-/// Those of one node.
+/// The CPU throttle shared by all workers of a node.
 pub(super) struct Breaks {
-    /// How far clients use up the processors, from 0 to 1.
+    /// Returns the CPU load from clients, from 0 to 1.
     crowding: Box<dyn Fn() -> f64 + Send + Sync>,
     times: u32,
     longest: Duration,
-    /// When the last one in line goes on.
+    /// The time at which the last step in the queue resumes.
     end_of_line: Mutex<Instant>,
 }
 
@@ -81,18 +84,18 @@ impl Breaks {
         Self {
             crowding: Box::new(crowding),
             times: config.break_under_load,
-            // No lease is renewed during a break.
+            // Keep pauses well below the lease time, because leases are not renewed during a pause.
             longest: config.max_break.min(config.duty_lease / 8),
             end_of_line: Mutex::new(Instant::now()),
         }
     }
 
-    /// For who gives way to nobody.
+    /// Returns a throttle that never pauses.
     pub(super) fn none() -> Self {
         Self::new(&WorkersConfig::default(), || 0.0)
     }
 
-    /// Does a step, and says how long it was held.
+    /// Runs a step under the throttle. Returns its result and the total time for which it was paused.
     pub(super) async fn between<T>(&self, step: impl Future<Output = T>) -> (T, Duration) {
         let (mut step, mut held) = (pin!(step), Duration::ZERO);
         let used = || STEP.with(|step| step.used.take());
@@ -115,7 +118,7 @@ impl Breaks {
                     polled.map(Some)
                 });
                 if let Some(done) = quantum.await {
-                    // Who comes next has that break.
+                    // The next step to run takes the pause for the remaining CPU time.
                     self.line_up(Instant::now(), used());
                     return done;
                 }
@@ -130,9 +133,9 @@ impl Breaks {
         (done, held)
     }
 
-    /// When it is the turn of who has used so much.
+    /// Adds the pause for `used` CPU time to the queue, and returns the time at which the step may resume.
     fn line_up(&self, now: Instant, used: Duration) -> Instant {
-        // Squared: with few clients there is nearly always a processor free.
+        // The load is squared because with few clients there is nearly always a free CPU.
         let owed = used.mul_f64(f64::from(self.times) * (self.crowding)().powi(2));
         if owed.is_zero() {
             return now;
@@ -144,11 +147,12 @@ impl Breaks {
 }
 
 fn charge(time: Duration) {
-    // A doctor's check is no step.
+    // The checks of `glimpse doctor` run outside any step, and are not charged.
     let _ = STEP.try_with(|step| step.used.set(step.used.get() + time));
 }
 
-/// [`spawn_blocking`] for work that computes: it counts for the step that waits for it. It begins with the call.
+/// Like [`spawn_blocking`], but charges the run time to the step that awaits the result. The work starts when this is
+/// called, not when it is awaited.
 pub(super) fn compute<T, F>(work: F) -> impl Future<Output = Result<T, JoinError>> + use<T, F>
 where
     T: Send + 'static,
@@ -161,7 +165,7 @@ where
     async {
         let (done, took) = working.await?;
         charge(took);
-        // Here is the break, before more of it is begun.
+        // Yield so that the step can be paused before it starts more work.
         tokio::task::yield_now().await;
         Ok(done)
     }
@@ -174,7 +178,7 @@ mod tests {
     use super::*;
     use crate::data::places::{Places, Reader};
 
-    /// Uses a millisecond ten times; says at which milliseconds.
+    /// Charges one millisecond ten times, and returns the time of each charge in milliseconds.
     async fn step(begun: Instant) -> Vec<u128> {
         let mut moments = Vec::new();
         for _ in 0..10 {
@@ -191,7 +195,7 @@ mod tests {
             (4, 0.0, 0..1),
             (1, 0.5, 450..480),
             (4, 0.5, 1800..1900),
-            // No break is longer than `max_break`.
+            // No pause is longer than `max_break`.
             (40, 1.0, 2400..2550),
         ] {
             let config = WorkersConfig {

@@ -1,10 +1,13 @@
-//! The auditor of the cache: compares what the cache has in memory with its names though nobody reads it. So damage is found
-//! within `cache.audit_interval`, and no reader has to wait because the last check is too old.
+//! The cache auditor, which verifies the chunks in the cache's memory against their digests even if no client reads
+//! them. Damage is thus found within `cache.audit_interval`, and readers do not have to wait for a check because the
+//! last one is too old.
 //!
-//! It walks through all places at an even pace, and gives way to everybody who waits for a chunk as long as the
-//! interval bears it. It never takes more bytes a second than `cache.audit_rate`, and says so where that is too few.
+//! The auditor walks through all cache slots at an even pace. It yields to clients that are waiting for a chunk, as
+//! long as it can still finish within the interval. It never exceeds `cache.audit_rate` bytes per second, and logs a
+//! warning if that rate is too low.
 //!
-//! Of the chunks that lie on the disk only, each walk takes another part, so that all are read in `cache.cold_audit_interval`.
+//! Each walk also reads a different share of the chunks that are only on disk, so that all are covered within
+//! `cache.cold_audit_interval`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,24 +18,25 @@ use tokio::time::Instant;
 use super::{Pace, Progress, Report, StepError, Work, Worker, breaks};
 use crate::{app::App, config::CacheConfig};
 
-/// The shortest pause; what is due after it is audited in one go.
+/// The minimum time between batches. All slots that become due in this time are audited together.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Places that are looked at in one go at most: most of them may have nothing in memory.
+/// Maximum number of slots per batch. The byte limit is not enough, because most slots may have nothing in memory.
 const PLACES: u32 = 4096;
 
-/// The part of the interval that is planned for a walk.
+/// The fraction of the audit interval in which a walk is planned to finish.
 const PLANNED: f64 = 0.75;
 
-/// The worker.
+/// The worker that verifies cached chunks.
 pub struct CacheAuditor {
     app: Arc<App>,
     walk: Walk,
-    /// Bytes a second.
+    /// Rate limit in bytes per second.
     rate: u64,
-    /// Walks that share the cold chunks between them; 0: none reads them.
+    /// The number of walks over which the on-disk chunks are spread, or 0 if they are never read.
     rounds: u64,
-    /// The number of this process's first one, by the clock: a restart does not begin with the same part again.
+    /// The number of this process's first walk. It is derived from the clock, so that a restart does not begin with the
+    /// same share again.
     first_round: u64,
     passes: u64,
     last_pass: Option<Timestamp>,
@@ -40,7 +44,7 @@ pub struct CacheAuditor {
 }
 
 impl CacheAuditor {
-    /// Of this node's cache; `None`: there is to be none.
+    /// Creates the auditor for this node's cache. Returns `None` if auditing is disabled.
     pub fn new(app: Arc<App>) -> Option<Self> {
         let CacheConfig {
             audit_interval,
@@ -48,7 +52,7 @@ impl CacheAuditor {
             cold_audit_interval,
             ..
         } = app.config.cache;
-        // Without an interval every read verifies.
+        // With an interval of zero, every read verifies its chunk anyway.
         let wanted = !audit_interval.is_zero() && audit_rate > 0;
         let walks_in = |time: Duration| time.div_duration_f64(audit_interval);
         wanted.then(|| Self {
@@ -63,7 +67,7 @@ impl CacheAuditor {
         })
     }
 
-    /// Audits so many places, or fewer if they have more bytes than the rate allows. The bytes.
+    /// Audits up to `due` slots, stopping early at the rate limit. Returns the number of bytes audited.
     async fn audit(&mut self, due: u32) -> u64 {
         let cache = Arc::clone(&self.app.cache);
         let first = self.walk.next;
@@ -81,13 +85,13 @@ impl CacheAuditor {
             }
             (done, bytes)
         });
-        // Or the runtime is stopping.
+        // The task can fail if the runtime is shutting down.
         let (done, bytes) = audited.await.unwrap_or_default();
         self.walk.next += done;
         bytes
     }
 
-    /// Tells how long a walk takes, and warns once that becomes too long.
+    /// Updates the walk duration metric, and logs a warning when a walk starts to exceed the interval.
     fn tell(&mut self, now: Instant) {
         let takes = self.walk.takes(now);
         let seconds = i64::try_from(takes.as_secs()).unwrap_or(i64::MAX);
@@ -137,7 +141,8 @@ impl Worker for CacheAuditor {
 
     fn report(&self) -> Report {
         let cache = &self.app.cache;
-        // A damaged chunk is dropped where it is found, by a reader too, and fetched anew when it is wanted.
+        // A damaged chunk is evicted as soon as the auditor or a reader finds it, and fetched again on demand, so it
+        // counts as repaired.
         let damaged = cache.stats().corrupt_slots;
         Report {
             passes: self.passes,
@@ -150,18 +155,19 @@ impl Worker for CacheAuditor {
     }
 }
 
-/// One walk after the other through places that become more. Three quarters of the interval are planned for each, so
-/// that no place waits longer than the interval for its next visit as long as none is put off by more than the rest.
+/// Schedules repeated walks through a growing set of cache slots. Each walk is planned to take three quarters of the
+/// interval. Every slot is therefore visited at least once per interval, provided that no visit is delayed by more than
+/// the remaining quarter.
 struct Walk {
     interval: Duration,
     begun: Instant,
-    /// The place where it is,
+    /// The next slot to audit.
     next: u32,
-    /// and since when.
+    /// When the last batch was scheduled.
     at: Instant,
-    /// How long it gave way.
+    /// How long this walk has yielded to clients.
     waited: Duration,
-    /// How long the one before took.
+    /// The duration of the previous walk.
     took: Duration,
 }
 
@@ -177,7 +183,7 @@ impl Walk {
         }
     }
 
-    /// How many places are due. None while others are to come first and there is time for that.
+    /// Returns how many slots are due for an audit. Returns 0 while clients have priority and there is time to spare.
     fn due(&mut self, now: Instant, places: u32, others_first: impl Fn() -> bool) -> u32 {
         let planned = self.interval.mul_f64(PLANNED);
         let end = self.begun + planned;
@@ -190,7 +196,7 @@ impl Walk {
         }
         let left = places.saturating_sub(self.next);
         let due = match now < end {
-            // What is left, spread over the time that is left.
+            // Spread the remaining slots over the remaining time.
             true => {
                 let part = (now - self.at).as_secs_f64() / (end - self.at).as_secs_f64();
                 (f64::from(left) * part) as u32
@@ -209,7 +215,7 @@ impl Walk {
         due
     }
 
-    /// How long the last walk took, or this one if that is longer already.
+    /// Returns the duration of the previous walk, or of the current one if it is already longer.
     fn takes(&self, now: Instant) -> Duration {
         self.took.max(now - self.begun)
     }
@@ -219,8 +225,8 @@ impl Walk {
 mod tests {
     use super::*;
 
-    /// The longest time between two visits of a place, or between its first moment and its first visit, and the
-    /// most visits in one go.
+    /// Simulates walks. Returns the longest time that a slot waited for a visit, counted from its creation or its last
+    /// visit, and the largest batch.
     fn longest(interval: Duration, places: impl Fn(u32) -> u32, busy: bool) -> (Duration, u32) {
         let begun = Instant::now();
         let mut walk = Walk::new(interval, begun);
@@ -277,7 +283,7 @@ mod tests {
         let mut walk = Walk::new(interval, begun);
         let after = |seconds| begun + Duration::from_secs(seconds);
         assert_eq!(walk.due(after(100), 10, || false), 10);
-        // The rate allowed this one only.
+        // The rate limit allowed only one slot.
         walk.next += 1;
         assert_eq!(walk.takes(after(100)), Duration::from_secs(100));
         assert_eq!(walk.due(after(200), 10, || true), 9, "it cannot give way");

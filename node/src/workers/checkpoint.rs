@@ -1,4 +1,4 @@
-//! How far a worker is, kept in a note so that the next process goes on from there.
+//! Saves a worker's position as a key-value record in the registry, so that the next process can resume from it.
 
 use std::time::Duration;
 
@@ -8,25 +8,25 @@ use tokio::time::Instant;
 
 use super::notes;
 
-/// That of one worker.
+/// The saved position of one worker.
 pub(super) struct Checkpoint<T> {
     registry: Registry,
     key: String,
     interval: Duration,
-    /// What the note says,
+    /// The value stored in the registry, as far as this process knows.
     kept: T,
-    /// unless a write has gone without an answer.
+    /// Whether the last write has an unknown outcome, so that the stored value may differ.
     is_unsure: bool,
     kept_at: Instant,
 }
 
 impl<T: Serialize + DeserializeOwned + Default + Clone + PartialEq> Checkpoint<T> {
-    /// Of a worker that runs on each node.
+    /// Loads the checkpoint of a worker that runs on every node. Each node has its own.
     pub(super) fn of_node(registry: &Registry, worker: &str, interval: Duration) -> Self {
         Self::of_all(registry, &format!("{worker}/{}", registry.node()), interval)
     }
 
-    /// Of a worker that runs on one node at a time.
+    /// Loads the cluster-wide checkpoint of a worker that runs on one node at a time.
     pub(super) fn of_all(registry: &Registry, worker: &str, interval: Duration) -> Self {
         Self {
             registry: registry.clone(),
@@ -38,23 +38,24 @@ impl<T: Serialize + DeserializeOwned + Default + Clone + PartialEq> Checkpoint<T
         }
     }
 
-    /// Where to go on.
+    /// Returns the saved position to resume from.
     pub(super) fn kept(&self) -> T {
         self.kept.clone()
     }
 
-    /// Reads the note anew, and gives it if another node or process has gone on meanwhile.
+    /// Reads the checkpoint again, and returns it if another node or process has changed it.
     pub(super) fn reload(&mut self) -> Option<T> {
         let noted = notes::read(&self.registry, &self.key);
         (std::mem::replace(&mut self.kept, noted) != self.kept).then(|| self.kept())
     }
 
-    /// Whether the interval has passed since the last [`Checkpoint::keep`].
+    /// Returns true if the checkpoint interval has passed since the last [`Checkpoint::keep`].
     pub(super) fn is_due(&self) -> bool {
         self.kept_at.elapsed() >= self.interval
     }
 
-    /// Writes it if it has changed. Until all nodes are updated to a program that knows notes, nothing is kept.
+    /// Saves the position if it has changed. Nothing is saved until all nodes run a version that supports key-value
+    /// records.
     pub(super) async fn keep(&mut self, now: &T) -> Result<()> {
         self.kept_at = Instant::now();
         if self.kept == *now && !self.is_unsure {

@@ -1,5 +1,7 @@
-//! The cleaner and pruner of this node's cache: by its schedule it does what `POST /v2/cache/clean` does, and drops the
-//! images that nobody has read for `workers.cleaner.max_unread`. The cache keeps to its size without it.
+//! Cleans and prunes this node's cache on a schedule.
+//!
+//! Each pass does what `POST /v2/cache/clean` does, and evicts the images that have not been read for
+//! `workers.cleaner.max_unread`. The cache enforces its size limit without this worker.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -12,18 +14,18 @@ use crate::{
     data::cached::{self, Account},
 };
 
-/// The worker.
+/// The worker that cleans and prunes the cache.
 pub struct Cleaner {
     app: Arc<App>,
     timetable: Timetable,
     found: u64,
     dropped: u64,
-    /// What the last pass has left because it was a dry run.
+    /// The images that the last pass would have evicted, if it was a dry run.
     spared: Vec<Finding>,
 }
 
 impl Cleaner {
-    /// One that waits for its schedule.
+    /// Creates a cleaner that waits for its first scheduled time.
     pub fn new(app: Arc<App>) -> Self {
         Self {
             timetable: Timetable::new(&app.config.workers.cleaner.schedule, app.registry.clock()),
@@ -35,13 +37,14 @@ impl Cleaner {
     }
 }
 
-/// Whether an image that is still there has been in the cache for nothing. Times are microseconds.
+/// Returns true if a cached image is neither pinned nor queued and has been unused for `most`. Timestamps are in
+/// microseconds.
 fn is_unread(account: &Account, is_wanted: bool, now: u64, most: Duration) -> bool {
     let since = account.accessed.max(account.modified);
     !is_wanted && !most.is_zero() && Duration::from_micros(now.saturating_sub(since)) >= most
 }
 
-/// The images that are to leave the cache, and why.
+/// Returns the images to evict from the cache, each with the reason.
 async fn pick(app: &Arc<App>) -> Result<BTreeMap<ImageId, String>, StepError> {
     let (cached, most) = (&app.data.cached, app.config.workers.cleaner.max_unread);
     let (now, wanted) = (
@@ -114,7 +117,8 @@ impl Worker for Cleaner {
     }
 }
 
-/// What looks at hundreds of records or manifests is not for the threads that serve.
+/// Runs `work` on a blocking thread. Reading hundreds of records or manifests must not hold up the threads that serve
+/// requests.
 pub(super) async fn off_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, glimpse_registry::Error> + Send + 'static,
 ) -> Result<T, StepError> {

@@ -1,7 +1,8 @@
-//! What one node of a cluster does at a time: it has a lease for it in the registry, and stops in time.
+//! Leases for singleton tasks, which only one node of a cluster may run at a time. The owner holds a lease in the
+//! registry and stops before it expires.
 //!
-//! Who wants it from another one has to see that lease stand still for as long as it lasts, by a clock that does not
-//! jump. That the owner is gone, no clock of the day can tell.
+//! To take over, another node must see the lease stay unrenewed for its full duration, measured by a monotonic clock.
+//! Wall clocks cannot prove that the owner is gone.
 
 use std::{pin::pin, time::Duration};
 
@@ -12,11 +13,11 @@ use tokio::time::{Instant, timeout_at};
 use super::StepError;
 use crate::config::Config;
 
-/// Who else may want a duty.
+/// Which other nodes may compete for a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Company {
     Alone,
-    /// Any node that is started on the same database; there may be none.
+    /// Any other node started on the same database. There may be none.
     Database,
     Cluster,
 }
@@ -31,20 +32,20 @@ impl Company {
     }
 }
 
-/// This node's part in it.
+/// This node's handle on the lease of one singleton task.
 pub(crate) struct Duty {
     name: String,
-    /// `None`: this node is alone, and has all duties.
+    /// The lease duration, or `None` for a standalone node, which always runs every singleton task.
     lease: Option<Duration>,
-    /// It goes on at once from an earlier process of its own, as one does that is alone.
+    /// Whether to take over immediately from an earlier process of the same node, as a standalone node would.
     inherits: bool,
     until: Option<Instant>,
-    /// Another one's lease as it was last seen, and since when.
+    /// Another process's lease as last seen, and since when it has been unchanged.
     others: Option<(cluster::Duty, Instant)>,
 }
 
 impl Duty {
-    /// Nobody's yet.
+    /// Creates a handle for a lease that has not been acquired yet.
     pub(crate) fn new(name: impl Into<String>, lease: Option<Duration>) -> Self {
         Self {
             name: name.into(),
@@ -55,12 +56,12 @@ impl Duty {
         }
     }
 
-    /// The same on a node of that configuration.
+    /// Creates a handle for an unacquired lease, using the node's configuration.
     pub(crate) fn on(config: &Config, name: &str) -> Self {
         Self::among(name, Company::of(config), config.workers.duty_lease)
     }
 
-    /// The same on a node in that company.
+    /// Creates a handle for an unacquired lease, for a node with the given competitors.
     pub(crate) fn among(name: impl Into<String>, company: Company, lease: Duration) -> Self {
         Self {
             inherits: company == Company::Database,
@@ -68,23 +69,24 @@ impl Duty {
         }
     }
 
-    /// Whether it is still this node's.
+    /// Returns true if this node still holds the lease.
     pub(crate) fn is_held(&self) -> bool {
         let goes_on = |until| Instant::now() < until || is_planted("an owner goes on for ever");
         self.lease.is_none() || self.until.is_some_and(goes_on)
     }
 
-    /// How long a node has it at a time; `None`: this one is alone.
+    /// Returns the lease duration, or `None` on a standalone node.
     pub(crate) const fn lease(&self) -> Option<Duration> {
         self.lease
     }
 
-    /// Until when it is; `None`: as long as this node likes.
+    /// Returns the time at which this node must stop working under the lease. A standalone node has no such deadline
+    /// and gets `None`.
     pub(crate) fn until(&self) -> Option<Instant> {
         self.until
     }
 
-    /// Does what may outlast the lease, which is renewed meanwhile. `None`: it ran out, and the work was broken off.
+    /// Runs `work`, renewing the lease as needed. If the lease is lost, cancels the work and returns `None`.
     pub(crate) async fn during<T>(
         &mut self,
         registry: &Registry,
@@ -103,7 +105,7 @@ impl Duty {
         }
     }
 
-    /// Takes it if it is nobody's, and renews the lease in time. Whether it is this node's.
+    /// Acquires the lease if it is free, or renews it if it is about to expire. Returns true if this node holds it.
     pub(crate) async fn take(&mut self, registry: &Registry) -> Result<bool, StepError> {
         let Some(lease) = self.lease else {
             return Ok(true);
@@ -132,7 +134,7 @@ impl Duty {
         }
         match registry.take_duty(&self.name, lease, stood_still).await {
             Ok(()) => {
-                // A quarter is left to clocks that differ.
+                // Stop a quarter of the lease early, to allow for clock drift.
                 self.until = Some(begun + lease * 3 / 4);
                 Ok(true)
             }

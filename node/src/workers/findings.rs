@@ -1,4 +1,4 @@
-//! What a worker tells of its work. `glimpse worker`, `glimpse doctor` and the metrics all take it from here.
+//! The status that a worker reports. It is the single source for `glimpse worker`, `glimpse doctor` and the metrics.
 
 use std::time::Duration;
 
@@ -8,24 +8,24 @@ use serde_json::Value;
 
 use crate::api::timestamp;
 
-/// Something that is not as it should be: a line of `glimpse doctor`, or of a dry run.
+/// A problem found by a worker, shown as one line by `glimpse doctor` or a dry run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
-    /// What it is about: "image 1f0c… in store local".
+    /// The affected object, for example "image 1f0c… in store local".
     pub subject: String,
-    /// What is wrong with it.
+    /// A description of the problem.
     pub wrong: String,
-    /// What would be done about it, or what an operator has to do.
+    /// What the worker would do about the problem, or what the operator has to do.
     pub remedy: String,
 }
 
 impl Finding {
-    /// The subject of one that is about an image's copies in a store.
+    /// Formats the subject of a finding about an image's copies in a store.
     pub(super) fn of_copy(image: impl std::fmt::Display, store: &str) -> String {
         format!("image {image} in store {store}")
     }
 
-    /// From its three parts.
+    /// Creates a finding from its subject, problem and remedy.
     pub fn new(
         subject: impl Into<String>,
         wrong: impl Into<String>,
@@ -39,42 +39,43 @@ impl Finding {
     }
 }
 
-/// How far a worker is. What does not apply to it stays at its default; times are by `Registry::clock`.
+/// A worker's progress. Fields that do not apply to the worker keep their defaults. Times come from `Registry::clock`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Report {
-    /// Passes that have ended.
+    /// The number of completed passes.
     pub passes: u64,
-    /// When the last one did.
+    /// When the last pass ended.
     #[serde(serialize_with = "as_text")]
     pub last_pass: Option<Timestamp>,
-    /// When the next one begins by itself.
+    /// When the next scheduled pass starts.
     #[serde(serialize_with = "as_text")]
     pub next_pass: Option<Timestamp>,
-    /// Where the one is that is under way.
+    /// The position of the current pass.
     pub cursor: Option<String>,
-    /// Things that it has found to be wrong or to do. Only grows, but may begin anew with the process.
+    /// The number of problems or work items found. It only increases, but may reset when the process restarts.
     pub found: u64,
-    /// Those that it has put right. Likewise.
+    /// The number of items resolved. It only increases, but may reset when the process restarts.
     pub healed: u64,
-    /// Things that wait for it now,
+    /// The number of items waiting for the worker.
     pub backlog: u64,
-    /// and since when the oldest does.
+    /// Since when the oldest item in the backlog has been waiting.
     #[serde(serialize_with = "as_text")]
     pub backlog_since: Option<Timestamp>,
-    /// Things that fail again and again ([`Retries::tell`](super::Retries::tell)).
+    /// The number of items that fail repeatedly (see [`Retries::tell`](super::Retries::tell)).
     pub quarantined: u64,
-    /// What is wrong now, and in a dry run what would have been done.
+    /// The current problems and, in a dry run, the actions that would have been taken.
     pub findings: Vec<Finding>,
-    /// Whatever else is worth knowing.
+    /// Additional worker-specific information.
     #[serde(skip_serializing_if = "Value::is_null")]
     pub details: Value,
 }
 
 impl Report {
-    /// Findings that are shown of one worker; the runner drops the rest. No key: it is what a person reads.
+    /// Maximum number of findings shown per worker; the runner drops the rest. Not configurable, because it only limits
+    /// output meant for people.
     pub const MOST_FINDINGS: usize = 100;
 
-    /// How long the oldest thing has waited. It grows while the worker is paused or hangs, too.
+    /// Returns how long the oldest backlog item has waited. The age keeps growing while the worker is paused or stuck.
     pub fn backlog_age(&self, now: Timestamp) -> Duration {
         now.since(self.backlog_since.unwrap_or(now))
     }

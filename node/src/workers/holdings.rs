@@ -1,5 +1,8 @@
-//! What the workers work with that look after stored copies: auditors, replicator, and the reaper's removals. It is a
-//! small part of a node, so that the simulation can run these very workers on stores and disks of its own.
+//! The shared context of the workers that maintain stored copies: the auditors, the replicator, and the reaper's
+//! deletions.
+//!
+//! It is deliberately a small part of a node, so that the simulation can run the real workers on simulated stores and
+//! disks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,17 +34,17 @@ use crate::{
     metrics::Metrics,
 };
 
-/// See the module.
+/// The registry, stores, configuration and shared state used by the workers that maintain stored copies.
 pub(crate) struct Holdings {
     pub(crate) registry: Registry,
     pub(crate) stores: Stores,
     pub(crate) staging: NamedStore,
-    /// `node.name`; `None`: this node is alone.
+    /// The value of `node.name`, or `None` on a standalone node.
     pub(crate) node: Option<String>,
     pub(crate) company: Company,
     pub(crate) config: WorkersConfig,
     pub(crate) placement: Vec<Placement>,
-    /// `limits.upload_lease`
+    /// The value of `limits.upload_lease`.
     pub(crate) upload_lease: Duration,
     pub(crate) counters: Counters,
     pub(crate) metrics: Arc<Metrics>,
@@ -49,55 +52,58 @@ pub(crate) struct Holdings {
     pub(crate) machine: Box<dyn Machine>,
 }
 
-/// What they need of the machine besides: its threads, cache and disks.
+/// The workers' access to the node's threads, cache and disks. The simulation provides its own implementation.
 #[async_trait]
 pub(crate) trait Machine: Send + Sync {
-    /// What a chunk is called. The work begins with the call.
+    /// Computes a chunk's digest. The work starts when this is called, not when it is awaited.
     fn name(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>>;
-    /// The image's manifest, from wherever it can be had; where its record names none yet, it does afterwards.
+    /// Returns the image's manifest from any available source. If the image's record has no manifest yet, this adds it.
     async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, String>;
-    /// The same if this node has it.
+    /// Returns the image's manifest if this node already has it.
     async fn held_manifest(&self, image: &Image) -> Option<Manifest>;
-    /// A chunk from the cache of this node or of one of these; not verified.
+    /// Fetches a chunk from the cache of this node or of one of `nodes`. The data is not verified.
     async fn cached(&self, name: ChunkName, length: u32, nodes: &[u64]) -> Option<Vec<Bytes>>;
-    /// What tells this node's directories of a store from all others; nothing while one of them is not there.
+    /// Returns the unique IDs of this node's directories for a store. The set is empty while any of them is
+    /// unavailable.
     async fn disks(&self, store: &str) -> BTreeSet<String>;
     /// Whether this node's log has a saved torn write, or cannot be listed.
     async fn has_torn_write(&self) -> bool {
         false
     }
-    /// Where an image lies while its only copy is replaced. `None`: it was never needed, and is not now (`is_needed`).
+    /// Opens the spool, which holds an image while its only copy is being replaced. Returns `None` if the spool does
+    /// not exist yet and `is_needed` is false.
     async fn spool(&self, is_needed: bool) -> Result<Option<Arc<dyn Store>>, StoreError>;
 }
 
-/// What the workers of one node tell each other.
+/// State shared between the workers of one node.
 #[derive(Default)]
 pub(crate) struct Tidings {
-    /// Of each other node, by raft id.
+    /// Tracks how long each other node has been silent, by Raft ID.
     pub(super) silences: Mutex<BTreeMap<u64, Silence>>,
-    /// Objects on this node's disks that are no copy which their image's record names: URLs by image and store.
+    /// URLs of objects on this node's disks that their image's record does not list, by image and store.
     pub(super) strays: Mutex<BTreeMap<(ImageId, String), String>>,
-    /// The auditor looks at them out of turn.
+    /// Suspect copies that the store auditor checks ahead of its regular pass.
     pub(super) doubts: Mutex<BTreeSet<Doubt>>,
-    /// Images that may be in this node's spool, and when each last needed that.
+    /// Images that may be in this node's spool, and when each last needed its spooled copy.
     pub(super) spooled: Mutex<BTreeMap<ImageId, Instant>>,
-    /// Stores that had no room for a copy, and when.
+    /// Stores that had no space for a copy, and when that happened.
     pub(super) full: Mutex<BTreeMap<String, Instant>>,
-    /// Stores in which too much looks orphaned, and when an operator has confirmed that it is.
+    /// Stores with suspiciously many orphans, each with the time at which an operator confirmed them, if any.
     pub(super) alarms: Mutex<BTreeMap<String, Option<Instant>>>,
 }
 
-/// A copy in which a reader has met a defect.
+/// A copy in which a reader has encountered a defect.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Doubt {
     pub(crate) image: ImageId,
     pub(crate) store: String,
-    /// `None`: it is not known which node has given it; this one, if it has a copy.
+    /// The node that served the copy. If this is unknown (`None`), this node's copy is assumed, if it has one.
     pub(crate) holder: Option<String>,
 }
 
 impl Tidings {
-    /// Where there are `most` already, that copy waits for a pass.
+    /// Queues a copy for an early audit. If the queue already has `most` entries, the next regular pass checks the copy
+    /// instead.
     pub(crate) fn doubt(&self, doubt: Doubt, most: usize) {
         let mut doubts = self.doubts.lock();
         if doubts.len() < most {
@@ -105,7 +111,8 @@ impl Tidings {
         }
     }
 
-    /// Lets the reaper remove what looks orphaned now, though it is too much. `false`: nothing is.
+    /// Allows the reaper to remove the current suspected orphans even though they exceed the safety limit. Returns
+    /// false if no store is over the limit.
     pub(crate) fn confirm_orphans(&self) -> bool {
         let mut alarms = self.alarms.lock();
         alarms
@@ -116,11 +123,11 @@ impl Tidings {
 }
 
 impl Holdings {
-    /// The nodes as that view has them.
+    /// Returns the cluster's members according to `view`.
     pub(crate) fn roster(&self, view: &View) -> Result<Roster, Error> {
         let silences = self.tidings.silences.lock().clone();
         let mut roster = Roster::read(view, self.node.as_deref(), &silences)?;
-        // A node that is replaced and still runs is not the one that has its name now.
+        // A replaced node that is still running must not be mistaken for the new node with the same name.
         let is_anothers =
             |one: &Member| roster.is_me(Some(&one.name)) && one.raft_id != self.registry.node();
         if roster.members.iter().any(is_anothers) {
@@ -139,19 +146,19 @@ impl Holdings {
         Ok(others.any(|one| one.has_torn_write) || self.machine.has_torn_write().await)
     }
 
-    /// Returns whether the copies of images that are deleted but can be restored are marked, healed and moved. Without
-    /// `keep_deleted`, such images belong to Glance's scrubber or are about to go.
+    /// Returns true if the copies of soft-deleted images are marked, repaired and moved like any others. Without
+    /// `keep_deleted`, such images belong to Glance's scrubber or are about to be removed.
     pub(crate) fn maintains_kept_images(&self) -> bool {
         !self.config.reaper.keep_deleted.is_zero()
             && self.registry.can_change_kept_copies().unwrap_or(false)
     }
 
-    /// This node's part in what only one may do.
+    /// Creates this node's handle on the lease of a singleton task.
     pub(super) fn duty(&self, name: impl Into<String>) -> Duty {
         Duty::among(name, self.company, self.config.duty_lease)
     }
 
-    /// The store of a location: a configured one, or staging.
+    /// Looks up a store by name, including the staging store.
     pub(super) fn place(&self, name: &str) -> Option<&NamedStore> {
         match name == self.staging.name {
             true => Some(&self.staging),
@@ -159,17 +166,17 @@ impl Holdings {
         }
     }
 
-    /// The store of that name, if its copies are this service's to keep.
+    /// Returns the named store if it is writable, which means that this service maintains its copies.
     pub(super) fn writable(&self, name: &str) -> Option<&NamedStore> {
         let named = self.stores.get(name);
         named.filter(|named| named.store.capabilities().writable)
     }
 
-    /// What the rules want of the image, by store.
+    /// Returns what the placement rules require for the image, by store.
     pub(crate) fn wanted(&self, image: &Image) -> BTreeMap<&str, Vec<Want<'_>>> {
         let (mut wanted, now) = (BTreeMap::<_, Vec<_>>::new(), self.registry.clock());
         for rule in &self.placement {
-            // A deleted image keeps its copies, but enters no further store.
+            // A deleted image keeps its copies, but is not copied to additional stores.
             let may_enter = !image.is_deleted() || image.is_in(&rule.store);
             if !rule.store.is_empty() && may_enter && rule.selects(image, now) {
                 wanted.entry(rule.store.as_str()).or_default().push(Want {
@@ -181,7 +188,7 @@ impl Holdings {
         wanted
     }
 
-    /// Waits behind all clients who read from the store of that copy.
+    /// Acquires a read permit for the copy's store, at lower priority than all clients.
     pub(super) async fn turn_at(&self, copy: &Location) -> Option<Place> {
         Some(self.stores.get(&copy.store)?.turn_after_clients().await)
     }

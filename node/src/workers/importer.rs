@@ -1,5 +1,5 @@
-//! The importer: runs the tasks of the registry as jobs, so many at once, and lets records of ended ones
-//! expire. What a process that was killed had begun, the next one goes on with.
+//! The importer runs the registry's import tasks as jobs, up to a concurrency limit, and expires the records of
+//! finished tasks. Tasks left unfinished by a killed process are resumed by the next one.
 
 use std::sync::Arc;
 
@@ -17,25 +17,26 @@ use tokio::{
 use super::{Progress, Report, StepError, Worker};
 use crate::{app::App, jobs::Job};
 
-/// Tasks are looked for so often, and at once when one was made here. No key: the reaper's interval is
-/// as short, and costs as little.
+/// How often to poll for tasks. A task created on this node wakes the importer immediately. Not configurable; the
+/// reaper polls as often and as cheaply.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Records that expire in one step.
+/// Maximum number of task records to expire in one step.
 const BATCH: usize = 256;
 
-/// The worker. Its jobs end with it, as if the process were killed: the next one goes on.
+/// The worker that runs import jobs. Dropping it aborts its jobs as if the process were killed, and the next process
+/// resumes them.
 pub struct Importer {
     app: Arc<App>,
     jobs: JoinSet<()>,
     next_sweep: Instant,
-    /// Staged files that the last sweep found no use for.
+    /// Staged files that the last sweep found to be unused.
     suspects: Vec<Listed>,
-    /// Passes are sweeps of staging, and the backlog is the open tasks of all nodes.
+    /// In this report, a pass is a sweep of staging, and the backlog is the open tasks of all nodes.
     report: Report,
 }
 
 impl Importer {
-    /// One that has done nothing yet.
+    /// Creates an importer with no running jobs.
     pub fn new(app: Arc<App>) -> Self {
         Self {
             app,
@@ -68,7 +69,7 @@ impl Importer {
                 TaskKind::LocationImport => config.locations.concurrency,
                 TaskKind::ApiImageImport | TaskKind::Import => config.import.concurrent_jobs,
             };
-            // Whatever one project's sources take their time for, there is a place for the others.
+            // Leave a slot for other projects, so that one project's slow sources cannot block them.
             let jobs = &self.app.data.jobs;
             let of_project = jobs.running_of(task.made.kind, task.made.owner.as_deref());
             if jobs.running(task.made.kind) >= most || most > 1 && of_project + 1 >= most {
@@ -119,7 +120,7 @@ impl Importer {
         if self.next_sweep > Instant::now() {
             return Ok(());
         }
-        // Asks the group once; from then on what is found is older than the view.
+        // Do one linearizable read, so that local reads during the sweep are at least as recent.
         drop(self.app.registry.read().await?);
         let staging = self.app.staging.clone();
         let unfinished = staging.named.store.remove_unfinished().await;
@@ -142,7 +143,7 @@ impl Importer {
             self.app.config.workers.reaper.sweep_interval,
         );
         if !self.suspects.is_empty() {
-            // They take room that uploads need, and no other node has a say in them.
+            // Recheck soon: the files take space that uploads need, and no other node is involved.
             interval = interval.min(INTERVAL);
         }
         self.next_sweep = Instant::now() + interval;
@@ -156,14 +157,15 @@ impl Importer {
     }
 }
 
-/// Whether a job may begin with a task: it is this node's or nobody's, or who had it gives no sign of
-/// life. (The registry decides.)
+/// Returns true if this node may try to claim the task: it is unclaimed, belongs to this node, or its lease has
+/// expired. The registry makes the final decision.
 fn may_begin(task: &Task, node: u64, now: u64) -> bool {
     let run = &task.run;
     run.incarnation == 0 || run.node == node || now > run.lease_until.0
 }
 
-/// Whether no other node has staged the data. Where one had that was removed, any can say so.
+/// Returns false if the task's data is staged on another node. If that node has been removed, returns true so that any
+/// node can fail the task.
 fn has_data(view: &View, task: &Task, node: u64) -> Result<bool, glimpse_registry::Error> {
     let image = view.image(task.image)?;
     let import = image.as_ref().and_then(|image| image.import.as_ref());

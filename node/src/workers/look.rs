@@ -1,4 +1,5 @@
-//! One look at one stored copy, slice by slice. It goes past the cache, which would answer for the store.
+//! Verifies one stored copy, a slice at a time. Reads bypass the cache, which would otherwise hide the store's real
+//! content.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -12,25 +13,25 @@ use serde::{Deserialize, Serialize};
 use super::{breaks, holdings::Holdings};
 use crate::data::hashes::{Algorithm, Hashers};
 
-/// Chunks that are being named while the next one is read.
+/// Maximum number of chunks being hashed while the next one is read.
 const NAMED_AT_ONCE: usize = 2;
 
 /// What is wrong with a copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Defect {
-    /// The store has no such object, or the location leads nowhere in it.
+    /// The store has no such object, or the location is not valid for the store.
     Missing,
-    /// It is shorter or longer than the image.
+    /// The object is shorter or longer than the image.
     WrongSize,
-    /// It has the size, and not the bytes.
+    /// The object has the right size but the wrong content.
     Corrupt,
-    /// The store answers, but fails or refuses to give this.
+    /// The store responds, but fails or refuses to return this object.
     Unreadable,
 }
 
 impl Defect {
-    /// As records, reports and owners of images have it.
+    /// Returns the name used in records and reports, and shown to image owners.
     pub(super) fn as_str(self) -> &'static str {
         match self {
             Self::Missing => "missing",
@@ -41,36 +42,36 @@ impl Defect {
     }
 }
 
-/// What a look has found.
+/// The result of verifying a copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Seen {
-    /// All that was compared with the record holds.
+    /// Everything that was checked matches the record.
     Sound,
-    /// With words for the log.
+    /// The copy is defective. The string describes the defect for the log.
     Defect(Defect, String),
 }
 
-/// A look that is under way.
+/// A verification of one copy in progress.
 pub(super) struct Look {
     pub(super) image: Arc<Image>,
     pub(super) copy: Location,
-    /// Bytes that were read.
+    /// The number of bytes read so far.
     pub(super) offset: u64,
     store: Arc<dyn Store>,
-    /// From the first slice on.
+    /// The object's metadata and the running digest, set once the first slice has been read.
     reading: Option<(Stat, Proof)>,
 }
 
-/// What comes of the bytes.
+/// The running digest of the data read so far.
 enum Proof {
-    /// Their manifest, whose name proves every byte at a tenth of the cost of the API's hashes.
+    /// A manifest built from the data. Its digest verifies every byte at a tenth of the cost of the Image API's hashes.
     Chunks(Manifest),
-    /// The best of those, for an image that has no manifest.
+    /// The best available Image API hash and its expected value, for an image without a manifest.
     Hash(Hashers, String),
 }
 
 impl Look {
-    /// At what `store` has at the copy's URL.
+    /// Prepares to verify the object that `store` has at the copy's URL.
     pub(super) fn new(image: Arc<Image>, copy: Location, store: Arc<dyn Store>) -> Self {
         Self {
             image,
@@ -81,7 +82,7 @@ impl Look {
         }
     }
 
-    /// Compares the size alone.
+    /// Checks only that the object exists and has the right size.
     pub(super) async fn glance(&self) -> Seen {
         match self.store.stat(&self.copy.url).await {
             Ok(stat) => self.wrong_size(&stat).unwrap_or(Seen::Sound),
@@ -89,7 +90,7 @@ impl Look {
         }
     }
 
-    /// Reads about so many bytes more; `None`: there are more still.
+    /// Reads and hashes about `slice` more bytes. Returns the result, or `None` if there is more to read.
     pub(super) async fn advance(&mut self, holdings: &Holdings, slice: u64) -> Option<Seen> {
         let _turn = holdings.turn_at(&self.copy).await;
         let read = self.read(
@@ -129,7 +130,7 @@ impl Look {
         };
         self.offset += proof.take(holdings, pieces).await?;
         if self.offset != end {
-            // That says nothing of the object: its size was right.
+            // This is a store failure, not a defect of the object, whose size was correct.
             return Err(StoreError::unavailable(
                 "an answer of another length than was asked for",
             ));
@@ -160,7 +161,7 @@ fn failed(error: &StoreError) -> Seen {
 }
 
 impl Proof {
-    /// `None`: the record knows nothing of the bytes.
+    /// Chooses how to verify the image's data. Returns `None` if the record has neither a manifest nor a hash.
     fn of(image: &Image) -> Result<Option<Self>, StoreError> {
         if image.manifest.is_some() {
             return Ok(Some(Self::Chunks(Manifest::default())));
@@ -174,7 +175,7 @@ impl Proof {
         Ok(Some(Self::Hash(hashers, hash)))
     }
 
-    /// Takes the next bytes, which begin with a chunk, and counts them.
+    /// Hashes the next part of the data, which must start at a chunk boundary. Returns its length in bytes.
     async fn take(&mut self, holdings: &Holdings, pieces: Pieces) -> Result<u64, StoreError> {
         let (mut chunks, mut naming, mut taken) = (Chunks::of(pieces), VecDeque::new(), 0);
         loop {
@@ -205,7 +206,7 @@ impl Proof {
         }
     }
 
-    /// What of all the bytes is otherwise than the record says.
+    /// Compares the final digest with the record. Returns a description of the mismatch, if any.
     async fn judge(self, holdings: &Holdings, image: &Image) -> Result<Option<String>, StoreError> {
         let what = match self {
             Self::Chunks(found) => {
@@ -240,7 +241,7 @@ fn wrong_chunks(found: &Manifest, right: &Manifest) -> Option<String> {
     ))
 }
 
-/// Pieces of any length, cut where chunks end.
+/// Regroups a stream of arbitrarily sized pieces into chunks.
 pub(super) struct Chunks {
     pieces: Option<Pieces>,
     rest: Bytes,
@@ -252,7 +253,7 @@ impl Chunks {
         Self { pieces, rest }
     }
 
-    /// The next chunk and its length, which is 0 behind the last one.
+    /// Returns the next chunk and its length. The length is 0 at the end of the data.
     pub(super) async fn next(&mut self) -> Result<(Vec<Bytes>, u32), StoreError> {
         let (mut chunk, mut length) = (Vec::new(), 0);
         while length < CHUNK_SIZE {

@@ -1,4 +1,4 @@
-//! The [`Holdings`] of a real node.
+//! Builds the [`Holdings`] of a real node, as opposed to a simulated one.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -23,7 +23,7 @@ use crate::{app::App, data::once, workers::duty::Company};
 const SPOOL: &str = "spool";
 
 impl Holdings {
-    /// Those of a node.
+    /// Creates the worker context for a node.
     pub(crate) fn of(app: &Arc<App>) -> Arc<Self> {
         let config = &app.config;
         Arc::new(Self {
@@ -43,7 +43,7 @@ impl Holdings {
     }
 }
 
-/// What a manifest has for these bytes.
+/// Computes the manifest entry for one chunk.
 pub(crate) fn name_of(chunk: &[Bytes]) -> ChunkRef {
     let mut builder = glimpse_cache::ManifestBuilder::new();
     chunk.iter().for_each(|piece| builder.update(piece));

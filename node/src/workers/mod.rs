@@ -1,9 +1,8 @@
-//! Background work: one trait, one runner, one file per worker.
+//! Background workers: the trait they implement, the runner that drives them, and one module per worker.
 //!
-//! A worker does a bounded piece of work and says how it went; the runner owns everything that all
-//! workers need: pace, retries with backoff, pauses, status and shutdown. A step is broken off only
-//! where its worker says that it may be. What would cost data if it were decided wrongly is decided by pure
-//! functions of facts (`decide.rs`).
+//! A worker does a bounded piece of work in each step and reports the outcome. The runner provides what all workers
+//! need: rate limits, retries with backoff, pausing, status and shutdown. A step is cancelled only if its worker allows
+//! that. Decisions that could lose data are made by pure functions (`decide.rs`).
 
 mod breaks;
 pub mod cache_auditor;
@@ -53,86 +52,87 @@ pub use self::{
 };
 use crate::{app::App, stores::health};
 
-/// What a step left.
+/// The outcome of a successful step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Progress {
     /// There is more to do now.
     Busy,
-    /// The same, and this step counts against [`Worker::pace`].
+    /// There is more to do now, and the work done counts against [`Worker::pace`].
     Did(Work),
     /// Nothing to do until [`Worker::wait`] returns.
     Idle,
 }
 
-/// A background job.
+/// A background worker that the runner drives one step at a time.
 pub trait Worker: Send + 'static {
-    /// Its name in status, metrics and logs.
+    /// The worker's name in status output, metrics and logs.
     const NAME: &'static str;
-    /// Whether an operator may pause it.
+    /// Whether an operator may pause the worker.
     const CAN_PAUSE: bool = true;
-    /// Whether the shutdown may break a step off.
+    /// Whether shutdown may cancel a running step.
     const CAN_BE_BROKEN_OFF: bool = false;
-    /// Whether it changes nothing while `notes::settings(..).dry_run` is set, and reports as findings what it would do.
+    /// Whether the worker supports dry runs. While `notes::settings(..).dry_run` is set, such a worker changes nothing
+    /// and reports what it would do as findings.
     const CAN_DRY_RUN: bool = false;
-    /// One bounded piece of work. An error is retried by the runner after a pause.
+    /// Does one bounded piece of work. After an error, the runner retries with backoff.
     fn step(&mut self) -> impl Future<Output = Result<Progress, StepError>> + Send;
-    /// Returns when there may be work again. It may be dropped at any point.
+    /// Waits until there may be work again. The future may be dropped at any point.
     fn wait(&mut self) -> impl Future<Output = ()> + Send;
-    /// Returns when somebody has brought work: that does not wait for the end of the pause after a
-    /// failure. It may be dropped at any point.
+    /// Waits until new work is signalled, which ends the backoff after a failure early. The future may be dropped at
+    /// any point.
     fn woken(&mut self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
-    /// The next step is to do what would be due later.
+    /// Makes the next step do work that would otherwise be due later.
     fn hurry(&mut self) {}
-    /// The one that it sees to, where there are several workers of its name.
+    /// Returns the store that this instance handles, if several workers share its name.
     fn store(&self) -> Option<&str> {
         None
     }
-    /// Its configured bounds. The runner keeps to them, or to those that an operator has set.
+    /// Returns the worker's configured limits. The runner enforces them unless an operator has overridden them.
     fn pace(&self) -> Pace {
         Pace::default()
     }
-    /// What an operator is told of its work. It is asked after each step.
+    /// Returns the worker's status for operators. Called after each step.
     fn report(&self) -> Report {
         Report::default()
     }
 }
 
-/// Why a step could not be done.
+/// The reason why a step failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StepError {
-    /// The registry gave no answer.
+    /// A registry operation failed.
     #[error(transparent)]
     Registry(#[from] glimpse_registry::Error),
-    /// A store gave none.
+    /// A store operation failed.
     #[error("store {name}: {error}")]
     Store {
-        /// Its configured name.
+        /// The store's configured name.
         name: String,
-        /// What it said.
+        /// The store's error.
         error: glimpse_store::StoreError,
     },
-    /// Another site gave none.
+    /// A request to another site failed.
     #[error("site {name}: {cause}")]
     Site {
-        /// Its configured name.
+        /// The site's configured name.
         name: String,
-        /// Why.
+        /// The reason for the failure.
         cause: String,
     },
-    /// An image was not fetched into the cache.
+    /// An image could not be fetched into the cache.
     #[error("fetching image {image} into the cache: {cause}")]
     Prefetch {
-        /// Which.
+        /// The ID of the image.
         image: glimpse_registry::image::ImageId,
-        /// Why.
+        /// The reason for the failure.
         cause: String,
     },
-    /// What is known of cached images cannot be written.
+    /// The state of the cached images could not be written.
     #[error("cached images: {0}")]
     CachedImages(String),
-    /// The manifests cannot be looked through.
+    /// The manifests could not be scanned.
     #[error("manifests: {0}")]
     Manifests(String),
 }
@@ -154,12 +154,12 @@ pub struct WorkersHandle {
 }
 
 impl WorkersHandle {
-    /// Each of them; those of one name follow each other.
+    /// Returns the control handle of every worker. Workers with the same name are adjacent.
     pub fn controls(&self) -> Vec<Arc<Control>> {
         self.controls.clone()
     }
 
-    /// Waits until every worker has ended, after the shutdown was called for.
+    /// Waits until every worker has stopped. Shutdown must have been requested first.
     pub async fn stopped(mut self) {
         while let Some(ended) = self.tasks.join_next().await {
             if let Err(error) = ended {
@@ -190,7 +190,7 @@ impl WorkersHandle {
     }
 }
 
-/// Runs a worker for ever, on a node that no client loads and no operator gives orders to.
+/// Runs a worker forever in the simulation, without client load or operator commands.
 #[cfg(test)]
 pub(crate) async fn simulate<W: Worker>(worker: W, holdings: Arc<holdings::Holdings>) {
     let (control, shutdown) = (Control::of(&worker), CancellationToken::new());
@@ -251,7 +251,8 @@ pub fn spawn_all(app: &Arc<App>, shutdown: &CancellationToken) -> WorkersHandle 
     for replicator in site_replicator::SiteReplicator::all(app) {
         handle.spawn(replicator, app, shutdown);
     }
-    // No workers: a probe may be broken off at any point, and none waits for that of another store.
+    // Store health probes are plain tasks, not workers: a probe may be cancelled at any point, and must not wait for
+    // another store's probe.
     let stores = app.stores.by_name.values();
     for named in stores.filter(|named| named.store.capabilities().one_server) {
         let watching = shutdown
@@ -264,7 +265,7 @@ pub fn spawn_all(app: &Arc<App>, shutdown: &CancellationToken) -> WorkersHandle 
     handle
 }
 
-/// Gives back what this node did for all of its cluster.
+/// Releases the leases that this process holds for singleton tasks.
 pub async fn leave(app: &App) {
     let known = app.registry.read_local().cluster().unwrap_or_default();
     let is_own =

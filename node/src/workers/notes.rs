@@ -1,14 +1,14 @@
-//! What workers keep in the registry, so that it holds for all nodes and after a restart: who is paused, what an
-//! operator has set, and how far a pass is (`checkpoint`).
+//! Worker state that is kept in the registry, so that it applies to all nodes and survives restarts: pause flags,
+//! operator settings, and the positions of passes (`checkpoint`).
 //!
-//! A note is JSON, so that a field can be added without a new command.
+//! Each key-value record (a "note") holds JSON, so that a field can be added without a new registry command.
 
 use glimpse_registry::{Registry, Result};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::config::Window;
 
-/// The note under a key, as far as this node knows. The default where there is none, or none that can be read.
+/// Reads the note under `key` from this node's local state. Returns the default if it is missing or unreadable.
 pub(super) fn read<T: DeserializeOwned + Default>(registry: &Registry, key: &str) -> T {
     let note = match registry.read_local().note(key) {
         Ok(None) => Ok(T::default()),
@@ -21,7 +21,7 @@ pub(super) fn read<T: DeserializeOwned + Default>(registry: &Registry, key: &str
     })
 }
 
-/// Replaces it. Fails as [`Registry::put_note`].
+/// Replaces the note under `key`. Fails in the same cases as [`Registry::put_note`].
 pub(super) async fn write(registry: &Registry, key: &str, note: &impl Serialize) -> Result<()> {
     registry
         .put_note(key, serde_json::to_string(note).ok())
@@ -32,28 +32,30 @@ fn pause_key(worker: &str) -> String {
     format!("paused/{worker}")
 }
 
-/// Whether an operator has paused the workers of that name, as far as this node knows. In doubt he has.
+/// Returns true if an operator has paused the workers with this name, according to this node's local state. A read
+/// error counts as paused.
 pub(crate) fn is_paused(registry: &Registry, worker: &str) -> bool {
     !matches!(registry.read_local().note(&pause_key(worker)), Ok(None))
 }
 
-/// Pauses them on all nodes, or ends that.
+/// Pauses or resumes the workers with this name on all nodes.
 pub(crate) async fn set_paused(registry: &Registry, worker: &str, paused: bool) -> Result<()> {
     let note = paused.then(|| "{}".to_owned());
     registry.put_note(&pause_key(worker), note).await
 }
 
-/// What `glimpse worker set` has changed for the workers of one name on all nodes. `None`: as configured.
+/// The overrides from `glimpse worker set`, which apply to the workers with one name on all nodes. `None` means that
+/// the configured value is used.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Settings {
-    /// Bytes in a second.
+    /// Rate limit in bytes per second.
     pub rate: Option<u64>,
-    /// Items in a second.
+    /// Rate limit in items per second.
     pub items_per_second: Option<u32>,
-    /// When they work.
+    /// The time window in which the workers may run.
     pub window: Option<Window>,
-    /// They change nothing, and report what they would do.
+    /// Whether the workers only report what they would do, without changing anything.
     pub dry_run: bool,
 }
 
@@ -61,12 +63,12 @@ fn settings_key(worker: &str) -> String {
     format!("settings/{worker}")
 }
 
-/// Those of the workers of that name, as far as this node knows.
+/// Returns the overrides for the workers with this name, from this node's local state.
 pub(crate) fn settings(registry: &Registry, worker: &str) -> Settings {
     read(registry, &settings_key(worker))
 }
 
-/// Replaces them on all nodes.
+/// Replaces the overrides for the workers with this name on all nodes.
 pub(crate) async fn set(registry: &Registry, worker: &str, settings: &Settings) -> Result<()> {
     write(registry, &settings_key(worker), settings).await
 }

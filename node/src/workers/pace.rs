@@ -1,4 +1,5 @@
-//! How fast a worker goes: what its steps do, what bounds that, and how long it therefore rests between them.
+//! Rate limiting for workers: measures the work of each step and derives the delay before the next one from the
+//! worker's limits.
 
 use std::time::Duration;
 
@@ -8,38 +9,38 @@ use tokio::time::Instant;
 use super::notes::Settings;
 use crate::config::{Window, WorkersConfig};
 
-/// So much time that a worker has lost is made up for: timers are coarse, and steps are uneven.
+/// How much lost time a worker may catch up on. This is needed because timers are coarse and steps are uneven.
 const CATCH_UP: Duration = Duration::from_millis(250);
 
-/// No step is paid for longer, whatever it says it has done.
+/// Maximum delay that a single step can incur, however much work it reports.
 const LONGEST_DEBT: Duration = Duration::from_secs(86_400);
 
-/// The measured rate is that of the last one to two such spans.
+/// The measured rate covers the last one to two periods of this length.
 const SPAN: Duration = Duration::from_secs(5);
 
-/// What a step has done.
+/// The amount of work done by a step.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Work {
-    /// Read or moved.
+    /// Bytes read or transferred.
     pub bytes: u64,
-    /// Whatever the worker counts: reads, records, objects.
+    /// Items in the worker's own unit, such as reads, records or objects.
     pub items: u64,
 }
 
-/// The bounds of a worker on one node. `None`: it does not count that, and `glimpse worker set` refuses it.
-/// `Some(0)`: it does, without a bound.
+/// The limits of a worker on one node. A limit of `None` means that the worker does not count that quantity, so
+/// `glimpse worker set` refuses to set it. `Some(0)` means that it is counted but unlimited.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Pace {
-    /// Bytes in a second.
+    /// Rate limit in bytes per second.
     pub rate: Option<u64>,
-    /// Items in a second.
+    /// Rate limit in items per second.
     pub items_per_second: Option<u32>,
-    /// It takes no step outside of it, unless an operator has it run.
+    /// The time window in which the worker runs. Outside it, the worker runs only on an operator's request.
     pub window: Window,
 }
 
 impl Pace {
-    /// With what an operator has set in place of what is configured.
+    /// Returns these limits with the operator's overrides applied.
     pub fn with(&self, set: &Settings) -> Self {
         Self {
             rate: set.rate.or(self.rate),
@@ -48,7 +49,7 @@ impl Pace {
         }
     }
 
-    /// How long that work has to take at least.
+    /// Returns the minimum time that `work` must take under these limits.
     pub fn time_for(&self, work: Work) -> Duration {
         let time = |done: u64, bound: Option<u64>| match bound {
             None | Some(0) => 0.0,
@@ -60,19 +61,21 @@ impl Pace {
     }
 }
 
-/// When the work so far is paid for, after a step that began then and has to take so long.
+/// Returns the earliest time for the next step, after a step that started at `begun` and must take at least `time`.
+/// `before` is the previous result.
 pub(super) fn paid_at(before: Instant, begun: Instant, time: Duration) -> Instant {
     before.max(begun.checked_sub(CATCH_UP).unwrap_or(begun)) + time
 }
 
-/// The rest that leaves room to clients, who `load` the node from 0 to 1. It is bounded, so work always goes on.
+/// Returns the delay that leaves capacity for clients, after a step that lasted `took`. `load` is the client load from
+/// 0 to 1. The delay is capped, so the worker always makes progress.
 pub(super) fn rest(took: Duration, load: f64, config: &WorkersConfig) -> Duration {
     let times = f64::from(config.rest) + f64::from(config.rest_under_load) * load;
     let rest = Duration::try_from_secs_f64(took.as_secs_f64() * times);
     rest.map_or(config.max_rest, |rest| rest.min(config.max_rest))
 }
 
-/// Measures what a worker does.
+/// Measures a worker's total work and its recent rate.
 pub(super) struct Meter {
     pub(super) total: Work,
     /// The total at two earlier moments, the older first.

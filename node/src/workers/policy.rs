@@ -1,19 +1,21 @@
-//! Looks at the policy's files and has them read again when they have changed. It polls: what tells
-//! of changes (inotify) is silent on network file systems, where policies of many nodes lie.
+//! Watches the policy files and reloads them when they change.
+//!
+//! It polls, because inotify does not report changes on network file systems, where policies shared by many nodes are
+//! stored.
 
 use std::{sync::Arc, time::Duration};
 
 use super::{Progress, StepError, Worker};
 use crate::{app::App, policy::Reread};
 
-/// The worker.
+/// The worker that reloads the policy.
 pub struct PolicyReader {
     app: Arc<App>,
     interval: Duration,
 }
 
 impl PolicyReader {
-    /// Of this node.
+    /// Creates the policy reader for this node.
     pub fn new(app: Arc<App>) -> Self {
         let interval = app.config.auth.reread_interval;
         Self { app, interval }
@@ -44,7 +46,7 @@ impl Worker for PolicyReader {
                     "the policy's files have changed and cannot be used: the rules of before hold"
                 );
             }
-            // The runtime is stopping.
+            // The task can fail if the runtime is shutting down.
             Err(_) => {}
         }
         metrics.policy_stale.set(self.app.policy.is_stale().into());

@@ -1,11 +1,15 @@
-//! The prefetcher: fetches the images that wait in the cache's queue (`PUT /v2/cache/{id}`), one after
-//! the other. It sees to it that pinned images stay.
+//! The prefetcher fetches the images in the cache's queue (`PUT /v2/cache/{id}`) one at a time, and keeps pinned images
+//! in the cache.
 //!
-//! Chunks come by the way of every download: from each location of the image until one gives the
-//! right bytes, verified, shared with whoever reads them meanwhile. A step fetches a bounded number of
-//! them. An image in a store on a disk of this node stays there: it is read once past the cache, which proves the
-//! file and leaves the room to others; is it lost or damaged, the next location is asked. What fails is tried again
-//! behind the others; after `cache.prefetch_attempts` it is given up, and the listing says why.
+//! Chunks take the same path as in a download: each location of the image is tried until one returns verified data, and
+//! concurrent readers share the fetch. Each step fetches a bounded number of chunks.
+//!
+//! An image that is stored on one of this node's disks is not cached. It is read once, bypassing the cache, which
+//! verifies the file and leaves cache space for other images. If the file is missing or damaged, the other locations
+//! are used.
+//!
+//! A failed image moves to the back of the queue. After `cache.prefetch_attempts` failures it is abandoned, and the
+//! cache listing shows the reason.
 
 mod sets;
 
@@ -33,33 +37,34 @@ use crate::{
     },
 };
 
-/// Chunks that one step fetches at most.
+/// Maximum number of chunks fetched in one step.
 const FETCH_STEP: usize = 16;
 
-/// Chunks that one step passes over at most because they are there or are zeros.
+/// Maximum number of chunks examined in one step, including those skipped because they are cached or all zeros.
 const LOOK_STEP: u32 = 64 << 10;
 
-/// Chunks in flight. Few: downloads share `cache.max_fills` with them.
+/// Maximum number of concurrent chunk fetches. It is small because downloads share `cache.max_fills` with the
+/// prefetcher.
 const AT_ONCE: usize = 2;
 
-/// A dry run looks so often whether it is over.
+/// How often to check whether a dry run has been turned off.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// The worker.
+/// The worker that fetches queued and pinned images into the cache.
 pub struct Prefetcher {
     app: Arc<App>,
     job: Option<Job>,
-    /// Of the image that is tried again and again.
+    /// The number of failed attempts for each image that is being retried.
     attempts: Vec<(ImageId, u32)>,
     next_pinning: Instant,
-    /// When the pinned sets are looked up.
+    /// The schedule for evaluating the pinned sets.
     timetable: Timetable,
-    /// The images in the queue, and since when they are seen there.
+    /// The images in the queue, and when each was first seen there.
     waiting: HashMap<ImageId, Timestamp>,
-    /// Images that were seen there, and those that were fetched.
+    /// The total number of images seen in the queue. The next field counts those that were fetched.
     queued: u64,
     fetched: u64,
-    /// In a dry run: the images that sets would have pinned.
+    /// During a dry run, the images that the pinned sets would have pinned.
     spared: Option<Vec<ImageId>>,
 }
 
@@ -68,20 +73,20 @@ struct Job {
     image: Arc<Image>,
     known: Arc<Known>,
     locations: Arc<Locations>,
-    /// It is to be verified there, on a disk of this node, and needs no fetching.
+    /// The URL of a copy on this node's disk, if there is one. That copy is verified instead of being cached.
     near: Option<String>,
-    /// The next chunk to look at.
+    /// The index of the next chunk to examine.
     next: u32,
-    /// What the last step has read.
+    /// The number of bytes read by the last step.
     read: u64,
 }
 
 impl Prefetcher {
-    /// One that has fetched nothing yet.
+    /// Creates the prefetcher. Its first step evaluates the pinned sets.
     pub fn new(app: Arc<App>) -> Self {
         if app.data.cached.pins().is_empty() {
-            // What was pinned when the cache last stopped in order stays there until it is told otherwise, which
-            // `pin` does only if there are any.
+            // The cache keeps the pins from its last clean shutdown until they are replaced, and `pin` replaces them
+            // only if some image is pinned. Clear them here.
             app.cache.pin([]);
         }
         let mut timetable = Timetable::new(
@@ -102,7 +107,7 @@ impl Prefetcher {
         }
     }
 
-    /// Moves the first image of the queue on.
+    /// Does one step of work on the first image in the queue.
     async fn fetch(&mut self) -> Result<Progress, StepError> {
         let Some(id) = self.app.data.cached.next() else {
             self.job = None;
@@ -132,7 +137,7 @@ impl Prefetcher {
         Ok(Progress::Did(Work { bytes, items: 0 }))
     }
 
-    /// What a dry run leaves undone.
+    /// Returns findings for the work that a dry run is skipping.
     fn would_fetch(&self) -> Vec<Finding> {
         let Some(spared) = &self.spared else {
             return Vec::new();
@@ -148,7 +153,7 @@ impl Prefetcher {
             .collect()
     }
 
-    /// Notes who has come into the queue, and who has left it.
+    /// Updates the backlog with the images that have entered or left the queue.
     fn watch_queue(&mut self) {
         let (before, now) = (std::mem::take(&mut self.waiting), self.app.registry.clock());
         for id in self.app.data.cached.queue() {
@@ -158,10 +163,10 @@ impl Prefetcher {
         }
     }
 
-    /// Fetches the next chunks of an image. `true`: that was all of it. The inner error is of this
-    /// image alone.
+    /// Fetches the next chunks of an image. Returns true once the image is complete. The inner error concerns only this
+    /// image.
     async fn advance(&mut self, id: ImageId) -> Result<Result<bool, Failed>, StepError> {
-        // Looked up each time: it may be gone, or its data elsewhere.
+        // Read the record on every step, because the image may have been deleted or its data moved.
         let view = self.app.registry.read().await?;
         let image = view.image(id)?;
         let Some(image) = image.filter(|image| image.status == Status::Active) else {
@@ -177,7 +182,7 @@ impl Prefetcher {
             },
         };
         let mut done = job.step(&self.app).await;
-        // The file on this node's disk is lost or damaged: what is elsewhere is fetched.
+        // The file on this node's disk is missing or damaged, so fetch from the other locations.
         if done.is_err()
             && let Some(near) = &job.near
             && job.image.locations.len() > 1
@@ -210,7 +215,7 @@ impl Prefetcher {
             Keep::Both | Keep::Again => (stats.slots, "cache.size"),
         };
         if app.data.cached.pins().contains(&image.id) {
-            // Its chunks may have become known just now.
+            // Apply the pins again, because the image's manifest may only just have become available.
             self.pin()
                 .await
                 .map_err(|error| Failed::ForNow(error.to_string()))?;
@@ -233,14 +238,14 @@ impl Prefetcher {
         })
     }
 
-    /// Gives the image up, or puts it behind the others.
+    /// Moves a failed image to the back of the queue, or abandons it if the failure is permanent or no attempts remain.
     async fn failed(&mut self, id: ImageId, failed: Failed) -> Result<Progress, StepError> {
         let cached = &self.app.data.cached;
         let at = self.attempts.iter().position(|(image, _)| *image == id);
         let tried = 1 + at.map_or(0, |at| self.attempts.swap_remove(at).1);
         match failed {
             Failed::ForNow(cause) if tried < self.app.config.cache.prefetch_attempts => {
-                // Bounded as the queue is: those that left it are swept out.
+                // Drop the counts of images that have left the queue, so that this list is no larger than the queue.
                 let waiting = cached.queue();
                 self.attempts.retain(|(image, _)| waiting.contains(image));
                 self.attempts.push((id, tried));
@@ -257,7 +262,7 @@ impl Prefetcher {
         }
     }
 
-    /// Has the cache keep what is pinned.
+    /// Tells the cache to keep the chunks of the pinned images.
     async fn pin(&self) -> Result<(), StepError> {
         let app = Arc::clone(&self.app);
         let known = app.data.cached.pins();
@@ -278,11 +283,11 @@ impl Prefetcher {
     }
 }
 
-/// Why an image is not fetched.
+/// The reason why an image could not be fetched.
 enum Failed {
-    /// It may go well another time.
+    /// A transient failure; a retry may succeed.
     ForNow(String),
-    /// It will not.
+    /// A permanent failure.
     Final(String),
 }
 
@@ -332,7 +337,7 @@ impl Job {
 
 impl Worker for Prefetcher {
     const NAME: &'static str = "prefetcher";
-    /// What is pinned already stays so meanwhile.
+    /// Images that are already pinned stay pinned during a dry run.
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
@@ -406,7 +411,7 @@ impl Worker for Prefetcher {
     }
 }
 
-/// For `glimpse doctor`: images that are pinned and could not be fetched.
+/// Returns the findings for `glimpse doctor`: pinned images that could not be fetched.
 pub(crate) fn examine(app: &App) -> Vec<Finding> {
     let (mut failures, pins) = (app.data.cached.failures(), app.data.cached.pins());
     failures.retain(|failure| pins.contains(&failure.image));

@@ -1,31 +1,34 @@
-//! The reaper: removes data that no record names any more, so that nothing is left behind.
+//! The reaper removes data that no record refers to any more.
 //!
-//! Seven things come to it, and one worker does all of a store, so that nobody else removes what it looks at:
+//! One reaper does all of the work for a store, so that nothing else removes what it is examining. It handles seven
+//! kinds of item:
 //!
-//! - **Deleted images** whose data was kept for a while (`keep_deleted`): once that is over.
-//! - **Deleted data**: the registry's queue. A location that cannot be removed now is tried again
-//!   with a growing pause; the queue is in the registry, so restarts lose nothing.
-//! - **Dead uploads**: rows whose process is gone, or whose lease is over and whose task does not run
-//!   in this process. Uploads in parts outlive their process, not their image.
-//! - **Orphans**: objects and unfinished uploads under the id of an image that was deleted or has no data. They are removed
-//!   only when seen twice with the grace between. What the registry never knew (another service's
-//!   images, an operator's file) is not its to remove; nor is what a store found in its directory
-//!   when it took it; nor is anything under the id of an image with data, whatever its locations
-//!   say: stores are renamed and moved. Where too much looks orphaned at once, nothing goes until an operator confirms it.
-//! - **Leftovers** that an upload met under its key: orphans of an image that has no data, removed at
-//!   once, since they keep every upload to it out.
-//! - **Manifests** that no image names any more and that are older than the grace.
-//! - **Cached chunks** that only deleted images had.
+//! - **Soft-deleted images**: deleted permanently once `keep_deleted` has passed.
+//! - **Deleted data**: the registry's queue of pending deletions. A location that cannot be removed is retried with
+//!   backoff. The queue is in the registry, so a restart loses nothing.
+//! - **Dead uploads**: uploads whose process is gone, or whose lease has expired and whose task is not running in this
+//!   process. Resumable uploads outlive their process, but not their image.
+//! - **Orphans**: objects and unfinished uploads under the ID of an image that is deleted or has no data. They are
+//!   removed only after being seen twice, with the grace period in between. If suspiciously many objects look orphaned,
+//!   none is removed until an operator confirms it.
+//! - **Leftovers**: orphans that an upload found under the key of an image without data. They are removed immediately,
+//!   because they block every upload to that image.
+//! - **Manifests** that no image refers to and that are older than the grace period.
+//! - **Cached chunks** that only deleted images used.
 //!
-//! Only the deletion of its image proves that a complete object is not needed. Any other is quarantined before its key is
-//! freed (`data::quarantine`), and deleted when that time is over.
+//! Three things are never treated as orphans: objects whose ID the registry never knew (another service's images, an
+//! operator's files), files that were already in a directory when the store adopted it, and objects under the ID of an
+//! image with data. The last holds whatever the image's locations say, because stores get renamed and moved.
 //!
-//! In a cluster one node does this for all, by a lease in the registry; each looks after its own leftovers,
+//! Only the deletion of its image proves that a complete object is not needed. Any other complete object is quarantined
+//! before its key is freed (`data::quarantine`), and deleted when the quarantine ends.
+//!
+//! In a cluster, the node that holds a lease in the registry does the shared work. Each node handles its own leftovers,
 //! manifests, cache and files.
 //!
-//! Each of them, and each object and store, fails for itself: what cannot be done now keeps nothing
-//! else waiting. Only a registry that gives no answer ends a part early. A store may also hang instead of
-//! failing, so each has a reaper of its own (`is_apart`); those of a node share its lease.
+//! Each kind of work, object and store fails independently and does not delay the others. Only an unavailable registry
+//! ends a part of the work early. A store may also hang instead of failing, so stores get their own reapers
+//! (`is_apart`). The reapers of a node share its lease.
 
 mod cached;
 mod census;
@@ -53,32 +56,32 @@ use crate::{
     stores::late_deletes,
 };
 
-/// A delayed deletion comes so much too late at most.
+/// Maximum time by which a delayed deletion may be late.
 const MOST_LATE: Duration = Duration::from_secs(60);
 
-/// The worker.
+/// The worker that removes unused data.
 pub struct Reaper {
     app: Arc<App>,
     config: ReaperConfig,
     collector: Collector,
     wake: watch::Receiver<()>,
-    /// Where the next look at the manifests begins.
+    /// The manifest after which the next manifest sweep starts.
     manifests_after: Option<glimpse_cache::ManifestName>,
     next_manifests: Instant,
-    /// When it is looked for deleted images whose time is over.
+    /// When to next search for soft-deleted images whose retention period has ended.
     next_deleted: Instant,
-    /// When staging is next searched for quarantined objects whose time is over.
+    /// When to next search staging for objects whose quarantine has ended.
     next_staging: Instant,
 }
 
 impl Reaper {
-    /// Those of a node.
+    /// Creates all reapers of a node.
     pub fn all(app: &Arc<App>) -> impl Iterator<Item = Self> {
         let collectors = Collector::all(&Holdings::of(app)).into_iter();
         collectors.map(|collector| Self::with(Arc::clone(app), collector))
     }
 
-    /// The one for all that no other does.
+    /// Creates the general reaper, which handles everything that has no dedicated reaper.
     pub fn new(app: Arc<App>, config: ReaperConfig) -> Self {
         let collector = Collector::new(Holdings::of(&app), config);
         Self::with(app, collector)
@@ -97,9 +100,11 @@ impl Reaper {
         }
     }
 
-    /// Carries out deletions that were delayed. Whoever restores an image in time moves its version.
+    /// Permanently deletes the soft-deleted images whose retention period has ended. Restoring an image changes its
+    /// version, which makes a concurrent deletion fail.
     async fn delayed(&mut self) -> Result<(), StepError> {
-        // They are Glance's, whose scrubber knows how long they are to stay.
+        // On a database without `keep_deleted`, soft-deleted images belong to Glance, whose scrubber decides how long
+        // they stay.
         let are_others =
             self.config.keep_deleted.is_zero() && self.app.config.registry.is_database();
         if are_others || self.store().is_some() || self.next_deleted > Instant::now() {
@@ -110,7 +115,7 @@ impl Reaper {
         loop {
             let due = registry.read_local();
             let due = due.pending_delete_images(until, self.config.batch)?;
-            // The torn write may have restored one of them.
+            // A torn write in the log may have contained the restore of one of these images.
             if !due.is_empty() && self.collector.holdings.has_torn_write().await? {
                 break;
             }
@@ -131,7 +136,8 @@ impl Reaper {
                 break;
             }
         }
-        // They are looked through one by one. Where none are kept, some may be left from when they were.
+        // The search is a linear scan, so it is not run on every step. It still runs without `keep_deleted`, for
+        // images left from when that was set.
         let pause = match self.config.keep_deleted.is_zero() {
             true => MOST_LATE,
             false => (self.config.keep_deleted / 16).min(MOST_LATE),
@@ -140,10 +146,10 @@ impl Reaper {
         Ok(())
     }
 
-    /// Resolves dead uploads.
+    /// Cleans up dead uploads.
     ///
-    /// A lease ends by the time in the log, which only commands move: where nothing else happens, a
-    /// command without effect lets the next step see that a lease is over.
+    /// Leases expire by the log's time, which advances only with commands. On an idle registry, a no-op command is
+    /// therefore sent so that the next step sees the lease as expired.
     async fn uploads(&mut self) -> Result<(), StepError> {
         let (dead, overdue) = self.dead_uploads().await?;
         if overdue {
@@ -154,7 +160,7 @@ impl Reaper {
             if !self.collector.may_remove() {
                 break;
             }
-            // A copy may take longer than one lease.
+            // Copying the object into quarantine may take longer than one lease.
             let saving = dead.quarantine(&self.app);
             match self.collector.duty.during(&self.app.registry, saving).await {
                 Some(Ok(())) => {}
@@ -181,7 +187,7 @@ impl Reaper {
         outcome
     }
 
-    /// Which uploads are dead, and whether others are only for want of a command to move the time.
+    /// Returns the dead uploads, and whether other uploads would be dead if a command advanced the log's time.
     async fn dead_uploads(&self) -> Result<(Vec<Dead>, bool), StepError> {
         let local = self.app.registry.read_local();
         if local.uploads(None, 1)?.is_empty() {
@@ -217,7 +223,7 @@ impl Reaper {
                     of_this_process: upload.incarnation == self.app.registry.incarnation(),
                     live,
                     in_parts: parts.is_some(),
-                    // Without its image none can finish, whether its parts were swept up already or not.
+                    // An upload cannot finish without its image, whether or not its parts have been removed yet.
                     over: parts == Some(true) || of_this_node && !row.image_exists,
                     lease_over: now > upload.lease_until,
                     image_has_data: image.is_some_and(|image| !image.locations.is_empty()),
@@ -232,13 +238,14 @@ impl Reaper {
         }
     }
 
-    /// This node's raft id, where it leads; a follower leaves dead uploads to their leases.
+    /// Returns this node's Raft ID if it is the leader. A follower waits for the leases of dead uploads to expire
+    /// instead.
     fn node(&self) -> Option<u64> {
         let status = self.app.registry.status();
         status.leads.then_some(status.leader)
     }
 
-    /// Deletes the quarantined objects in staging whose time is over.
+    /// Deletes the objects in staging whose quarantine has ended.
     async fn sweep_staging(&mut self) -> Result<(), StepError> {
         if self.next_staging > Instant::now() {
             return Ok(());
@@ -249,7 +256,7 @@ impl Reaper {
         self.collector.delete_expired(staging, &mut objects).await
     }
 
-    /// Removes the notes of unanswered deletes that no server can carry out any more.
+    /// Removes the records of unacknowledged deletes that are too old for any server to still perform.
     async fn forget_late_deletes(&self) -> Result<(), StepError> {
         if self.store().is_none() {
             late_deletes::forget_expired(&self.app.registry).await?;
@@ -257,7 +264,7 @@ impl Reaper {
         Ok(())
     }
 
-    /// Removes what uploads met under their keys.
+    /// Removes the objects that uploads found in the way under their keys.
     async fn leftovers(&mut self) -> Result<(), StepError> {
         let mut outcome = Ok(());
         let mut left = self
@@ -287,7 +294,7 @@ impl Worker for Reaper {
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        // No part is left out because one before it has failed. The batch goes to them in this order.
+        // Every part runs even if an earlier one fails. They use up the step's batch of removals in this order.
         let mut results = vec![self.leftovers().await];
         if self.store().is_none() && !self.collector.is_held_back() {
             results.extend([
@@ -311,7 +318,8 @@ impl Worker for Reaper {
         let is_cut_short = !self.collector.may_remove();
         let progress = self.collector.end_step();
         match results.into_iter().collect::<Result<(), _>>() {
-            // A long queue does not wait for the pauses after what fails again and again.
+            // Report progress despite the error, so that a long queue is not slowed by the backoff for a recurring
+            // failure.
             Err(error) if is_cut_short && progress != Progress::Idle => {
                 tracing::warn!(worker = Self::NAME, %error, "a part of a step failed and will be tried again");
                 Ok(progress)
@@ -332,7 +340,7 @@ impl Worker for Reaper {
         let _ = self.wake.changed().await;
     }
 
-    /// No grace is cut short by it.
+    /// Makes all searches and retries due now. Grace periods are not shortened.
     fn hurry(&mut self) {
         self.collector.hurry();
         let now = Instant::now();

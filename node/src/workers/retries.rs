@@ -1,6 +1,7 @@
-//! Items that have failed, and when each is tried again: so that a bad one holds up no other, and costs ever less.
+//! Tracks failed items and when to retry each, so that a bad item does not block the others and is retried less and
+//! less often.
 //!
-//! It lasts as long as the process. The work itself must be found again elsewhere, in the registry as a rule.
+//! The table is kept in memory only. After a restart, the work must be rediscovered elsewhere, usually in the registry.
 
 use std::{
     collections::BTreeMap,
@@ -14,7 +15,7 @@ use tokio::time::Instant;
 use super::{Finding, Report, backoff};
 use crate::config::WorkersConfig;
 
-/// See the module.
+/// A table of failed items, with a backoff for each.
 pub struct Retries<K> {
     failing: BTreeMap<K, Failing>,
     config: WorkersConfig,
@@ -27,7 +28,7 @@ struct Failing {
 }
 
 impl<K: Ord + Hash> Retries<K> {
-    /// Nothing has failed yet.
+    /// Creates an empty table.
     pub fn new(config: &WorkersConfig) -> Self {
         Self {
             failing: BTreeMap::new(),
@@ -35,13 +36,14 @@ impl<K: Ord + Hash> Retries<K> {
         }
     }
 
-    /// Whether it may be tried now; what has not failed always may.
+    /// Returns true if the item may be tried now. An item that has not failed is always due.
     pub fn is_due(&self, item: &K) -> bool {
         let failing = self.failing.get(item);
         failing.is_none_or(|failing| failing.due <= Instant::now())
     }
 
-    /// Puts it off. `false`: `workers.max_failing` others are remembered, and it stays due; go on behind it.
+    /// Records a failure and schedules a retry. Returns false if the table already holds `workers.max_failing` other
+    /// items. The item then stays due, so the caller should continue after it.
     pub fn failed(&mut self, item: K, cause: impl Display) -> bool {
         let before = match self.failing.get(&item) {
             Some(failing) => failing.in_a_row,
@@ -62,17 +64,17 @@ impl<K: Ord + Hash> Retries<K> {
         true
     }
 
-    /// It went well, or needs no doing any more.
+    /// Removes an item that has succeeded or is no longer needed.
     pub fn forget(&mut self, item: &K) {
         self.failing.remove(item);
     }
 
-    /// Forgets all others.
+    /// Keeps only the items for which `is_wanted` returns true.
     pub fn retain(&mut self, mut is_wanted: impl FnMut(&K) -> bool) {
         self.failing.retain(|item, _| is_wanted(item));
     }
 
-    /// Makes all due, those in quarantine too: for [`Worker::hurry`](super::Worker::hurry).
+    /// Makes all items due now, including quarantined ones. Used by [`Worker::hurry`](super::Worker::hurry).
     pub fn hurry(&mut self) {
         let now = Instant::now();
         for failing in self.failing.values_mut() {
@@ -80,23 +82,23 @@ impl<K: Ord + Hash> Retries<K> {
         }
     }
 
-    /// Those that have failed and may be tried now.
+    /// Returns the failed items that may be retried now.
     pub fn due(&self) -> impl Iterator<Item = &K> {
         self.failing.keys().filter(|item| self.is_due(item))
     }
 
-    /// When the first is due.
+    /// Returns the time of the earliest retry.
     pub fn next_due(&self) -> Option<Instant> {
         self.failing.values().map(|failing| failing.due).min()
     }
 
-    /// Those that have failed too often in a row.
+    /// Returns the items that have failed too many times in a row.
     pub fn quarantined(&self) -> impl Iterator<Item = &K> {
         let is_in = |(_, failing): &(_, &Failing)| failing.in_a_row >= self.config.quarantine_after;
         self.failing.iter().filter(is_in).map(|(item, _)| item)
     }
 
-    /// Adds those in quarantine to a report; `subject` names one for an operator.
+    /// Adds the quarantined items to `report`. `subject` formats an item for the operator.
     pub fn tell(&self, report: &mut Report, subject: impl Fn(&K) -> String) {
         report.quarantined += self.quarantined().count() as u64;
         let finding = |item: &K| {
@@ -112,8 +114,8 @@ impl<K: Ord + Hash> Retries<K> {
     }
 }
 
-/// Up to a quarter shorter, so that what failed together does not come back together. By a hash and not by chance: a
-/// simulation must run the same way twice.
+/// Shortens `pause` by up to a quarter, so that items that failed together are not retried together. The jitter comes
+/// from a hash, not a random number, so that simulation runs are repeatable.
 pub(super) fn jittered(pause: Duration, of: &impl Hash) -> Duration {
     let mut hasher = DefaultHasher::new();
     of.hash(&mut hasher);

@@ -1,8 +1,9 @@
-//! The nodes of a cluster as its workers see them: who is there, who is to be emptied, who has disks of its own, and
-//! so whose an image is.
+//! The workers' view of the cluster: which nodes are up, which are draining, which have their own disks, and therefore
+//! which node is responsible for an image.
 //!
-//! Each node says now and then in a note that it is there ([`Presence`]). Who has said nothing while this node has
-//! spoken [`BEATS`] times is absent. No clock is asked, and a node that is cut off takes nobody for absent.
+//! Each node periodically writes a heartbeat to the registry ([`Presence`]). Another node counts as absent if it has
+//! written none while this node wrote [`BEATS`] of its own. No clocks are compared, and a partitioned node never
+//! considers the others absent.
 
 use std::{
     cmp::Reverse,
@@ -19,54 +20,54 @@ use serde::{Deserialize, Serialize};
 
 use super::{Progress, Report, StepError, Worker, holdings::Holdings, notes};
 
-/// How often a node speaks within `workers.absence`.
+/// The number of heartbeats that a node writes per `workers.absence`.
 const BEATS: u32 = 4;
 
-/// Into so many shares the images are divided among the nodes.
+/// The number of shares into which the images are divided for distribution among the nodes.
 const SHARES: u8 = 64;
 
-/// What a node says of itself.
+/// A node's heartbeat record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Beat {
-    /// Another one each time.
+    /// A timestamp that changes with every heartbeat.
     time: Timestamp,
-    /// By store of files, the ids of its directories.
+    /// The IDs of the node's directories, by file store.
     disks: BTreeMap<String, BTreeSet<String>>,
-    /// Those of them that have lately had no room for a copy.
+    /// The stores in which the node recently had no space for a copy.
     full: BTreeSet<String>,
-    /// Images in its spool.
+    /// The number of images in the node's spool.
     spooled: usize,
-    /// Whether its log has a saved torn write.
+    /// Whether the node's log has a saved torn write.
     has_torn_write: bool,
 }
 
-/// What another node said last, and how often this one has spoken since.
+/// Another node's last heartbeat, and the number of heartbeats that this node has written since.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Silence {
     last: Timestamp,
     beats: u32,
 }
 
-/// One node.
+/// A cluster member as the workers see it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Member {
     pub(crate) raft_id: u64,
     pub(crate) name: String,
     pub(crate) is_absent: bool,
     pub(crate) is_draining: bool,
-    /// By store of files, the ids of its directories, as far as it has told them.
+    /// The IDs of the node's directories by file store, as far as it has reported them.
     pub(crate) disks: BTreeMap<String, BTreeSet<String>>,
-    /// The stores in which it has no room.
+    /// The stores in which the node has no space.
     pub(crate) full: BTreeSet<String>,
-    /// Whether its log has a saved torn write.
+    /// Whether the node's log has a saved torn write.
     pub(crate) has_torn_write: bool,
 }
 
-/// All of them. A node that is alone has none.
+/// All members of the cluster. Empty on a standalone node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Roster {
-    /// The name of this one.
+    /// The name of this node.
     pub(crate) me: Option<String>,
     pub(crate) members: Vec<Member>,
 }
@@ -79,7 +80,7 @@ fn draining_key(raft_id: u64) -> String {
     format!("draining/{raft_id}")
 }
 
-/// Has a node give its copies to the others, or ends that.
+/// Starts or cancels the draining of a node, which moves its copies to the other nodes.
 pub(crate) async fn set_draining(registry: &Registry, raft_id: u64, is: bool) -> Result<(), Error> {
     let note = is.then(|| "{}".to_owned());
     registry.put_note(&draining_key(raft_id), note).await
@@ -91,18 +92,18 @@ fn beat_of(view: &View, raft_id: u64) -> Result<Beat, Error> {
     Ok(beat.unwrap_or_default())
 }
 
-/// How many images that node had in its spool when it spoke last.
+/// Returns the number of images in a node's spool as of its last heartbeat.
 pub(crate) fn spooled_at(view: &View, raft_id: u64) -> Result<usize, Error> {
     Ok(beat_of(view, raft_id)?.spooled)
 }
 
-/// The share of the images that this one is in.
+/// Returns the share that an image belongs to.
 pub(crate) fn share_of(image: ImageId) -> u8 {
     blake3::hash(&image.0).as_bytes()[0] % SHARES
 }
 
-/// Rendezvous hashing (Thaler and Ravishankar, 1998): a node that comes or goes takes or leaves its own things, and
-/// moves no others. By name, so that a node gets the things of the one that it replaces.
+/// Returns a node's score for rendezvous hashing (Thaler and Ravishankar, 1998). When a node joins or leaves, only its
+/// own items move. The score uses the node's name, so that a replacement inherits the items of the node it replaces.
 fn draw(thing: &[u8], node: &str) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
     hasher
@@ -142,12 +143,12 @@ impl Roster {
         Ok(Self { me, members })
     }
 
-    /// The member of that name; `None`: it has left.
+    /// Returns the member with this name, or `None` if it has left the cluster.
     pub(crate) fn member(&self, name: &str) -> Option<&Member> {
         self.members.iter().find(|member| member.name == name)
     }
 
-    /// Whether that is this node.
+    /// Returns true if `name` is this node's name.
     pub(super) fn is_me(&self, name: Option<&str>) -> bool {
         name.is_some() && name == self.me.as_deref()
     }
@@ -156,13 +157,14 @@ impl Roster {
         self.member(name).is_some_and(|member| !member.is_absent)
     }
 
-    /// Whether any node may have that copy: the record names none that is a member, and it was not found missing.
+    /// Returns true if the copy could be on any node: its record names no current member as the holder, and it has not
+    /// been found missing.
     pub(crate) fn is_unclaimed(&self, copy: &Location) -> bool {
         let holder = copy.holder().and_then(|holder| self.member(holder));
         holder.is_none() && !copy.is_exact() && copy.defect().is_none()
     }
 
-    /// Whether this node sees to the image where any node could.
+    /// Returns true if this node is responsible for the image, for work that any node could do.
     pub(super) fn owns(&self, image: ImageId) -> bool {
         let present = self.members.iter().filter(|member| !member.is_absent);
         let share = [share_of(image)];
@@ -170,20 +172,20 @@ impl Roster {
         owner.is_none_or(|owner| self.is_me(Some(&owner.name)))
     }
 
-    /// Whether two nodes are known to mount one directory of that store.
+    /// Returns true if at least two nodes are known to mount the same directory of the store.
     pub(crate) fn is_shared(&self, store: &str) -> bool {
         let mut seen = BTreeSet::new();
         let disks = self.members.iter().filter_map(|one| one.disks.get(store));
         !disks.flatten().all(|disk| seen.insert(disk)) && !is_planted("a shared disk counts twice")
     }
 
-    /// Whether each node has its own part of that store, so that there can be several copies in it.
+    /// Returns true if each node has its own part of the store, so that the store can hold several copies of an image.
     pub(crate) fn has_parts(&self, store: &str) -> bool {
         let mut members = self.members.iter();
         members.any(|member| member.disks.contains_key(store)) && !self.is_shared(store)
     }
 
-    /// The nodes that can be given the image in their part of that store, the best first.
+    /// Returns the nodes that can hold the image in their part of the store, in order of preference.
     pub(crate) fn candidates(&self, image: ImageId, store: &str) -> Vec<&str> {
         let can =
             |one: &&Member| !one.is_absent && !one.is_draining && one.disks.contains_key(store);
@@ -193,14 +195,14 @@ impl Roster {
     }
 }
 
-/// The worker that says that this node is there, and notes who does not.
+/// The worker that writes this node's heartbeat and tracks which other nodes are silent.
 pub(crate) struct Presence {
     holdings: Arc<Holdings>,
     has_spoken: bool,
 }
 
 impl Presence {
-    /// `None`: this node is alone.
+    /// Creates the worker. Returns `None` on a standalone node.
     pub(crate) fn new(holdings: Arc<Holdings>) -> Option<Self> {
         holdings.node.is_some().then_some(Self {
             holdings,
@@ -265,10 +267,10 @@ impl Worker for Presence {
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         self.has_spoken = false;
-        // Programs of before say nothing, and would all be absent.
+        // Older versions write no heartbeats, so nodes that run them would all appear absent.
         if self.holdings.registry.has_upkeep()? {
             match self.speak().await {
-                // That there is no leader others have said.
+                // The lack of a leader is already reported elsewhere.
                 Err(Error::Unavailable(_)) => return Ok(Progress::Idle),
                 spoken => spoken?,
             }
@@ -299,7 +301,8 @@ impl Worker for Presence {
 pub(super) mod tests {
     use super::*;
 
-    /// As `me` sees nodes with a disk each. After a name: `?` absent, `<` draining, `=` on the shared disk, `!` without, `#` full.
+    /// Builds the roster that `me` sees, in which each node has its own disk by default. Suffixes: `?` absent, `<`
+    /// draining, `=` on the shared disk, `!` no disk reported, `#` full.
     pub(in crate::workers) fn roster(me: &str, nodes: &str) -> Roster {
         let member = |word: &str| {
             let name = word.trim_end_matches(['?', '<', '=', '!', '#']);

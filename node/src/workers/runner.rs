@@ -1,4 +1,4 @@
-//! What all workers have in common: pace, backoff after failures, pauses, status and shutdown.
+//! The loop that drives every worker: rate limits, backoff after failures, pausing, status and shutdown.
 
 use std::time::Duration;
 
@@ -12,22 +12,24 @@ use super::{
 };
 use crate::config::WorkersConfig;
 
-/// How often a worker that is held back looks whether it still is. No key: it reads two rows.
+/// How often a paused or throttled worker checks whether it may continue. Not configurable, because the check only
+/// reads two rows.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// What decides whether a worker steps now, and how soon again.
+/// The inputs that determine whether a worker runs a step now, and how soon it runs the next.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Conditions {
     pub(super) is_paused: bool,
-    /// The registry has moved: by what this node knows of it, nothing in a store may be touched.
+    /// Whether the registry has moved to another backend. This node's state is then stale, so workers must not touch
+    /// any store.
     pub(super) is_closed: bool,
     pub(super) settings: Settings,
     pub(super) now: Timestamp,
-    /// How busy clients keep the node, from 0 to 1.
+    /// The client load on the node, from 0 to 1.
     pub(super) load: f64,
 }
 
-/// Runs one worker until the shutdown.
+/// Runs one worker until shutdown.
 pub(super) async fn run<W: Worker>(
     mut worker: W,
     config: &WorkersConfig,
@@ -37,14 +39,14 @@ pub(super) async fn run<W: Worker>(
     shutdown: &CancellationToken,
 ) {
     let mut hurried = control.hurried.subscribe();
-    // From an operator's `run` until there is nothing left to do, the window does not count.
+    // After an operator's `run` command, the time window is ignored until the worker has nothing left to do.
     let mut is_on_order = false;
     let (mut pace, mut paid_at) = (control.pace.clone(), Instant::now());
     while !shutdown.is_cancelled() {
         let found = conditions();
         let wanted = control.pace.with(&found.settings);
         if wanted != pace {
-            // What is owed by a bound that was too tight is forgiven.
+            // The limits have changed, so discard any delay accrued under the old ones.
             (pace, paid_at) = (wanted, Instant::now());
         }
         is_on_order |= *control.hurried.borrow();
@@ -85,7 +87,7 @@ pub(super) async fn run<W: Worker>(
         control.meter.lock().add(work);
         paid_at = pace::paid_at(paid_at, begun, pace.time_for(work));
         is_on_order &= matches!(result, Ok(Progress::Busy | Progress::Did(_)));
-        // What must not be paused does not give way either.
+        // A worker that cannot be paused does not yield to client load either.
         let load = if W::CAN_PAUSE { found.load } else { 0.0 };
         let rest = pace::rest(begun.elapsed().saturating_sub(held), load, config);
         control.status.lock().report = report_of(&worker);
@@ -96,21 +98,21 @@ pub(super) async fn run<W: Worker>(
         let wait = async {
             match (pause, result) {
                 (None, _) => worker.wait().await,
-                // A timer would make a millisecond of it.
+                // Yield instead of sleeping, because a timer would round the delay up to a millisecond.
                 (Some(Duration::ZERO), Ok(_)) => tokio::task::yield_now().await,
                 (Some(pause), Ok(_)) => sleep(pause).await,
                 (Some(pause), Err(_)) => {
-                    // Not at once: what failed is in the step again.
+                    // Wait for a minimum backoff even if there is new work, because the next step repeats what failed.
                     let woken = async {
                         sleep(config.first_backoff).await;
                         worker.woken().await;
                     };
-                    // Nodes that failed together do not come back together.
+                    // Add jitter, so that nodes that failed together do not retry together.
                     drop(timeout(jittered(pause, &found.now), woken).await);
                 }
             }
         };
-        // Clients come before an operator, too.
+        // Clients take priority, so the throttle delay also applies to an operator's request.
         let rested = sleep(rest);
         let ordered = async {
             drop(hurried.wait_for(|is| *is).await);
@@ -126,7 +128,8 @@ pub(super) async fn run<W: Worker>(
     control.status.lock().activity = Activity::Stopped;
 }
 
-/// Writes down how a step went and says how long to pause; `None`: until there is work.
+/// Records a step's outcome in `status` and returns the delay before the next step. `None` means to wait until there is
+/// work.
 fn note(
     status: &mut Status,
     result: &Result<Progress, StepError>,
@@ -155,7 +158,7 @@ fn note(
     }
 }
 
-/// The pause after so many failures in a row before this one.
+/// Returns the exponential backoff for a failure that follows `failures` consecutive earlier ones.
 pub(super) fn backoff(failures: u32, first: Duration, most: Duration) -> Duration {
     let factor = 1u32.checked_shl(failures).unwrap_or(u32::MAX);
     first.saturating_mul(factor).min(most)
@@ -213,7 +216,8 @@ mod tests {
         assert_eq!(status.activity, Activity::Waiting);
     }
 
-    /// Does so many steps of a millisecond and of 100 bytes, with a bound of 40,000 bytes in a second.
+    /// A worker that does the given number of steps, each taking a millisecond and 100 bytes, with a limit of 40,000
+    /// bytes per second.
     struct Steady(u32);
 
     impl Worker for Steady {
@@ -241,7 +245,7 @@ mod tests {
         }
     }
 
-    /// How it is after 20 seconds, of a clock that the test owns.
+    /// Runs the worker for 20 seconds of simulated time and returns its status.
     async fn after_a_while(
         worker: Steady,
         is_hurried: bool,
@@ -337,7 +341,7 @@ mod tests {
         }
     }
 
-    /// Counts its steps; `wake` lets it go on.
+    /// A worker that counts its steps and continues when `wake` is notified.
     struct Counting {
         steps: Arc<AtomicU32>,
         wake: Arc<Notify>,
@@ -383,7 +387,7 @@ mod tests {
             fails,
         };
         let control = Arc::new(Control::of(&worker));
-        // The next pause is long.
+        // Make the next backoff long.
         control.status.lock().failures_in_a_row = 31;
         let running = tokio::spawn({
             let (control, shutdown) = (Arc::clone(&control), shutdown.clone());

@@ -1,8 +1,9 @@
-//! Tells stores that keep images with their projects who else may read them there (image-api 7.3).
+//! Keeps the read permissions in stores with per-project accounts in line with each image's visibility and members.
 //!
-//! No request does that: the registry is compared with what the stores were told, so no change is lost, whatever made it
-//! and whoever was away. One node does it for all, or an older list could overtake a newer one. It begins with all images,
-//! and tells each again every `sweep_interval`.
+//! API requests do not update the stores. This worker compares the registry with what it last sent, so no change is
+//! lost, whatever caused it and whatever was unavailable at the time. Only one node does this, because otherwise an
+//! older list of readers could overwrite a newer one. It starts by updating all images, and repeats each update every
+//! `sweep_interval`.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -21,10 +22,10 @@ use tokio::time::{Instant, sleep};
 use super::{Progress, Report, StepError, Worker, backoff, duty::Duty};
 use crate::{app::App, config::WorkersConfig, stores::projects::PAGE};
 
-/// Requests at once.
+/// Maximum number of concurrent requests to the stores.
 const AT_ONCE: usize = 8;
 
-/// After a look at all images the next one waits so many times as long as that took.
+/// After a scan of all images, the next scan waits for this multiple of the time that the scan took.
 const REST: u32 = 9;
 
 /// An image at one location.
@@ -37,26 +38,26 @@ struct Object {
 
 struct Wanted {
     readers: Readers,
-    /// When its store is to be told; `None`: before all others, since it has changed.
+    /// When to next update the store. `None` means that the readers have changed, which takes priority.
     due: Option<Instant>,
-    /// In a row.
+    /// The number of consecutive failed updates.
     failures: u32,
-    /// Since when its store may know otherwise.
+    /// Since when the store's permissions may be out of date.
     behind: Option<Timestamp>,
 }
 
-/// The worker.
+/// The worker that updates read permissions in stores.
 pub struct Sharer {
     app: Arc<App>,
     duty: Duty,
     wanted: BTreeMap<Object, Wanted>,
-    /// The entry of the log that this is as of.
+    /// The log index at which the wanted permissions were computed.
     as_of: Option<u64>,
     next_look: Instant,
 }
 
 impl Sharer {
-    /// `None`: there is no such store.
+    /// Creates the worker. Returns `None` if no store uses per-project accounts.
     pub fn new(app: Arc<App>) -> Option<Self> {
         let duty = Duty::on(&app.config, Self::NAME);
         app.stores.has_projects().then(|| Self {
@@ -68,7 +69,7 @@ impl Sharer {
         })
     }
 
-    /// Takes up what has changed in the registry.
+    /// Recomputes the wanted permissions if the registry has changed.
     async fn look(&mut self) -> Result<(), Error> {
         let (view, app) = (self.app.registry.read().await?, Arc::clone(&self.app));
         let index = Some(view.applied_index());
@@ -76,7 +77,7 @@ impl Sharer {
         if index == self.as_of || began < self.next_look {
             return Ok(());
         }
-        // An error: the runtime is stopping.
+        // The task can fail if the runtime is shutting down.
         let Ok(all) = tokio::task::spawn_blocking(move || objects(&app, &view)).await else {
             return Ok(());
         };
@@ -105,7 +106,8 @@ impl Sharer {
     }
 }
 
-/// All in such stores, also what is deleted: its removal may take long.
+/// Returns the readers of every object in the stores with per-project accounts. Deleted objects are included with no
+/// readers, because their removal may take a long time.
 fn objects(app: &App, view: &View) -> Result<BTreeMap<Object, Readers>, Error> {
     let object = |image, location: &Location| {
         app.stores.get(&location.store)?.store.projects()?;
@@ -131,7 +133,7 @@ fn objects(app: &App, view: &View) -> Result<BTreeMap<Object, Readers>, Error> {
     Ok(all)
 }
 
-/// Those who could download it.
+/// Returns who may download the image besides its owner: everyone, or a list of projects.
 fn readers(view: &View, image: &Image) -> Result<Readers, Error> {
     let members = match (image.status, image.attributes.visibility) {
         (Status::Active, Visibility::Public | Visibility::Community) => return Ok(Readers::All),
@@ -142,7 +144,8 @@ fn readers(view: &View, image: &Image) -> Result<Readers, Error> {
     Ok(Readers::Projects(projects.collect()))
 }
 
-/// Tells the store of one, and notes when that is done again. It stays due while the store is away.
+/// Sends an object's readers to its store and schedules the next update. The object stays due while the store is
+/// unavailable.
 async fn tell(app: &App, object: &Object, wanted: &mut Wanted) {
     let Some(projects) = reachable(app, object) else {
         return;
@@ -158,12 +161,12 @@ async fn tell(app: &App, object: &Object, wanted: &mut Wanted) {
     wanted.due = Some(Instant::now() + pause(&app.config.workers, &told, &mut wanted.failures));
 }
 
-/// Until a store is told the same again.
+/// Returns the delay until an object's readers are sent again, and updates its failure count.
 fn pause(config: &WorkersConfig, told: &Result<(), StoreError>, failures: &mut u32) -> Duration {
     let before = std::mem::take(failures);
     let most = match told {
         Ok(()) => return config.reaper.sweep_interval,
-        // It may be gone for good, but servers that stand in for others say so too.
+        // The object may be gone for good, but a handoff server also reports it as not found, so keep retrying.
         Err(StoreError::NotFound) => config.reaper.sweep_interval,
         Err(_) => config.max_backoff,
     };
@@ -182,7 +185,7 @@ impl Worker for Sharer {
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         if !self.duty.is_held() {
-            // Another node may have told them otherwise.
+            // Another node may have changed the permissions meanwhile.
             (self.wanted, self.as_of) = Default::default();
         }
         if !self.duty.take(&self.app.registry).await? {
@@ -201,7 +204,7 @@ impl Worker for Sharer {
                     .map(|(object, wanted)| tell(app, object, wanted)),
             );
             let told = self.duty.during(&app.registry, telling).await;
-            // What has changed meanwhile goes before the rest.
+            // End the step, so that recent changes are handled before the remaining updates.
             if told.is_none() || began.elapsed() > app.config.workers.reaper.interval {
                 return Ok(Progress::Busy);
             }

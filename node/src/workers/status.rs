@@ -1,4 +1,4 @@
-//! What an operator sees of a running worker, and how he reaches it.
+//! The status of a running worker, and the handle through which an operator controls it.
 
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -6,63 +6,63 @@ use tokio::sync::watch;
 
 use super::{Pace, Report, Work, Worker, pace::Meter};
 
-/// What a worker is at.
+/// What a worker is currently doing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Activity {
-    /// Not begun.
+    /// The worker has not run a step yet.
     #[default]
     Starting,
-    /// In a step.
+    /// The worker is running a step.
     Working,
-    /// Between steps.
+    /// The worker is between steps.
     Waiting,
-    /// A step failed; it will be tried again.
+    /// The last step failed and will be retried.
     Failing,
-    /// It has ended its last step before a pause.
+    /// The worker is paused, and its last step has finished.
     Paused,
-    /// It waits for its window to open.
+    /// The worker is waiting for its time window to open.
     OutsideWindow,
-    /// Ended by the shutdown.
+    /// The worker has stopped because of shutdown.
     Stopped,
 }
 
-/// How a worker is doing.
+/// A worker's current state and statistics.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct Status {
-    /// At present.
+    /// What the worker is currently doing.
     pub activity: Activity,
-    /// Steps done.
+    /// The number of successful steps.
     pub steps: u64,
-    /// Steps failed.
+    /// The number of failed steps.
     pub failures: u64,
-    /// Failures since the last step that went well.
+    /// The number of failures since the last successful step.
     pub failures_in_a_row: u32,
-    /// What the last failure said.
+    /// The error message of the last failure.
     pub last_error: Option<String>,
-    /// What its steps have done since the start,
+    /// The total work done since the process started.
     pub done: Work,
-    /// and lately in a second.
+    /// The recent rate of work, per second.
     pub per_second: Work,
-    /// [`Worker::report`] after the last step.
+    /// The result of [`Worker::report`] after the last step.
     pub report: Report,
 }
 
-/// One running worker.
+/// A handle for observing and controlling one running worker.
 pub struct Control {
-    /// [`Worker::NAME`]
+    /// The value of [`Worker::NAME`].
     pub name: &'static str,
-    /// [`Worker::store`]
+    /// The result of [`Worker::store`].
     pub store: Option<String>,
-    /// [`Worker::CAN_PAUSE`]
+    /// The value of [`Worker::CAN_PAUSE`].
     pub can_pause: bool,
-    /// [`Worker::CAN_DRY_RUN`]
+    /// The value of [`Worker::CAN_DRY_RUN`].
     pub can_dry_run: bool,
-    /// [`Worker::pace`]
+    /// The configured limits, from [`Worker::pace`].
     pub pace: Pace,
     pub(super) meter: Mutex<Meter>,
     pub(super) status: Mutex<Status>,
-    /// Whether it is to run now, and has not been told yet.
+    /// Whether there is a request to run now that the runner has not yet passed to the worker.
     pub(super) hurried: watch::Sender<bool>,
 }
 
@@ -83,7 +83,7 @@ impl Control {
         }
     }
 
-    /// How it is doing.
+    /// Returns the worker's current status.
     pub fn status(&self) -> Status {
         let mut meter = self.meter.lock();
         Status {
@@ -93,13 +93,13 @@ impl Control {
         }
     }
 
-    /// Has it do now what it would do later.
+    /// Asks the worker to do its scheduled work now.
     pub fn hurry(&self) {
         self.hurried.send_replace(true);
     }
 }
 
-/// Its report, of a bounded size.
+/// Returns the worker's report, with the number of findings capped.
 pub(super) fn report_of(worker: &impl Worker) -> Report {
     let mut report = worker.report();
     report.findings.truncate(Report::MOST_FINDINGS);

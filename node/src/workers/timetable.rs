@@ -1,4 +1,4 @@
-//! Passes that come by a cron schedule, or when an operator says so.
+//! Schedules a worker's passes by a cron expression or an operator's request.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use glimpse_registry::image::Timestamp;
 use super::Report;
 use crate::config::Schedule;
 
-/// The clock is looked at so often at least: it may jump.
+/// Maximum time between checks of the wall clock, which may jump.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
 
-/// When a worker's next pass is due. One that falls into a pause is made up for after it, but not one that falls
-/// between two processes.
+/// Tracks when a worker's next pass is due. A pass missed during a pause runs afterwards, but one missed while no
+/// process was running does not.
 pub(super) struct Timetable {
     schedule: Schedule,
     next: Option<Timestamp>,
@@ -35,9 +35,9 @@ impl Timetable {
         self.is_hurried = true;
     }
 
-    /// It stays so until [`Self::passed`].
+    /// Returns true if a pass is due. It stays due until [`Self::passed`] is called.
     pub(super) fn is_due(&mut self, now: Timestamp) -> bool {
-        // What was planned while the clock was far ahead holds nothing up.
+        // Correct a time that was scheduled while the clock was far ahead.
         self.next = self.next.min(self.schedule.next_after(now));
         self.is_hurried || self.next.is_some_and(|next| next <= now)
     }
@@ -48,13 +48,13 @@ impl Timetable {
         self.passes += 1;
     }
 
-    /// How long there is no need to ask again.
+    /// Returns how long the worker can sleep before checking again.
     pub(super) fn rest(&self, now: Timestamp) -> Duration {
         let until = |next: Timestamp| next.since(now);
         self.next.map_or(LOOK_EVERY, until).min(LOOK_EVERY)
     }
 
-    /// One that tells the passes, and nothing else yet.
+    /// Returns a report with only the fields about passes filled in.
     pub(super) fn report(&self) -> Report {
         Report {
             passes: self.passes,

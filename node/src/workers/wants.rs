@@ -1,10 +1,10 @@
-//! What the rules of placement want of one image in one store, and which nodes meet that.
+//! The requirements that placement rules set for one image in one store, and the choice of nodes that meets them.
 
-/// What one rule wants.
+/// The requirement of one placement rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Want<'a> {
     pub(crate) copies: usize,
-    /// The nodes that count; empty: all.
+    /// The nodes whose copies count towards the rule. If empty, all nodes count.
     pub(crate) among: &'a [String],
 }
 
@@ -14,7 +14,7 @@ impl Want<'_> {
     }
 }
 
-/// Without a rule one copy is wanted, anywhere.
+/// Returns `wants`, or the default of one copy on any node if it is empty.
 pub(crate) fn or_one<'a>(wants: &'a [Want<'a>]) -> &'a [Want<'a>] {
     match wants {
         [] => &[Want {
@@ -25,16 +25,17 @@ pub(crate) fn or_one<'a>(wants: &'a [Want<'a>]) -> &'a [Want<'a>] {
     }
 }
 
-/// Who is to hold the image.
+/// The nodes chosen to hold an image.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Choice<'a> {
-    /// The best first.
+    /// The chosen nodes, in order of preference.
     pub(crate) holders: Vec<&'a str>,
-    /// So many more nodes would meet all rules.
+    /// The number of additional nodes needed to satisfy all rules.
     pub(crate) missing: usize,
 }
 
-/// From nodes of which the best is first. A copy counts for each rule that admits it, so the narrowest choose first.
+/// Chooses holders from `ranked`, which is in order of preference. A copy counts for every rule that admits its node,
+/// so the most restrictive rules choose first.
 pub(crate) fn choose<'a>(wants: &[Want], ranked: &[&'a str]) -> Choice<'a> {
     let mut wants = or_one(wants).to_vec();
     wants.sort_by_key(|want| (want.among.is_empty(), want.among.len()));

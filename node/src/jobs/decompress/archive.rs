@@ -13,10 +13,10 @@ use zip::{ZipReadOptions, read::Config, unstable::read::ZipIterable};
 use super::refusal;
 
 const MAX_ENTRIES: usize = 1000;
-/// Size of the long names, extended attributes and sparse map of one tar entry, which are held in memory.
+/// Maximum total size of the long names, extended attributes and sparse map of one tar entry, which are held in memory.
 const MAX_TAR_HEADER_BYTES: u64 = 1 << 20;
 const TAR_BLOCK_BYTES: u64 = 512;
-/// A larger file counts as a disk, whatever its name.
+/// Maximum size of a companion file, such as a README. A larger file counts as a disk, whatever its name.
 const MAX_COMPANION_BYTES: u64 = 1 << 20;
 /// Names of the documents, checksums and signatures that are published with a disk.
 const COMPANION_PREFIXES: [&str; 6] = [
@@ -36,7 +36,7 @@ const COMPANION_SUFFIXES: [&str; 15] = [
 type DiskHandler<'a> = &'a mut dyn FnMut(&mut dyn Read) -> io::Result<()>;
 
 pub(super) fn read_zip(file: &File, handle: DiskHandler<'_>) -> io::Result<()> {
-    // Unlike `ZipArchive`, this allocates nothing by the number of entries that the archive claims to have.
+    // Unlike `ZipArchive`, this does not allocate in proportion to the number of entries that the archive claims.
     let mut directory = ZipIterable::try_new(BufReader::new(file), Config::default())?;
     if directory.len() > MAX_ENTRIES {
         return Err(too_many_entries());
@@ -83,11 +83,11 @@ pub(super) fn read_tar(input: &mut dyn Read, handle: DiskHandler<'_>) -> io::Res
                 None => handle(&mut entry)?,
             }
         }
-        // The budget of the next header must not be spent on the rest of this entry.
+        // Drain this entry now, so that its remainder does not count against the next header's budget.
         io::copy(&mut entry, &mut io::sink())?;
         budget.set(MAX_TAR_HEADER_BYTES);
     }
-    // The compression around the archive verifies its checksum only at its end.
+    // Read to the end, because an outer compression layer only verifies its checksum there.
     io::copy(&mut archive.into_inner().inner, &mut io::sink())?;
     has_disk.then_some(()).ok_or_else(no_disk)
 }
@@ -183,7 +183,7 @@ impl<R: BufRead> SparseReader<R> {
             end = next_end;
             extents.push_back(start..end);
         }
-        // The limit began as a multiple of the block size.
+        // Skip the padding. The limit started as a multiple of the block size, so the remainder is its length.
         map.set_limit(map.limit() % TAR_BLOCK_BYTES);
         io::copy(&mut map, &mut io::sink())?;
         Ok(Self {

@@ -9,9 +9,9 @@ use lzma_rust2::XzReader;
 
 use super::read_at_most;
 
-/// Memory of an xz decoder. `xz -9` needs 65 MiB. The zstd library limits its own window to 128 MiB.
+/// Memory limit of an xz decoder. `xz -9` needs 65 MiB. The zstd library limits its own window to 128 MiB.
 const MAX_XZ_MEMORY_KIB: u32 = 256 << 10;
-/// Each content coding takes a thread.
+/// Maximum number of content codings in a response. Each one needs its own thread.
 const MAX_CONTENT_CODINGS: usize = 2;
 const LONGEST_MAGIC_BYTES: u64 = 6;
 const BUFFER_BYTES: usize = 64 << 10;
@@ -59,7 +59,7 @@ impl Codec {
         match head {
             [0x1f, 0x8b, 8, ..] => Some(Self::Gzip),
             [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Some(Self::Xz),
-            // The second is a skippable frame, with which `pzstd` begins.
+            // The second pattern is a skippable frame, which starts the output of `pzstd`.
             [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Some(Self::Zstd),
             [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, ..]
             | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, 0x72, ..] => Some(Self::Bzip2),
@@ -173,7 +173,7 @@ impl<R: Read> Decoder<R> {
         }
         let mut next = read_at_most(&mut input, LONGEST_MAGIC_BYTES)?;
         if !self.codec.begins_member(&next) {
-            // An outer layer verifies its checksum only at its end.
+            // Read to the end, because an outer layer only verifies its checksum there.
             io::copy(&mut input, &mut io::sink())?;
             return Ok(None);
         }

@@ -1,4 +1,4 @@
-//! Tells archives, compressed data, kernels and ramdisks from disks by their first bytes.
+//! Uses the first bytes of the data to distinguish disks from archives, compressed data, kernels and ramdisks.
 
 use std::{fs::File, io::Read, path::PathBuf};
 
@@ -51,7 +51,7 @@ const UNSUPPORTED: [(usize, &[u8], &str); 11] = [
 /// What the first bytes of imported data show it to be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::jobs) enum Content {
-    /// Anything else, which is taken for a disk.
+    /// Unrecognized data, which is assumed to be a disk.
     Plain,
     /// A kernel or a ramdisk.
     BootFile,
@@ -93,7 +93,7 @@ impl Content {
         Ok((content, first.chain(body).boxed()))
     }
 
-    /// Returns the reason why this content must not become a disk, or `None` if it may.
+    /// Returns the reason why this content cannot be stored as a disk, or `None` if it can.
     pub(in crate::jobs) fn refusal(self) -> Option<String> {
         let name = match self {
             Self::Plain | Self::BootFile => return None,

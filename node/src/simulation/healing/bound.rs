@@ -1,10 +1,11 @@
-//! The workers' configuration in the simulation, and the time that SEMANTICS.md ("Time to heal") promises for it.
+//! The workers' configuration in the simulation, and the repair time that SEMANTICS.md ("Time to heal") guarantees for
+//! it.
 
 use std::time::Duration;
 
 use crate::{config::WorkersConfig, simulation::host::LEASE};
 
-/// Images that a cluster has at most, and the bytes of the largest.
+/// Maximum number of images in a cluster. The next constant is the size of the largest image in bytes.
 pub(super) const IMAGES: u32 = 40;
 pub(super) const LARGEST: usize = (1 << 20) + 64;
 
@@ -25,7 +26,7 @@ pub(super) fn config() -> WorkersConfig {
         reaper.orphan_grace,
         reaper.max_orphans,
     ) = (ms(400), ms(500), 8);
-    // The oracle expects orphans to be gone within the bound.
+    // The oracle expects orphans to be deleted within the time limit.
     reaper.orphan_quarantine = Duration::ZERO;
     let auditor = &mut config.store_auditor;
     (auditor.interval, auditor.scan_interval) = (ms(1500), ms(1000));
@@ -42,13 +43,13 @@ pub(super) fn config() -> WorkersConfig {
     config
 }
 
-/// For the copies of one node, one of each image, at those rates.
+/// Returns the time that one node needs to process one copy of every image at the given byte and copy rates.
 fn time_for_all(rate: u64, per_second: u32) -> Duration {
     let by_bytes = Duration::from_secs_f64(LARGEST as f64 / rate as f64);
     by_bytes.max(Duration::from_secs(1) / per_second) * IMAGES
 }
 
-/// T: until a divergence is found.
+/// Returns T, the maximum time until an inconsistency is detected.
 fn find() -> Duration {
     let WorkersConfig {
         store_auditor: auditor,
@@ -63,7 +64,7 @@ fn find() -> Duration {
     copy.max(orphan).max(absence * 5 / 4)
 }
 
-/// U: from then until it is healed.
+/// Returns U, the maximum time from detection until the inconsistency is repaired.
 fn heal() -> Duration {
     let config = config();
     let replicator = &config.replicator;
@@ -75,7 +76,7 @@ fn heal() -> Duration {
         + work
 }
 
-/// Both.
+/// Returns T + U, the maximum time to detect and repair an inconsistency.
 pub(super) fn whole() -> Duration {
     find() + heal()
 }

@@ -1,4 +1,5 @@
-//! Those who bring images to a node, by uploads and by imports. Both take their time, so that the workers meet them.
+//! Simulated clients that add images to a node by upload and by import. Both are deliberately slow, so that the workers
+//! encounter them in progress.
 
 use std::sync::Arc;
 
@@ -27,7 +28,7 @@ use crate::{
     workers::holdings::Holdings,
 };
 
-/// Those of one node.
+/// The simulated clients of one node.
 #[derive(Clone)]
 pub(super) struct Clients {
     pub(super) shared: Arc<Shared>,
@@ -40,7 +41,7 @@ impl Clients {
         &self.holdings.registry
     }
 
-    /// Makes images, one after the other.
+    /// Creates images one at a time, and uploads or imports their data.
     pub(super) async fn run(self) {
         let mut rng = self.estate.own_rng();
         while self.shared.is_open() && self.estate.lock().truths.len() < IMAGES as usize {
@@ -136,7 +137,7 @@ impl Clients {
         drop(begun.await);
     }
 
-    /// Carries out imports, also those that another process has begun.
+    /// Runs import tasks, including those that another process started.
     pub(super) async fn import(self) {
         let mut rng = self.estate.own_rng();
         loop {
@@ -152,7 +153,7 @@ impl Clients {
         }
     }
 
-    /// Its object is in no record for longer than an orphan's grace.
+    /// Runs one import, leaving its object unrecorded for longer than the orphan grace period.
     async fn carry_out(&self, task: &Task) -> Result<(), Error> {
         let registry = self.registry();
         if task.run.done.is_empty() {

@@ -1,4 +1,4 @@
-//! All disks and servers with what lies on them, and what the images really are.
+//! The simulated storage: the objects on all disks and servers, and the true content of every image.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,14 +20,14 @@ use tokio::time::Instant;
 use super::saboteur::Divergence;
 use crate::workers::holdings::Tidings;
 
-/// A store of files of which each node has its own directory.
+/// The name of a file store for which each node has its own directory.
 pub(super) const LOCAL: &str = "local";
-/// One whose directory all of them mount.
+/// The name of a file store whose directory all nodes mount.
 pub(super) const MOUNTED: &str = "mounted";
-/// One on a server.
+/// The name of a store on a remote server.
 pub(super) const SERVER: &str = "server";
 
-/// Where objects lie. The numbers are raft ids.
+/// A place where objects are stored. The numbers are Raft IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Disk {
     Local(u64),
@@ -38,7 +38,7 @@ pub(super) enum Disk {
 }
 
 impl Disk {
-    /// That of a store as one node has it.
+    /// Returns the disk that `node` uses for `store`.
     pub(super) fn of(store: &str, node: u64) -> Self {
         match store {
             LOCAL => Self::Local(node),
@@ -49,63 +49,65 @@ impl Disk {
     }
 }
 
-/// What lies under a key.
+/// A stored object.
 #[derive(Debug, Clone)]
 pub(super) struct Object {
     pub(super) data: Bytes,
-    /// It must not be deleted before.
+    /// The object must not be deleted before this time.
     pub(super) spared_until: Option<Instant>,
 }
 
-/// What an image really is.
+/// The true content of an image, and what the simulation has done to it.
 pub(super) struct Truth {
     pub(super) data: Bytes,
     pub(super) manifest: Manifest,
-    /// Something was done to a copy of it, so that one may rightly be called defective.
+    /// Whether a copy has been sabotaged, so that marking a copy as defective is legitimate.
     pub(super) was_hit: bool,
-    /// What was done to it may have left some chunk nowhere.
+    /// Whether the injected faults may have destroyed every copy of some chunk.
     pub(super) may_be_lost: bool,
 }
 
-/// See the module.
+/// The contents of the simulated storage, and the bookkeeping that the oracle checks.
 pub(super) struct State {
     pub(super) rng: StdRng,
     pub(super) objects: BTreeMap<(ImageId, Disk), Object>,
-    /// Puts to the server that have not ended.
+    /// Unfinished uploads to the server.
     pub(super) attempts: BTreeSet<Attempt>,
-    /// What the server is still going to delete, and when.
+    /// Delayed deletions that the server will still perform, and when.
     pub(super) late_deletes: BTreeMap<ImageId, Instant>,
     pub(super) truths: BTreeMap<ImageId, Truth>,
-    /// What the caches of the nodes have.
+    /// The chunks in the nodes' caches, by digest.
     pub(super) cached: BTreeMap<[u8; 32], Bytes>,
-    /// Whether all nodes have one path for their own directory, so that their copies have one URL.
+    /// Whether all nodes use the same path for their local directory, so that their copies have identical URLs.
     pub(super) has_one_path: bool,
-    /// Whether stores fail,
+    /// Whether faults are injected into the stores.
     pub(super) is_faulty: bool,
-    /// and since when nothing does.
+    /// The time since which no faults of any kind have been injected.
     pub(super) calm_since: Option<Instant>,
-    /// Objects of which a store has once given a wrong answer. Two looks are no help against two lies.
+    /// Objects about which a store has already given a wrong response. Each gets at most one, because a recheck cannot
+    /// detect two wrong responses.
     pub(super) lied_about: BTreeSet<(ImageId, Disk)>,
-    /// Pairs of nodes between which nothing passes.
+    /// Pairs of nodes whose network link is cut.
     pub(super) cut: BTreeSet<(u64, u64)>,
     pub(super) was_replaced: bool,
-    /// Objects that look orphaned and are another cloud's, until an operator says otherwise.
+    /// Objects that look orphaned but belong to another cloud, until the operator confirms the orphans.
     pub(super) precious: BTreeSet<ImageId>,
-    /// The divergences that are not healed yet, and all so far.
+    /// Images with an unrepaired inconsistency, and when it was introduced.
     pub(super) open: BTreeMap<ImageId, Instant>,
-    /// When an owner was last miscounted, unless all have been right since.
+    /// When an owner's usage counter was last corrupted, or `None` if all counters have been found correct since.
     pub(super) miscounted: Option<Instant>,
     pub(super) divergences: BTreeMap<Divergence, u64>,
     pub(super) slowest: Duration,
-    /// Changes of records up to this were inspected.
+    /// Record changes up to this time have been inspected.
     pub(super) inspected: Timestamp,
-    /// The nodes' disks that each record named then, and the objects that were ever deleted.
+    /// The node-local disks that each record listed at its last inspection. The next field holds every object ever
+    /// deleted.
     pub(super) recorded: BTreeMap<ImageId, BTreeSet<Disk>>,
     pub(super) deleted: BTreeSet<(ImageId, Disk)>,
     pub(super) tidings: Vec<Weak<Tidings>>,
 }
 
-/// The same for all tasks.
+/// A handle to the simulated storage, shared by all tasks.
 #[derive(Clone)]
 pub(in crate::simulation) struct Estate(Arc<Mutex<State>>);
 
@@ -141,12 +143,12 @@ impl Estate {
         self.0.lock()
     }
 
-    /// For one task.
+    /// Returns a separate, deterministically seeded random generator for one task.
     pub(super) fn own_rng(&self) -> StdRng {
         StdRng::seed_from_u64(self.lock().rng.next_u64())
     }
 
-    /// Nothing fails from now on.
+    /// Stops the store faults and records the start of the fault-free period.
     pub(super) fn calm_down(&self) {
         let mut state = self.lock();
         state.is_faulty = false;
@@ -154,7 +156,8 @@ impl Estate {
         state.calm_since.get_or_insert_with(Instant::now);
     }
 
-    /// The operator has looked at the stores, and tells every node that what looks orphaned is.
+    /// Simulates an operator who has checked the stores and confirms to every node that the suspected orphans may be
+    /// deleted.
     pub(super) fn confirm_orphans(&self) {
         let mut state = self.lock();
         state.precious.clear();
@@ -174,7 +177,7 @@ impl State {
         }
     }
 
-    /// The disks that have something under the image's key.
+    /// Returns the disks that have an object under the image's key.
     pub(super) fn disks_of(&self, id: ImageId) -> BTreeSet<Disk> {
         let all = self
             .objects
@@ -193,7 +196,7 @@ impl State {
             .insert((id, disk), Object { data, spared_until });
     }
 
-    /// A put to the server begins.
+    /// Starts an upload attempt to the server.
     pub(super) fn attempt(&mut self, image: ImageId) -> Attempt {
         let attempt = Attempt {
             key: image.to_string(),
@@ -203,7 +206,7 @@ impl State {
         attempt
     }
 
-    /// Whether it has any that wait for no operator.
+    /// Returns true if the image has unfinished upload attempts whose cleanup does not need an operator's confirmation.
     pub(super) fn has_attempts(&self, image: ImageId) -> bool {
         let key = image.to_string();
         self.precious.is_empty() && self.attempts.iter().any(|attempt| attempt.key == key)
@@ -223,25 +226,25 @@ impl State {
         self.cached.insert(ChunkName::of([&chunk]).0, chunk);
     }
 
-    /// The caches have nothing of that image any more.
+    /// Evicts all chunks of the image from the caches.
     pub(super) fn evict(&mut self, id: ImageId) {
         for chunk in self.truths[&id].data.chunks(CHUNK_SIZE as usize) {
             self.cached.remove(&ChunkName::of([chunk]).0);
         }
     }
 
-    /// Whether a fault of that chance comes now.
+    /// Returns true with probability `chance` while store faults are enabled.
     pub(super) fn fails(&mut self, chance: f64) -> bool {
         self.is_faulty && self.rng.random_bool(chance)
     }
 
-    /// Whether a store gives its one wrong answer about that object now.
+    /// Decides whether a store now gives a wrong response about this object. This happens at most once per object.
     pub(super) fn lies(&mut self, id: ImageId, disk: Disk) -> bool {
         self.fails(0.02) && self.lied_about.insert((id, disk))
     }
 }
 
-/// The same with one bit changed.
+/// Returns a copy of `data` with one bit flipped in the byte at offset `at`.
 pub(super) fn flipped(data: &Bytes, at: usize) -> Bytes {
     let mut data = data.to_vec();
     data[at] ^= 1;

@@ -1,8 +1,11 @@
-//! The workers that look after stored copies, as the node has them, in the simulated cluster: on stores that fail and
-//! lie, while clients come and go, nodes fail, and a saboteur makes stores and records diverge.
+//! Runs the real workers that maintain stored copies inside the simulated cluster.
 //!
-//! Checked are: no healthy copy is deleted or called defective (`oracle`); no image is lost that had each of its chunks
-//! somewhere; every divergence is healed within the bound that SEMANTICS.md states (`bound`).
+//! Stores fail and give wrong responses, clients come and go, nodes fail, and a saboteur introduces inconsistencies
+//! between stores and records. The simulation checks that:
+//!
+//! - No healthy copy is deleted or marked as defective (`oracle`).
+//! - No image is lost if each of its chunks survived somewhere.
+//! - Every inconsistency is repaired within the time that SEMANTICS.md states (`bound`).
 
 mod bound;
 mod clients;
@@ -31,24 +34,24 @@ use super::{
     world::{PATIENCE, World},
 };
 
-/// How long clients, faults and the saboteur go on, in milliseconds.
+/// How long the clients, the faults and the saboteur run, in milliseconds.
 const RUN: u64 = 6_000;
 
-/// What a run was like.
+/// The statistics of one run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Healed {
     summary: Summary,
     divergences: BTreeMap<Divergence, u64>,
-    /// The longest time from a divergence, or from the last fault, until all was right.
+    /// The longest repair time, measured from the inconsistency or from the last fault, whichever is later.
     slowest: Duration,
 }
 
-/// Runs one cluster. A promise that is broken is a panic.
+/// Simulates one cluster. Panics if a guarantee is violated.
 fn simulate(seed: u64) -> Healed {
     on_paused_time(async {
         let estate = Estate::new(seed);
         let mut world = World::with(seed, Some(estate.clone()));
-        // There each divergence has the bound from its own moment on.
+        // One run in four has no faults, so the time limit applies to each inconsistency from the moment it occurs.
         if seed.is_multiple_of(4) {
             world.faults.end();
             estate.calm_down();
@@ -89,7 +92,7 @@ fn simulate(seed: u64) -> Healed {
     })
 }
 
-/// Whether some clock has caught up with the log, whose time stands still after a clock was set back.
+/// Returns true if some node's clock has caught up with the log's time, which stands still after a clock is set back.
 fn is_on_time(world: &World) -> bool {
     let doors = world.shared.doors.lock();
     doors
@@ -150,7 +153,8 @@ fn the_same_seed_gives_the_same_healing() {
     assert_eq!(simulate(seed), simulate(seed));
 }
 
-/// Bugs that are put into the workers to see that they are found. CONTRIBUTING.md says how soon each is.
+/// Bugs that are injected into the workers to check that the simulation detects them. CONTRIBUTING.md says how quickly
+/// each one is found.
 const BUGS: &[&str] = &[
     "a removal outlasts its lease",
     "a copy is made where one is still to be removed",
@@ -172,7 +176,7 @@ const BUGS: &[&str] = &[
     "parts are discarded whatever their upload",
 ];
 
-/// Seeds that have found the rarest of them.
+/// Seeds that are known to expose the rarest of the injected bugs.
 const LIKELY: &[u64] = &[154_817, 182_539, 408_741, 1_018_878, 915_371, 764_657];
 
 #[test]

@@ -1,4 +1,4 @@
-//! The workers of one node, under the node's own runner, and what they take for its machine and its peers.
+//! Runs one simulated node's workers under the real worker runner, with a simulated machine and simulated peers.
 
 use std::{collections::BTreeSet, future::ready, io, sync::Arc, time::Duration};
 
@@ -45,7 +45,7 @@ use crate::{
     },
 };
 
-/// Starts them, and the node's clients.
+/// Starts a node's workers and clients.
 pub(in crate::simulation) fn start(
     tasks: &mut JoinSet<()>,
     shared: &Arc<Shared>,
@@ -101,7 +101,7 @@ pub(in crate::simulation) fn start(
     tasks.spawn(clients.run());
 }
 
-/// The auditor of the registry, without its threads.
+/// Runs the registry auditor's checks without its threads.
 async fn audit_registry(holdings: Arc<Holdings>) {
     let mut suspects = Suspects::new(&holdings.config);
     loop {
@@ -116,7 +116,7 @@ async fn audit_registry(holdings: Arc<Holdings>) {
     }
 }
 
-/// What the importer does about staged files.
+/// Runs the importer's sweep of staged files.
 async fn sweep_staging(holdings: Arc<Holdings>) {
     let (registry, store) = (&holdings.registry, holdings.staging.store.as_ref());
     let mut suspects = Vec::new();
@@ -128,7 +128,7 @@ async fn sweep_staging(holdings: Arc<Holdings>) {
     }
 }
 
-/// The reaper without what needs a cache and a data directory.
+/// The reaper, without the parts that need a cache or a data directory.
 struct SimReaper(Collector, Arc<Holdings>, Arc<Shared>);
 
 impl Worker for SimReaper {
@@ -184,12 +184,12 @@ impl Node {
         })
     }
 
-    /// What that node itself reaches of a store.
+    /// Returns the part of a store that `node` can access directly.
     fn part(&self, store: &str, node: u64) -> NamedStore {
         named_store(store, self.on(Disk::of(store, node)))
     }
 
-    /// All of a store.
+    /// Returns the whole store, including the parts that are reached through other nodes.
     fn whole(&self, store: &str) -> NamedStore {
         let mut named = self.part(store, self.registry.node());
         if store != SERVER {
@@ -222,7 +222,7 @@ impl Peers for Node {
             raft_id: node.raft_id,
             name: node.name.clone(),
         }));
-        // Founders know each other before the registry does.
+        // Founding nodes know each other before the registry lists them.
         let is_unknown = |id: &u64| {
             *id != self.registry.node() && known.nodes.iter().all(|node| node.raft_id != *id)
         };

@@ -1,4 +1,4 @@
-//! What must hold of the estate: at each deletion, at each change of a record, and in the end.
+//! Checks the invariants of the simulated storage at every deletion, at every record change, and at the end of a run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ use crate::{
     workers::roster::Roster,
 };
 
-/// The newest state that a running node has, and its nodes.
+/// The newest registry state on any running node, and the cluster's members according to it.
 pub(super) struct Known {
     pub(super) view: View,
     pub(super) roster: Roster,
@@ -34,7 +34,7 @@ impl Known {
         Some(Self { view, roster })
     }
 
-    /// Where a copy lies; `None`: on a node that has left.
+    /// Returns the disk that holds a copy, or `None` if its node has left the cluster.
     pub(super) fn disk_of(&self, copy: &Location) -> Option<Disk> {
         match copy.store == LOCAL {
             true => Some(Disk::Local(self.roster.member(copy.holder()?)?.raft_id)),
@@ -42,7 +42,7 @@ impl Known {
         }
     }
 
-    /// Whether each owner is charged for what it has.
+    /// Returns true if each owner's recorded usage matches its images.
     fn is_counted_right(&self) -> bool {
         let images = self.view.images_from(0, usize::MAX).unwrap();
         OWNERS.iter().all(|(owner, _)| {
@@ -54,7 +54,7 @@ impl Known {
         })
     }
 
-    /// Whether the image is where the rules want it, and nowhere on a node that is drained.
+    /// Returns true if the image is stored where the placement rules require, and not on any draining node.
     fn is_placed(&self, image: &Image) -> bool {
         let here = image.copies().filter(|copy| copy.store == LOCAL);
         let holders = BTreeSet::from_iter(here.filter_map(|copy| copy.holder().map(str::to_owned)));
@@ -82,7 +82,8 @@ fn is_imported(image: &Image) -> bool {
 }
 
 impl State {
-    /// Whether the image has just the objects that its record names, all healthy, and nothing is under way.
+    /// Returns true if the image has exactly the objects that its record lists, all are healthy, and no operation is in
+    /// progress.
     pub(super) fn is_settled(&self, known: &Known, image: &Image) -> bool {
         let is_sound = |copy: Location| {
             let disk = known
@@ -97,7 +98,7 @@ impl State {
             && image.upload.is_none()
             && !is_imported(image)
             && !self.late_deletes.contains_key(&image.id)
-            // Beside an image's data they are left alone.
+            // Unfinished uploads are left alone if the image has data.
             && !(image.locations.is_empty() && self.has_attempts(image.id))
             && known
                 .view
@@ -108,11 +109,11 @@ impl State {
 
     fn is_right(&self, known: &Known, id: ImageId) -> bool {
         match known.view.image(id) {
-            // It is seen to once it is restored.
+            // A soft-deleted image is only repaired once it is restored.
             Ok(Some(image)) if image.is_deleted() => true,
             Ok(Some(image)) if image.is_lost() && self.truths[&id].may_be_lost => true,
             Ok(Some(image)) => self.is_settled(known, &image),
-            // What a replicator puts to tell two stores apart may stay, under the id of its node.
+            // A replicator's probe object for telling two stores apart, keyed by its node's ID, may remain.
             Ok(None) => {
                 self.disks_of(id).is_empty() && !self.has_attempts(id) || id < image_id(1 << 32)
             }
@@ -120,7 +121,8 @@ impl State {
         }
     }
 
-    /// As long as no node is lost, a record loses a holder only to the reaper, and only one that its rule can spare.
+    /// Checks that, unless a node was lost, a copy leaves a record only through the reaper and only if the placement
+    /// rule can spare it.
     fn follow_holders(&mut self, known: &Known, image: &Image) {
         let (id, here) = (image.id, image.copies().filter(|copy| copy.store == LOCAL));
         let now = BTreeSet::from_iter(here.filter_map(|copy| known.disk_of(&copy)));
@@ -130,7 +132,7 @@ impl State {
             let is_queued = leaving
                 .iter()
                 .any(|copy| known.disk_of(copy) == Some(*disk));
-            // A stale location is deleted under another key.
+            // A stale location is deleted under a different key.
             let is_gone = self.deleted.contains(&(id, *disk)) || self.truths[&id].was_hit;
             assert!(
                 is_queued || is_gone,
@@ -143,7 +145,7 @@ impl State {
         }
     }
 
-    /// Notes how long something has been wrong since nothing fails, which has a bound.
+    /// Records how long an image has been inconsistent since faults stopped, and panics if that exceeds the time limit.
     fn has_waited(&mut self, known: &Known, id: ImageId, since: Instant) {
         let Some(calm) = self.calm_since else {
             return;
@@ -172,7 +174,7 @@ impl State {
 }
 
 impl Estate {
-    /// An object is about to be deleted.
+    /// Panics if the object that is about to be deleted must be kept.
     pub(super) fn allow_deletion(&self, shared: &Shared, id: ImageId, disk: Disk) {
         let (known, mut state) = (Known::now(shared).unwrap(), self.lock());
         state.deleted.insert((id, disk));
@@ -203,7 +205,7 @@ impl Estate {
         );
     }
 
-    /// The same of an attempt.
+    /// Panics if the unfinished upload that is about to be discarded belongs to another cloud.
     pub(super) fn allow_discard(&self, attempt: &Attempt) {
         let is_precious = |id| self.lock().precious.contains(&id);
         assert!(
@@ -212,7 +214,8 @@ impl Estate {
         );
     }
 
-    /// Looks at the records that have changed, and `at_open` at the divergences that were not healed yet.
+    /// Checks the records that have changed. If `at_open` is set, also checks the inconsistencies that are still
+    /// unrepaired.
     pub(super) fn inspect(&self, shared: &Shared, at_open: bool) {
         let (Some(known), mut state) = (Known::now(shared), self.lock()) else {
             return;
@@ -256,7 +259,7 @@ impl Estate {
         }
     }
 
-    /// Whether nothing is left to heal, where nothing has diverged since `end`.
+    /// Returns true if nothing is left to repair. No inconsistency may have been introduced after `end`.
     pub(super) fn is_all_right(&self, world: &World, end: Instant) -> bool {
         let (Some(known), mut state) = (Known::now(&world.shared), self.lock()) else {
             return false;
@@ -283,7 +286,7 @@ impl Estate {
         wrong.is_empty() && is_counted_right
     }
 
-    /// The disks of a node are about to leave the cluster, or (`are_gone`) do so now.
+    /// Records that a node's disks are about to leave the cluster. If `are_gone` is set, also removes their objects.
     pub(in crate::simulation) fn lose(&self, shared: &Shared, node: u64, are_gone: bool) {
         let (known, mut state) = (Known::now(shared), self.lock());
         state.was_replaced = true;

@@ -1,4 +1,5 @@
-//! Somebody who makes stores and records diverge, and deletes and restores images.
+//! The saboteur: a simulated actor that introduces inconsistencies between stores and records, and deletes and restores
+//! images.
 
 use std::sync::Arc;
 
@@ -30,48 +31,49 @@ use crate::{
     workers::roster,
 };
 
-/// What is made to differ.
+/// A kind of inconsistency that the simulation introduces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Divergence {
-    /// One of several copies is gone,
+    /// One of several copies is missing.
     Lost,
-    /// or shorter,
+    /// One of several copies is truncated.
     Truncated,
-    /// or has a wrong bit.
+    /// One of several copies has a flipped bit.
     Rotten,
-    /// All have one, but not in the same chunk.
+    /// Every copy has a flipped bit, but not all in the same chunk.
     AllRotten,
-    /// All have the same one, and a cache has that chunk.
+    /// Every copy has the same flipped bit, and a cache holds the intact chunk.
     OnlyCached,
-    /// The same, and a node that is not to have the image has it, unrecorded.
+    /// Every recorded copy has the same flipped bit, and a node that should not hold the image has an intact,
+    /// unrecorded copy.
     OnlyStray,
-    /// Nothing is left: the image is to say so.
+    /// All copies are missing, so the image must be marked as lost.
     Gone,
-    /// A node has a copy that is not recorded,
+    /// A node has a copy that is not recorded.
     Stray,
-    /// or one that is, and is not wanted.
+    /// A node has a recorded copy that the placement rules do not want.
     Excess,
-    /// A location leads nowhere.
+    /// A location points to an object that does not exist.
     StaleLocation,
-    /// An object or an unfinished upload of an image that is deleted, or has no data.
+    /// A store has an object or an unfinished upload for an image that is deleted or has no data.
     Orphan,
-    /// So many of them that the store is likely another cloud's.
+    /// A store has enough orphans that it probably belongs to another cloud.
     WrongMount,
-    /// A staged file of an image that has its data.
+    /// A staged file remains for an image that already has its data.
     ForgottenStaging,
-    /// An upload ends after its object is made.
+    /// An upload is abandoned after its object has been written.
     HalfUploaded,
-    /// Or before, and leaves its parts on the server.
+    /// An upload is abandoned before its object is complete, and leaves its parts on the server.
     Unfinished,
-    /// The server carries out a delete long after it has failed, and takes a new copy with it.
+    /// The server performs a delete long after reporting it as failed, and so removes a new copy.
     LateDelete,
-    /// An image is deleted of which one object is gone already.
+    /// An image is deleted while one of its objects is already missing.
     HalfDeleted,
-    /// A process that is dead has the lease which the healing of a lost copy needs.
+    /// A dead process holds the lease that is needed to repair a lost copy.
     DeadLease,
-    /// An owner is charged for more than it has.
+    /// An owner's recorded usage is higher than its real usage.
     WrongUsage,
-    /// A node is to be emptied.
+    /// A node is set to drain.
     Drain,
 }
 
@@ -85,7 +87,7 @@ impl Divergence {
     ];
 }
 
-/// Owners, with the store that their images are uploaded to. No rule is about the last two.
+/// The owners, each with a store that its images are uploaded to. No placement rule applies to the last two.
 pub(super) const OWNERS: [(&str, &str); 6] = [
     ("twice", LOCAL),
     ("thrice", LOCAL),
@@ -123,7 +125,7 @@ impl State {
     }
 }
 
-/// One saboteur.
+/// Runs one saboteur until the clients are stopped.
 pub(super) async fn run(shared: Arc<Shared>, estate: Estate) {
     let mut rng = estate.own_rng();
     while shared.is_open() {
@@ -142,10 +144,10 @@ pub(super) async fn run(shared: Arc<Shared>, estate: Estate) {
             Orphan | WrongMount => saboteur.orphan(kind).await,
             Drain => saboteur.drain().await,
             WrongUsage => saboteur.miscount().await,
-            // Those who upload bring these two about. Their turns go to what else clients do.
+            // The uploading clients cause these two, so use their turns for other client operations.
             HalfUploaded => saboteur.be_a_client().await,
             Unfinished => saboteur.delete_and_restore().await,
-            // The server does that, when a defective object is removed from it.
+            // The server causes this when a defective object is removed from it.
             LateDelete => saboteur.spoil(OnlyCached, Some(SERVER)).await,
             _ => saboteur.spoil(kind, None).await,
         };
@@ -159,7 +161,7 @@ struct Saboteur<'a> {
     rng: &'a mut StdRng,
 }
 
-/// `None`: it cannot be done now.
+/// These methods return `None` if the action is not possible at the moment.
 impl Saboteur<'_> {
     fn is_first(&self, kind: Divergence) -> Option<()> {
         (!self.estate.lock().divergences.contains_key(&kind)).then_some(())
@@ -231,7 +233,7 @@ impl Saboteur<'_> {
         let mut state = self.estate.lock();
         (is_there && self.shared.is_open()).then_some(())?;
         for (number, id) in ids.iter().enumerate() {
-            // Of a wrong mount too few to stop the reaper by themselves.
+            // For a wrong mount, create too few unfinished uploads to stop the reaper on their own.
             if disk == Disk::Server && number < 6 && self.rng.random_bool(0.6) {
                 state.attempt(*id);
                 continue;
@@ -249,14 +251,14 @@ impl Saboteur<'_> {
             state.precious.extend(ids);
             state.diverges(WrongMount, None);
         } else {
-            // Beside those it waits for the operator too.
+            // An orphan on the server may have to wait for the operator, along with those of a wrong mount.
             let waits = disk == Disk::Server;
             state.diverges(Orphan, ids.first().copied().filter(|_| !waits));
         }
         Some(())
     }
 
-    /// Does something to an image that is as it should be; where a store is named, to one that is in there.
+    /// Damages a random healthy image. If `store` is given, picks an image that has a copy in that store.
     async fn spoil(&mut self, kind: Divergence, store: Option<&str>) -> Option<()> {
         let (image, command) = self.spoil_disks(kind, store)?;
         let registry = &self.registry;
@@ -364,7 +366,7 @@ impl Saboteur<'_> {
                 };
                 afterwards = Afterwards::Record(image.locations_with(Some(&copy), Some(stale)));
             }
-            // Its deletion may not come about, and then that copy is lost.
+            // If the deletion does not go through, this copy is simply lost.
             HalfDeleted if self.rng.random_bool(0.6) => {
                 state.objects.remove(&(id, one));
                 afterwards = Afterwards::Delete;
@@ -392,7 +394,7 @@ impl Saboteur<'_> {
     }
 }
 
-/// What is done to the registry once the disks are spoiled.
+/// The registry change to make after the disks have been damaged.
 enum Afterwards {
     Nothing,
     Delete,

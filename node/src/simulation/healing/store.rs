@@ -1,7 +1,8 @@
-//! A store on one of the estate's disks, with the faults of the drivers' suites: calls that fail, hang or lose their
-//! answer, a full disk, listings that are empty or break off, reads that are cut, short or have a wrong bit, writes that
-//! change one, and an object that is said to be missing. The server keeps the parts of puts that do not end, and carries
-//! some deletes out long after they have failed.
+//! A store on a simulated disk, with the same faults as the store drivers' test suites inject.
+//!
+//! Calls fail, hang or lose their response. The disk fills up. Listings are empty or break off. Reads are interrupted,
+//! short or have a flipped bit, writes flip a bit, and existing objects are reported missing. The server also keeps the
+//! parts of unfinished uploads, and performs some deletes long after reporting them as failed.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -21,7 +22,7 @@ use super::{
 };
 use crate::simulation::world::Shared;
 
-/// Stands for the listing among what a store has lied about.
+/// A placeholder ID that records a wrong listing in the set of wrong responses already given.
 const LISTING: ImageId = ImageId([0; 16]);
 
 #[derive(Clone)]
@@ -32,7 +33,8 @@ pub(super) struct SimStore {
 }
 
 impl SimStore {
-    /// The way of a call to the store. One that is dropped on it never arrives.
+    /// Simulates the latency and failures of a request on its way to the store. A request that is dropped during this
+    /// call never arrives.
     async fn reach(&self) -> Result<()> {
         let (takes, fails) = {
             let mut state = self.estate.lock();
@@ -51,7 +53,7 @@ impl SimStore {
         }
     }
 
-    /// The way back of a call that has changed something.
+    /// Simulates the response to a call that has changed something. The response may be lost.
     fn answer<T>(&self, answer: T) -> Result<T> {
         match self.estate.lock().fails(0.05) {
             true => Err(StoreError::unavailable("its answer is lost")),
@@ -59,7 +61,8 @@ impl SimStore {
         }
     }
 
-    /// Whether a delete is put off, by as much as the spool makes up for.
+    /// Decides whether a delete is delayed, and schedules it if so. The delay is the longest that the spool can
+    /// compensate for.
     fn is_late(&self, id: ImageId) -> bool {
         let mut state = self.estate.lock();
         let is_defective = state.truths.get(&id).is_some_and(|truth| truth.was_hit);
@@ -128,7 +131,7 @@ impl Store for SimStore {
         let mut data = data.slice(range.start as usize..range.end as usize);
         let mut state = self.estate.lock();
         if !data.is_empty() && state.lies(id, self.disk) {
-            // Not the bit that rots: two wrongs would make a right.
+            // Flip a different bit than the saboteur does, so that the two errors cannot cancel out.
             data = [&[data[0] ^ 2], &data[1..]].concat().into();
         }
         let mut pieces = vec![Ok(data.split_to(data.len() / 3)), Ok(data)];
@@ -155,7 +158,7 @@ impl Store for SimStore {
     async fn delete(&self, url: &str) -> Result<()> {
         let id = self.id_at(url)?;
         self.reach().await?;
-        // Longer than any lease.
+        // Stall for longer than any lease.
         if self.estate.lock().fails(0.2) {
             sleep(Duration::from_millis(2000)).await;
         }
@@ -182,7 +185,8 @@ impl Store for SimStore {
                 size: object.data.len() as u64,
             })
         }));
-        // A spool is seldom listed. Two searches are no help against two lies.
+        // A spool is rarely listed, so it fails more often. Other stores give at most one empty listing, because a
+        // second scan cannot detect two.
         let is_spool = matches!(self.disk, Disk::Spool(_));
         if state.fails(if is_spool { 0.5 } else { 0.1 })
             && (is_spool || state.lied_about.insert((LISTING, self.disk)))

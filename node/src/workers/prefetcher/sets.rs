@@ -1,4 +1,4 @@
-//! Pinned sets: the images that a query finds stay in this node's cache, for as long as it finds them.
+//! Pinned sets: images that match a configured query stay in this node's cache for as long as they match.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::{
     workers::{StepError, cleaner::off_thread},
 };
 
-/// Pins and queues what has come into `workers.prefetcher.pinned_sets`, and lets go of what has left them.
+/// Pins and queues the images that have entered `workers.prefetcher.pinned_sets`, and unpins those that have left.
 pub(super) async fn follow(app: &Arc<App>) -> Result<(), StepError> {
     let sets = &app.config.workers.prefetcher.pinned_sets;
     if sets.is_empty() && !app.data.cached.has_pins_of_sets() {
@@ -22,7 +22,7 @@ pub(super) async fn follow(app: &Arc<App>) -> Result<(), StepError> {
     off_thread(move || {
         let (cached, members) = (&app.data.cached, members(&app, &view)?);
         let mut wanted = cached.pin_sets(&members);
-        // A fetch that was given up gets another chance.
+        // Retry fetches that were abandoned.
         wanted.extend(cached.failures().iter().map(|failure| failure.image));
         cached::apply_pins(&app, &view, &[])?;
         let pins = cached.pins();
@@ -31,7 +31,7 @@ pub(super) async fn follow(app: &Arc<App>) -> Result<(), StepError> {
             .filter(|id| wanted.contains(id) && pins.contains(id))
         {
             if !cached.enqueue(*id) {
-                // So that it is new again the next time.
+                // Unpin the image, so that the next pass treats it as new and queues it again.
                 cached.pin(*id, false);
             }
         }
@@ -40,7 +40,7 @@ pub(super) async fn follow(app: &Arc<App>) -> Result<(), StepError> {
     .await
 }
 
-/// Those that have come into the sets. Changes nothing.
+/// Returns the images that are in a pinned set but not pinned yet. Changes nothing.
 pub(super) async fn unpinned(app: &Arc<App>) -> Result<Vec<ImageId>, StepError> {
     let (view, app) = (app.registry.read().await?, Arc::clone(app));
     off_thread(move || {
@@ -51,11 +51,11 @@ pub(super) async fn unpinned(app: &Arc<App>) -> Result<Vec<ImageId>, StepError> 
     .await
 }
 
-/// In the order of the sets, which is that in which they get room.
+/// Returns the images in the pinned sets, in the order of the sets. Cache space is allocated in the same order.
 fn members(app: &App, view: &View) -> Result<Vec<ImageId>, glimpse_registry::Error> {
     let mut members = Vec::new();
     let sets = app.config.workers.prefetcher.pinned_sets.iter();
-    // A configuration with one that is wrong is refused.
+    // Invalid sets cannot occur here, because such a configuration is rejected.
     for mut query in sets.filter_map(|set| list_query::of_set(set, &app.config.limits).ok()) {
         list_query::apply_name_match(&mut query, app.config.api.name_match);
         for image in view.list(&query)? {

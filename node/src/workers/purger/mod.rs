@@ -1,5 +1,7 @@
-//! The purger: clears away what deleted images leave outside of stores and caches. Their encryption keys, where the
-//! request could not delete them, and their ids, where an operator wants that.
+//! The purger removes what deleted images leave behind outside the stores and caches.
+//!
+//! It deletes their encryption keys if the delete request could not, and frees their IDs if the operator has enabled
+//! that.
 
 pub(crate) mod secrets;
 
@@ -17,25 +19,25 @@ use self::secrets::Debt;
 use super::{Finding, Pace, Progress, Report, Retries, StepError, Work, Worker, notes};
 use crate::{app::App, config::PurgerConfig};
 
-/// What becomes of the debt on a key.
+/// What to do with a pending key deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fate {
-    /// The delete of its image may be on its way, or be undone.
+    /// The image's deletion may still be in progress, or may be undone.
     Wait,
-    /// That has failed, or the image was restored.
+    /// The image's deletion failed or the image was restored, so the key must be kept.
     Void,
     Pay,
     GiveUp,
 }
 
-/// What has become of the image.
+/// The state of the image whose key is pending deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// It is there, though its delete was asked for then.
+    /// The image still exists, although its deletion was requested at this time.
     Alive(Timestamp),
-    /// It can be restored.
+    /// The image is soft-deleted and can be restored.
     Kept,
-    /// For good, since then.
+    /// The image was permanently deleted at this time.
     Gone(Timestamp),
 }
 
@@ -59,25 +61,25 @@ fn fate(state: State, now: Timestamp, config: &PurgerConfig) -> Fate {
     }
 }
 
-/// The worker.
+/// The worker that deletes the keys and frees the IDs of deleted images.
 pub struct Purger {
     app: Arc<App>,
     config: PurgerConfig,
-    /// Those that are this node's to pay.
+    /// The pending key deletions that this node is responsible for.
     debts: BTreeMap<ImageId, Debt>,
-    /// Why they are not paid.
+    /// The reason why each key has not been deleted yet.
     causes: BTreeMap<ImageId, String>,
     retries: Retries<ImageId>,
     next_pass: Instant,
-    /// Of the pass through the ids that is under way: the last one that is done.
+    /// The last ID processed by the current pass.
     after: Option<ImageId>,
-    /// Ids that a dry pass would have freed.
+    /// The number of IDs that a dry run would have freed.
     spared: u64,
     done: Report,
 }
 
 impl Purger {
-    /// One that has done nothing yet.
+    /// Creates a purger whose first pass is due immediately.
     pub fn new(app: Arc<App>) -> Self {
         Self {
             config: app.config.workers.purger.clone(),
@@ -96,11 +98,11 @@ impl Purger {
         notes::settings(&self.app.registry, Self::NAME).dry_run
     }
 
-    /// Takes up the debts of this node, and those of nodes that are no more. That on the key of an image that can be
-    /// restored is not due, and no backlog.
+    /// Loads the pending key deletions of this node and of nodes that have left the cluster. Those of restorable images
+    /// are not due, and do not count as backlog.
     fn pick(&mut self) -> Result<(), Error> {
         let (registry, tokens) = (&self.app.registry, &self.app.key_manager.tokens);
-        // A view for each: a token comes after its note.
+        // Take a fresh view for each token, because a token is stored after its note is written.
         tokens.retain(|image| !matches!(secrets::debt(&registry.read_local(), image), Ok(None)));
         let view = registry.read_local();
         let (cluster, mut debts) = (view.cluster()?, secrets::debts(&view)?);
@@ -111,7 +113,7 @@ impl Purger {
             match State::of(&view, *image, debt) {
                 Ok(State::Kept) => return false,
                 Ok(State::Alive(since) | State::Gone(since)) => debt.since = since,
-                // That is told when its turn comes.
+                // The error is reported when this entry is processed.
                 Err(_) => {}
             }
             true
@@ -124,7 +126,7 @@ impl Purger {
         Ok(())
     }
 
-    /// Sees to one debt. Whether there was one that is due.
+    /// Processes one pending key deletion. Returns true if one was due.
     async fn key(&mut self) -> Result<bool, Error> {
         self.pick()?;
         let due = self.debts.keys().find(|image| self.retries.is_due(image));
@@ -165,7 +167,8 @@ impl Purger {
         }
     }
 
-    /// Frees a batch of ids. Whether there are more to look at. Any node may: the registry decides about each.
+    /// Frees a batch of IDs, and returns true if there are more to examine. Any node may do this, because the registry
+    /// decides on each ID.
     async fn ids(&mut self) -> Result<bool, Error> {
         let (registry, keep) = (self.app.registry.clone(), self.config.keep_ids);
         if keep.is_zero() || Instant::now() < self.next_pass {
@@ -203,7 +206,7 @@ impl Purger {
 
 impl Worker for Purger {
     const NAME: &'static str = "purger";
-    /// What is broken off is done again.
+    /// A cancelled step is simply repeated later.
     const CAN_BE_BROKEN_OFF: bool = true;
     const CAN_DRY_RUN: bool = true;
 

@@ -1,10 +1,12 @@
-//! Encryption keys that go with their image, where Cinder has left that to this service (image-api 2.2).
+//! Deletes an image's encryption key along with the image, when Cinder has delegated that to this service.
 //!
-//! The debt is noted in the registry before the image is deleted, so that no outage and no crash hides it. It is paid once
-//! the image cannot be restored any more, with the token of who deleted it, which is kept in memory only. Anybody can name
-//! any key in an image of his, so a key goes only if it is of the image's project. The key manager does not tell a key's
-//! project, only whether it is the caller's ([`delete_as`]): so the caller has to be of the image's. The service's own
-//! account stands in only for a caller who could have deleted the key.
+//! The key deletion is recorded in the registry before the image is deleted, so that no outage or crash can lose it. It
+//! is performed once the image can no longer be restored, with the token of the user who deleted the image. That token
+//! is kept in memory only.
+//!
+//! Any user can name any key in their own image, so a key is deleted only if it belongs to the image's project. The key
+//! manager does not reveal a key's project, only whether it is the caller's ([`delete_as`]), so the caller must be in
+//! the image's project. The service account is used only on behalf of a caller who could have deleted the key.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -20,34 +22,34 @@ use uuid::Uuid;
 
 use crate::{app::App, auth::Context, key_manager, signatures, workers::notes};
 
-/// The property that says whether an image's key goes with it.
+/// The image property that says whether the encryption key is deleted with the image.
 pub(crate) const DELETION_POLICY: &str = "cinder_encryption_key_deletion_policy";
 
 const NOTES: &str = "secret/";
 
-/// The note on a key that is to be deleted.
+/// A pending key deletion, as recorded in the registry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Debt {
     pub(super) secret: String,
     pub(super) since: Timestamp,
-    /// Raft id of the node that has the token.
+    /// Raft ID of the node that holds the caller's token.
     pub(super) node: u64,
     #[serde(default)]
     right: Right,
-    /// The image's. Notes of earlier programs have none.
+    /// The project that owns the image. Absent in records written by older versions.
     #[serde(default)]
     project: Option<String>,
 }
 
-/// What is known of the caller's right to delete the key.
+/// What is known about the caller's permission to delete the key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 enum Right {
-    /// He has none, or nobody has asked.
+    /// The caller has no permission, or it was not checked.
     #[default]
     Unproven,
-    /// The key manager has said that he has it.
+    /// The key manager has confirmed the caller's permission.
     Proven,
-    /// It was away. This user has it if he has made the key.
+    /// The key manager was unavailable. This user counts as permitted if they created the key.
     IfCreator(String),
 }
 
@@ -61,7 +63,7 @@ impl Right {
             &caller.user_id,
         ) {
             (Ok(()), _) => Self::Proven,
-            // What an admin has made may be of any project.
+            // Exclude admins, because a key that an admin created may belong to any project.
             (Err(key_manager::Error::Unavailable(_)), Some(user)) if !caller.is_admin => {
                 Self::IfCreator(user.clone())
             }
@@ -70,14 +72,14 @@ impl Right {
     }
 }
 
-/// A caller's token. His request holds it too while it runs.
+/// A caller's token. The caller's request holds a second reference while it is running.
 type Token = Arc<Option<HeaderValue>>;
 
-/// The tokens for the debts of this process.
+/// The callers' tokens for the pending key deletions of this process.
 #[derive(Debug, Default)]
 pub(crate) struct Tokens {
     held: Mutex<BTreeMap<ImageId, Token>>,
-    /// Held while a debt is noted, or deletes that come at once would all find room.
+    /// Held while a key deletion is recorded, so that concurrent deletes cannot all pass the capacity check.
     turn: tokio::sync::Mutex<()>,
 }
 
@@ -97,15 +99,15 @@ impl Tokens {
     }
 }
 
-/// A key whose image is about to be deleted.
+/// An encryption key whose image is about to be deleted.
 pub(crate) struct Owed {
     image: ImageId,
     secret: Uuid,
-    /// `None`: the caller is not of the image's project.
+    /// The caller's token, or `None` if the caller is not in the image's project.
     token: Option<Token>,
 }
 
-/// Notes that the image's key is to go with it, if it is.
+/// Records a pending deletion of the image's encryption key, if the image's properties request one.
 pub(crate) async fn owe(
     app: &App,
     image: &Image,
@@ -116,7 +118,7 @@ pub(crate) async fn owe(
     let goes = property(DELETION_POLICY) == Some("on_image_deletion");
     let secret = property("cinder_encryption_key_id").and_then(signatures::secret_id);
     let Some(secret) = secret.filter(|_| goes && !image.attributes.protected) else {
-        // That of a delete that failed, when the image said otherwise.
+        // Cancel any entry left by a failed delete from when the image's properties were different.
         return strike(app, image.id).await.map(|()| None);
     };
     let mut owed = Owed {
@@ -151,7 +153,8 @@ pub(crate) async fn owe(
     Ok(Some(owed))
 }
 
-/// A project gets another place only while it has fewer than are free: half of them at most, and the next half of the rest.
+/// Returns true if the image's project may record another key deletion. A project must hold fewer entries than remain
+/// free, so one project gets at most half of them, and the next at most half of the rest.
 fn has_room(app: &App, image: &Image) -> Result<bool, Error> {
     let mut debts = debts(&app.registry.read_local())?;
     debts.remove(&image.id);
@@ -162,8 +165,8 @@ fn has_room(app: &App, image: &Image) -> Result<bool, Error> {
 }
 
 impl Owed {
-    /// The image is deleted, whatever comes of this. Left to the purger is the key of one that can be restored, and what an
-    /// outage has prevented.
+    /// Deletes the key after its image has been deleted; a failure here does not affect the image's deletion. The key
+    /// is left to the purger if the image can still be restored or the key manager is unavailable.
     pub(crate) async fn pay(self, app: &App) {
         let (image, secret) = (self.image, self.secret);
         let Some(token) = &self.token else {
@@ -193,7 +196,8 @@ impl Owed {
     }
 }
 
-/// Deletes a key if it is of the token's project. An admin's token alone would delete that of any.
+/// Deletes a key only if it belongs to the token's project. Without this check, an admin's token would delete any
+/// project's key.
 async fn delete_as(
     app: &App,
     secret: Uuid,
@@ -204,14 +208,15 @@ async fn delete_as(
 }
 
 impl Debt {
-    /// Deletes the key as who has deleted the image, or else in his place.
+    /// Deletes the key with the token of the user who deleted the image, or else with the service account on that
+    /// user's behalf.
     pub(super) async fn pay(&self, app: &App, image: ImageId) -> Result<(), key_manager::Error> {
         let (manager, Some(secret)) = (&app.key_manager, signatures::secret_id(&self.secret))
         else {
             return Ok(());
         };
         let deleted = async {
-            // A token that is lost or has expired has no catalog either.
+            // A lost or expired token has no service catalog either, so treat a missing endpoint as a refusal.
             let refusal = match delete_as(app, secret, manager.tokens.of(image).as_ref()).await {
                 Err(error @ (key_manager::Error::Refused | key_manager::Error::Nowhere)) => error,
                 other => return other,
@@ -235,7 +240,7 @@ impl Debt {
     }
 }
 
-/// One that is gone already is deleted.
+/// Interprets the result of a key deletion. A key that is already gone counts as deleted.
 fn settled(
     image: ImageId,
     deleted: Result<(), key_manager::Error>,
@@ -257,7 +262,7 @@ pub(super) fn debt(view: &View, image: ImageId) -> Result<Option<Debt>, Error> {
     Ok(note.and_then(|note| serde_json::from_str(&note).ok()))
 }
 
-/// All of them; `max_secrets` bounds how many there are.
+/// Returns all pending key deletions. Their number is limited by `max_secrets`.
 pub(super) fn debts(view: &View) -> Result<BTreeMap<ImageId, Debt>, Error> {
     let notes = view.notes_under(NOTES, usize::MAX)?.into_iter();
     let read = |(image, note): (String, String)| {
@@ -266,7 +271,7 @@ pub(super) fn debts(view: &View) -> Result<BTreeMap<ImageId, Debt>, Error> {
     Ok(notes.filter_map(read).collect())
 }
 
-/// Ends a debt, if there is one.
+/// Removes the image's pending key deletion and its token, if there is one.
 pub(super) async fn strike(app: &App, image: ImageId) -> Result<(), Error> {
     if app.registry.has_note(&key(image))? {
         app.registry.put_note(&key(image), None).await?;

@@ -1,7 +1,7 @@
-//! The reaper's look at the cache: what only deleted images had in it is of no more use.
+//! The part of the reaper that evicts cached chunks which only deleted images used.
 //!
-//! Each node looks after its own, whoever deleted the image: the registry has the image no more, and the cache's
-//! account of it still says which chunks it was made of.
+//! Each node cleans its own cache, regardless of which node deleted the image. The image is gone from the registry, but
+//! the cache's own entry for it still identifies its chunks.
 
 use std::sync::Arc;
 
@@ -12,13 +12,14 @@ use crate::{
 };
 
 impl Reaper {
-    /// Frees the chunks of deleted images that no other one needs.
+    /// Evicts the chunks of deleted images, except those that other images use.
     pub(super) async fn free_cache(&self) -> Result<(), StepError> {
         let app = &self.app;
         let looking = Arc::clone(app);
-        // Hundreds of records each time: not for the threads that serve.
+        // This reads hundreds of records, so keep it off the threads that serve requests.
         let missing = breaks::compute(move || {
-            // Before the registry is looked at, which then has all that are not gone.
+            // List the cached images before reading the registry, so that the view includes every one that still
+            // exists.
             let accounts = looking.data.cached.accounts().into_iter();
             cached::gone(&looking.registry.read_local(), accounts.map(|(id, _)| id))
         });
@@ -28,7 +29,7 @@ impl Reaper {
         if missing.is_empty() {
             return Ok(());
         }
-        // This node may be behind the others, as it is after a start.
+        // Confirm with a linearizable read, because this node may lag behind, for example after a start.
         let gone = cached::gone(&app.registry.read().await?, missing)?;
         let turn = Arc::clone(&app.data.cached.surveys).acquire_owned().await;
         let app = Arc::clone(app);

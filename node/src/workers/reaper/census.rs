@@ -1,5 +1,6 @@
-//! The audit in reverse: all that a store has, held against the records. It changes nothing, and its memory does not
-//! grow with the store.
+//! Lists everything in a store and checks it against the records, which is the reverse of the store audit.
+//!
+//! The census changes nothing, and its memory use does not grow with the size of the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,14 +22,14 @@ use crate::{
     workers::{Finding, Report, StepError, holdings::Holdings, roster::Roster},
 };
 
-/// What a store has under a key.
+/// An object or an unfinished upload found in a store.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Thing {
     Object {
         key: String,
         url: String,
     },
-    /// Parts, segments, an image without its snapshot.
+    /// An unfinished upload: multipart parts, segments, or an RBD image without its snapshot.
     Attempt(Attempt),
 }
 
@@ -39,8 +40,8 @@ impl Thing {
         }
     }
 
-    /// What the registry knows of it. An attempt beside an image's data is nobody's stray: a server that is behind may
-    /// not know that they belong together.
+    /// Classifies this item according to the registry. An unfinished upload of an image with data is never treated as
+    /// an unrecorded copy, because a lagging server may not know that it belongs to that data.
     pub(super) fn about(&self, view: &View, roster: &Roster, store: &str) -> Result<Object, Error> {
         let is_object = matches!(self, Self::Object { .. });
         if !is_object && is_planted("parts are discarded whatever their upload") {
@@ -50,43 +51,44 @@ impl Thing {
     }
 }
 
-/// Of what looks like an orphan.
+/// The state of a suspected orphan.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Suspect {
-    /// When it was seen first.
+    /// When it was first seen.
     pub(super) since: Instant,
-    /// This is a later look, the grace lies between, and no removal has been tried since.
+    /// Whether it is ready for removal: it was seen again after the grace period, and no removal has been tried since.
     pub(super) is_ripe: bool,
 }
 
-/// What one search of one store has found.
+/// The result of one scan of one store.
 #[derive(Debug, Default)]
 pub(super) struct Census {
     pub(super) objects: u64,
     pub(super) orphans: u64,
-    /// The keys of the orphans that are attempts,
+    /// The keys of the orphans that are unfinished uploads.
     attempted: BTreeSet<String>,
-    /// and how many orphans are one more under such a key. A project can make many of those.
+    /// The number of additional orphans under those keys. A project can create many, so they do not count towards the
+    /// safety limit.
     repeated: u64,
-    /// Of the objects, those that are [`Thing::Attempt`].
+    /// How many of the counted objects are a [`Thing::Attempt`].
     unfinished: u64,
-    /// The store's own names for what is being written.
+    /// The number of temporary objects that the store uses for writes in progress.
     temporary: u64,
-    /// [`Object::Unknown`]
+    /// The number of objects classified as [`Object::Unknown`].
     unknown: u64,
-    /// Those of them whose key is an image's id.
+    /// The unknown objects whose key has the form of an image ID.
     foreign: Tally,
-    /// [`Object::Unrecorded`]
+    /// The objects classified as [`Object::Unrecorded`].
     unrecorded: Tally,
-    /// The keys and URLs of the objects counted in `foreign`, [`Report::MOST_FINDINGS`] at most.
+    /// The keys and URLs of up to [`Report::MOST_FINDINGS`] of the objects counted in `foreign`.
     unknown_images: Vec<(String, String)>,
-    /// The quarantined objects, `max_suspects` at most. No other field counts them.
+    /// Up to `max_suspects` quarantined objects. No other field counts them.
     pub(super) quarantined: Vec<Listed>,
-    /// The orphans, `max_suspects` at most.
+    /// Up to `max_suspects` suspected orphans.
     pub(super) suspects: BTreeMap<Thing, Suspect>,
 }
 
-/// How many, and the key of one.
+/// A count of objects, and the key of the first as an example.
 #[derive(Debug, Default)]
 struct Tally(u64, String);
 
@@ -100,7 +102,7 @@ impl Tally {
 }
 
 impl Census {
-    /// Of this node's part of that store.
+    /// Scans this node's part of a store. `before` is the result of the previous scan.
     pub(super) async fn take(
         holdings: &Holdings,
         named: &NamedStore,
@@ -111,7 +113,7 @@ impl Census {
         let roster = holdings.roster(&holdings.registry.read_local())?;
         let mut census = Self::default();
         let attempts = named.own().attempts(None).await.unwrap_or_else(|error| {
-            // The right to list them may be missing for good.
+            // Do not fail the scan, because the permission to list them may be missing permanently.
             tracing::warn!(store = named.name, %error, "unfinished uploads cannot be listed");
             before.map(Self::suspected_attempts).unwrap_or_default()
         });
@@ -140,7 +142,8 @@ impl Census {
         }
         drop(things);
         census.quarantined = quarantined;
-        // Where too much has become little of a sudden, a listing may have left the rest out.
+        // If the orphans suddenly drop below the safety limit, the listing may be incomplete, so restart the grace
+        // period.
         if before.is_some_and(|before| before.is_too_much(config))
             && !census.is_too_much(config)
             && !is_planted("a listing is trusted when it is empty")
@@ -154,7 +157,7 @@ impl Census {
         Ok(census)
     }
 
-    /// `since`: it was a suspect before, from then on.
+    /// Counts one item. `since` is when it was first suspected, if an earlier scan found it.
     fn count(
         &mut self,
         thing: Thing,
@@ -176,7 +179,7 @@ impl Census {
                     }
                 }
             }
-            // An attempt may be the replicator's.
+            // Count only complete objects as unrecorded, because an unfinished upload may be the replicator's.
             OrphanFate::Keep => {
                 if about == Object::Unrecorded && matches!(thing, Thing::Object { .. }) {
                     self.unrecorded.add(thing.key());
@@ -206,7 +209,7 @@ impl Census {
         self.suspects.keys().filter_map(attempt).collect()
     }
 
-    /// That suspect is gone.
+    /// Drops a suspected orphan from the results after it has been dealt with.
     pub(super) fn strike(&mut self, thing: &Thing) {
         if self.suspects.remove(thing).is_some() {
             (self.orphans, self.objects) = (self.orphans - 1, self.objects - 1);
@@ -291,7 +294,7 @@ impl Census {
     }
 }
 
-/// What the registry knows of an object. Without a roster none is a stray.
+/// Classifies an object according to the registry. Without a roster, the result is never `Object::Stray`.
 fn object(view: &View, roster: Option<&Roster>, store: &str, key: &str) -> Result<Object, Error> {
     let Ok(id) = key.parse::<ImageId>() else {
         return Ok(Object::Unknown);
@@ -303,7 +306,7 @@ fn object(view: &View, roster: Option<&Roster>, store: &str, key: &str) -> Resul
             .map(|rows| rows.first().is_some_and(|row| row.image_id == id))
     };
     Ok(match view.image(id)? {
-        // What it has put is not the image's yet.
+        // A running import may have written objects that the image does not list yet.
         Some(image) if image.import.as_ref().is_some_and(|i| i.task.is_some()) => Object::Uploading,
         Some(image) if image.is_in(store) => {
             let is_others = |roster: &Roster| {
@@ -316,16 +319,17 @@ fn object(view: &View, roster: Option<&Roster>, store: &str, key: &str) -> Resul
                 false => Object::OfData,
             }
         }
-        // Its store may have been renamed or moved since, and then the object is the only copy under an old name.
+        // The store may have been renamed or moved, in which case this object is the only copy, recorded under the old
+        // name.
         Some(image) if !image.locations.is_empty() => match view.is_leaving(id, store)? {
             true => Object::OfData,
             false => Object::Unrecorded,
         },
         _ if uploading()? => Object::Uploading,
-        // By another service, on the same database.
+        // Another service on the same database is uploading the data.
         Some(image) if image.status == Status::Saving => Object::Uploading,
         Some(_) => Object::Leftover,
-        // The queue has it.
+        // The object is already in the deletion queue.
         None if view.is_leaving(id, store)? => Object::OfData,
         None if view.id_taken(id)? => Object::Leftover,
         None => Object::Unknown,

@@ -1,4 +1,4 @@
-//! The part of a reaper that removes objects from stores: deleted data (`deletes`) and orphans (`sweep`).
+//! The part of a reaper that removes objects from stores: queued deletions (`deletes`) and orphans (`sweep`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,35 +26,35 @@ use crate::{
     },
 };
 
-/// See the module.
+/// The state with which one reaper removes queued deletions and orphans from its stores.
 pub(crate) struct Collector {
     pub(super) holdings: Arc<Holdings>,
     pub(super) config: ReaperConfig,
-    /// The store that it sees to; `None`: all that no other does.
+    /// The store that this collector handles, or `None` for all stores without a dedicated collector.
     pub(super) store: Option<String>,
-    /// What one node does for all.
+    /// The lease for the work that one node does for the whole cluster.
     pub(crate) duty: Duty,
     /// Removals that failed, by queue position and image.
     pub(super) failed: Retries<(u64, ImageId)>,
-    /// Removals of this step.
+    /// The number of removals in the current step.
     pub(super) spent: usize,
-    /// Those that are done, as long as the registry is not known to have heard it. They are never done again: it may
-    /// have, and then a new copy may lie there.
+    /// Queue positions of completed removals that the registry has not acknowledged yet. They must never be repeated:
+    /// the registry may have recorded them, and a new copy may then be stored at the same location.
     pub(super) done: BTreeSet<u64>,
-    /// Where the next pass through the queue begins: behind the last failure that is not remembered.
+    /// Where the next pass through the queue starts: after the last failure that did not fit in the retry table.
     pub(super) resume: u64,
-    /// When it has last warned of one that is overdue.
+    /// When the last warning about an overdue removal was logged.
     pub(super) warned: Option<Instant>,
-    /// What the last search has found, by store.
+    /// The result of the last scan of each store.
     pub(super) censuses: BTreeMap<String, Census>,
-    /// When each store is to be searched again; those that are not in it: now.
+    /// When each store is next scanned. A store without an entry is due now.
     pub(super) next_sweep: BTreeMap<String, Instant>,
-    /// Searches, orphans and removals so far.
+    /// Running totals of scans, orphans and removals.
     pub(super) totals: Report,
 }
 
-/// Whether a store has a reaper of its own. The default one needs none where it is a directory: without that a node is
-/// not ready anyway.
+/// Returns true if a store has a dedicated reaper. The default store needs none if it is a directory, because the node
+/// is not ready without it anyway.
 fn is_apart(holdings: &Holdings, store: &str) -> bool {
     let can = holdings
         .writable(store)
@@ -63,7 +63,7 @@ fn is_apart(holdings: &Holdings, store: &str) -> bool {
 }
 
 impl Collector {
-    /// Those of a node.
+    /// Creates all collectors of a node.
     pub(crate) fn all(holdings: &Arc<Holdings>) -> Vec<Self> {
         let apart = holdings
             .stores
@@ -77,7 +77,7 @@ impl Collector {
         apart.cloned().map(Some).chain([None]).map(one).collect()
     }
 
-    /// The one for all that no other does.
+    /// Creates the general collector, which handles all stores without a dedicated one.
     pub(super) fn new(holdings: Arc<Holdings>, config: ReaperConfig) -> Self {
         Self {
             duty: holdings.duty(Reaper::NAME),
@@ -101,18 +101,19 @@ impl Collector {
         }
     }
 
-    /// By an operator.
+    /// Returns true if an operator has paused the reaper or put it in dry-run mode.
     pub(super) fn is_held_back(&self) -> bool {
         let registry = &self.holdings.registry;
         notes::is_paused(registry, Reaper::NAME) || notes::settings(registry, Reaper::NAME).dry_run
     }
 
-    /// Asked before each removal: a step has a batch of them, and who pauses it wants to save what is next in a long queue.
+    /// Returns true if the step's batch is not used up and the reaper is not held back. Checked before every removal,
+    /// because an operator who pauses the reaper wants to save the very next item.
     pub(super) fn may_remove(&self) -> bool {
         self.spent < self.config.batch && !self.is_held_back()
     }
 
-    /// Says what it has done; the next one has a batch of its own.
+    /// Returns the step's progress and resets the batch for the next step.
     pub(crate) fn end_step(&mut self) -> Progress {
         match std::mem::take(&mut self.spent) as u64 {
             0 => Progress::Idle,
@@ -124,7 +125,7 @@ impl Collector {
         self.store.as_deref() == is_apart(&self.holdings, store).then_some(store)
     }
 
-    /// No grace is cut short by it.
+    /// Makes all scans and retries due now. Grace periods are not shortened.
     pub(super) fn hurry(&mut self) {
         self.failed.hurry();
         self.next_sweep.clear();
@@ -132,7 +133,7 @@ impl Collector {
 
     pub(super) fn report(&self) -> Report {
         let mut report = self.totals.clone();
-        // Else it says nothing of the queue.
+        // If the queue cannot be read, the report omits it.
         drop(self.tell_of_queue(&mut report));
         self.failed.tell(&mut report, |(_, image)| {
             format!("deleted data of image {image}")
@@ -151,8 +152,11 @@ impl Collector {
         report
     }
 
-    /// Quarantines and removes what lies under the key of an image without data. An upload of the reaper's own keeps everybody else
-    /// from the key meanwhile, and is refused where the image has data or another upload. Says whether something is removed.
+    /// Quarantines and removes the object under the key of an image without data. Returns true if something was
+    /// removed.
+    ///
+    /// The reaper locks the key by starting an upload of its own, which the registry rejects if the image has data or
+    /// another upload.
     pub(super) async fn leftover(&self, name: &str, id: ImageId) -> Result<bool, StepError> {
         let Some(named) = self.holdings.stores.get(name) else {
             return Ok(false);
@@ -162,19 +166,19 @@ impl Collector {
         if image.is_none_or(|image| image.status != Status::Queued) {
             return Ok(false);
         }
-        // Before the lease begins, since a copy may take longer than that.
+        // Quarantine before the upload's lease starts, because the copy may take longer than the lease.
         let saved = quarantine::save(registry, self.config.orphan_quarantine, named, id).await;
         if !saved.map_err(|error| StepError::store(name, error))? {
             return Ok(false);
         }
-        // Unique without chance, which a simulation could not repeat.
+        // Make the ID unique without randomness, so that simulation runs are repeatable.
         let upload = UploadId(registry.incarnation() ^ u128::from(registry.time().0));
-        // Once its lease is over, what lies under the key may be the next upload's.
+        // Finish well within the lease. After it expires, the object under the key may belong to the next upload.
         let time = self.holdings.upload_lease / 2;
         let until = Instant::now() + time;
         let begin = |store: &str| registry.begin_upload(id, upload, store.to_owned(), 0, None);
         let begun = match begin(name).await {
-            // Staging takes an image that has no formats yet, and keeps others out just as well.
+            // An upload to staging is allowed for an image without formats, and locks the image just as well.
             Err(Error::Rejected(Rejection::FormatsUnset)) => begin(STAGING).await,
             begun => begun,
         };
@@ -190,7 +194,8 @@ impl Collector {
                 tracing::warn!(image.id = %id, store = name, %error, "what keeps uploads out stays");
                 false
             }
-            // The removal may still happen: the upload stays until its lease is over, and is resolved as any dead one.
+            // The removal may still take effect, so keep the upload open until its lease expires. It is then cleaned
+            // up like any dead upload.
             Err(error) => return Err(StepError::store(name, error)),
         };
         if removed {

@@ -1,4 +1,4 @@
-//! What the reaper decides, from facts alone.
+//! The reaper's decisions, as pure functions.
 
 use std::time::Duration;
 
@@ -6,47 +6,47 @@ use glimpse_replication::planted::is_planted;
 
 use crate::config::ReaperConfig;
 
-/// The facts of an upload row.
+/// The facts that determine whether a recorded upload is dead.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Upload {
-    /// This node received it.
+    /// Whether this node received the upload.
     pub(crate) of_this_node: bool,
-    /// This very process did.
+    /// Whether this process received the upload.
     pub(crate) of_this_process: bool,
-    /// A task of this process owns it.
+    /// Whether a running task of this process owns the upload.
     pub(crate) live: bool,
-    /// It is sent in parts, and any process of this node can go on with it.
+    /// Whether the upload is resumable, so that any later process of this node can continue it.
     pub(crate) in_parts: bool,
-    /// Nobody will go on with it all the same.
+    /// Whether the upload is known never to continue, even if it is resumable.
     pub(crate) over: bool,
-    /// The time in the log is past its lease: the registry does not let it finish, unless its owner
+    /// Whether the log's time is past the upload's lease. The registry then does not let it finish unless its owner
     /// renews the lease first.
     pub(crate) lease_over: bool,
-    /// The image is there and has data, so what lies under its key is not the upload's.
+    /// Whether the image exists and has data, in which case the object under its key does not belong to the upload.
     pub(crate) image_has_data: bool,
 }
 
-/// Whether an upload still goes on.
+/// Whether an upload can still complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fate {
-    /// It may.
+    /// The upload may still complete.
     Alive,
-    /// It never will.
+    /// The upload will never complete.
     Dead(Removal),
 }
 
-/// What of a dead upload is to be removed.
+/// What to remove for a dead upload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Removal {
-    /// The row only.
+    /// Only the upload's row in the registry.
     Row,
-    /// The object under the image's key, then the row.
+    /// The object under the image's key, and then the upload's row in the registry.
     Object,
 }
 
-/// Decides about an upload.
+/// Decides whether an upload is dead, and if so what to remove.
 pub(crate) fn upload(facts: &Upload) -> Fate {
-    // The task resolves it, dead or not.
+    // A running task cleans up its own upload, even if the lease has expired.
     if facts.live {
         return Fate::Alive;
     }
@@ -60,35 +60,37 @@ pub(crate) fn upload(facts: &Upload) -> Fate {
     })
 }
 
-/// What the registry knows of an object in a store.
+/// The classification of a stored object according to the registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Object {
-    /// Its key is no image id, or one that was never given out.
+    /// The key is not an image ID, or is an ID that was never assigned.
     Unknown,
-    /// An upload to its image goes on.
+    /// An upload to the object's image is in progress.
     Uploading,
-    /// Its image has data, under this location or another.
+    /// The object's image has data, at this location or another.
     OfData,
-    /// Its image has data, and none in this store. The store may be one of the image's under another name.
+    /// The object's image has data, but none in this store. The store may be one of the image's stores under another
+    /// name.
     Unrecorded,
-    /// It lies on this node's own disk, and its image has its copies in this store on other nodes.
+    /// The object is on this node's own disk, but the image's recorded copies in this store are on other nodes.
     Stray,
-    /// Its image was deleted, or has no data and no upload.
+    /// The object's image was deleted, or has neither data nor an upload.
     Leftover,
 }
 
-/// What becomes of an object.
+/// What to do with an object found by a scan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OrphanFate {
-    /// Not an orphan.
+    /// The object is not an orphan.
     Keep,
-    /// Looks like one; look again later.
+    /// The object looks like an orphan and must be checked again later.
     Suspect,
-    /// Is one.
+    /// The object is a confirmed orphan.
     Remove,
 }
 
-/// Decides about an object that has been a suspect for `seen`.
+/// Decides whether an object is an orphan. `seen` is how long it has been suspected, or `None` if this is the first
+/// sighting.
 pub(crate) fn orphan(object: &Object, seen: Option<Duration>, grace: Duration) -> OrphanFate {
     match (object, seen) {
         (Object::Unknown | Object::Uploading | Object::OfData | Object::Unrecorded, _) => {
@@ -100,8 +102,7 @@ pub(crate) fn orphan(object: &Object, seen: Option<Duration>, grace: Duration) -
     }
 }
 
-/// Whether so much of a store looks orphaned that it may be another store than it is taken for, or the registry
-/// another's.
+/// Returns true if so much of a store looks orphaned that the store or the registry may be the wrong one.
 pub(crate) fn is_too_much(orphans: u64, objects: u64, config: &ReaperConfig) -> bool {
     orphans > config.max_orphans
         && orphans * 100 > objects * u64::from(config.max_orphan_percent)
@@ -115,12 +116,12 @@ mod tests {
     #[test]
     fn an_upload_is_dead_when_its_process_is_gone_or_its_lease_over() {
         use Fate::{Alive, Dead};
-        // this node, this process, live task, lease over → fate while the image has no data
+        // (this node, this process, live task, lease expired), and the expected result for an image without data.
         let table = [
             ((true, true, true, false), Alive),
-            // Its own task resolves it.
+            // The upload's own task cleans it up.
             ((true, true, true, true), Alive),
-            // Its task has given up on an unknown outcome: not before the lease is over.
+            // The task gave up after an unknown outcome, so the upload stays alive until its lease expires.
             ((true, true, false, false), Alive),
             ((true, true, false, true), Dead(Removal::Object)),
             ((true, false, false, false), Dead(Removal::Object)),
@@ -224,7 +225,7 @@ mod tests {
         for (seen, fate) in table {
             assert_eq!(orphan(&Object::Leftover, seen, grace), fate, "{seen:?}");
         }
-        // Seen twice, even without a grace.
+        // An orphan must be seen twice, even with a grace period of zero.
         assert_eq!(
             orphan(&Object::Leftover, None, Duration::ZERO),
             OrphanFate::Suspect

@@ -1,4 +1,4 @@
-//! The reaper's way through the registry's queue of deleted data.
+//! The part of the reaper that processes the registry's queue of pending data deletions.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -20,14 +20,14 @@ use crate::{
     workers::{Finding, Report, StepError, Worker as _, holdings::Holdings},
 };
 
-/// What is to be done about an entry of the queue.
+/// The action to take for an entry of the deletion queue.
 enum Errand<'a> {
     Remove(&'a NamedStore),
-    /// It leaves the queue, and the data stays.
+    /// Drop the entry from the queue and leave the data in place.
     Forget,
-    /// Its store may be configured again.
+    /// Keep the entry, because its store is not configured but may be again.
     Wait,
-    /// It is a defective copy that is to be replaced, but another image has the object too.
+    /// Keep the entry: it is a defective copy that is due for replacement, but another image uses the same object.
     Shared,
 }
 
@@ -35,19 +35,20 @@ impl<'a> Errand<'a> {
     fn of(holdings: &'a Holdings, pending: &PendingDelete) -> Result<Self, StepError> {
         let Location { url, store, .. } = &pending.location;
         let image = holdings.registry.image_local(pending.image_id)?;
-        // A defective one stays in the record until it is made anew.
+        // Ignore defective copies, which stay in the record until they are rebuilt.
         let mut kept = image
             .iter()
             .flat_map(|image| image.copies())
             .filter(|at| at.defect().is_none());
-        // Without its credentials, or under another name of its store.
+        // The record may list the same location without its credentials, or under another name for its store.
         let clean = |url: &str| healing::cleaned(url).unwrap_or_else(|| url.to_owned());
         let (same, holder) = (clean(url), pending.location.holder());
         let is_kept = kept.any(|at| clean(&at.url) == same && at.holder() == holder);
         if is_kept || healing::has_no_driver(url) {
             return Ok(Self::Forget);
         }
-        // An image that is still there may have got a new copy under the store's new name.
+        // Match a renamed store only if the image is gone. An existing image may have a new copy under the store's new
+        // name.
         let renamed = || healing::store_at(&holdings.stores, url).filter(|_| image.is_none());
         Ok(holdings
             .place(store)
@@ -55,8 +56,8 @@ impl<'a> Errand<'a> {
             .map_or(Self::Wait, Self::Remove))
     }
 
-    /// Spares an object on a server that another image names: it is deleted with the last of them. `references` keeps the scan
-    /// of the records for the rest of the batch.
+    /// Spares an object on a server that another image also refers to; it is deleted with the last such image.
+    /// `references` caches the scan of the records for the rest of the batch.
     async fn unless_shared(
         self,
         holdings: &Holdings,
@@ -88,22 +89,23 @@ impl<'a> Errand<'a> {
 }
 
 impl Collector {
-    /// Goes through the queue of deleted data once. Failures past what can be remembered have no
-    /// pause of their own: after a batch of them the pass ends, and the next one begins behind
-    /// them, so that what can be removed has its turn whatever cannot.
+    /// Makes one pass through the deletion queue.
+    ///
+    /// Failures that do not fit in the retry table have no backoff of their own. After a batch of them the pass ends,
+    /// and the next pass starts after them, so that failing entries cannot starve the rest of the queue.
     pub(crate) async fn deletes(&mut self) -> Result<(), StepError> {
         let holdings = Arc::clone(&self.holdings);
         self.warn_of_overdue();
         let mut after = std::mem::take(&mut self.resume);
         let mut unremembered = 0;
-        // A store, or a node's part of it, that cannot be reached is left alone for the rest of the pass.
+        // An unreachable store, or one node's part of it, is skipped for the rest of the pass.
         let mut down = BTreeSet::new();
         while self.duty.is_held() {
             let view = holdings.registry.read_local();
             let queue = view.pending_deletes(after, self.config.batch)?;
             drop(view);
             if after == 0 {
-                // Another node has seen to those.
+                // Forget the failures of entries that another node has since processed.
                 let first = queue.first().map_or(u64::MAX, |first| first.sequence);
                 self.failed.retain(|(sequence, _)| *sequence >= first);
             }
@@ -111,7 +113,7 @@ impl Collector {
                 return self.reaped().await;
             };
             after = last.sequence;
-            // A store on a server has a collector of its own, so one scan serves the batch.
+            // A store on a server has a dedicated collector, so one scan is enough for the whole batch.
             let mut references = None;
             for pending in &queue {
                 let entry = (pending.sequence, pending.image_id);
@@ -135,10 +137,11 @@ impl Collector {
                 let errand = errand
                     .unless_shared(&holdings, pending, &mut references)
                     .await?;
-                // How the account of one project is says nothing of the others.
+                // If the store has an account per project, a failure in one account says nothing about the others.
                 let is_one =
                     (holdings.place(store)).is_none_or(|named| named.store.projects().is_none());
-                // Once another node has the duty and has done this, what lies there may be a new copy.
+                // The removal must not outlast the lease. Once another node has taken over and processed this entry,
+                // the location may hold a new copy.
                 let removing = Self::remove(&holdings, pending, errand);
                 let removed = match is_planted("a removal outlasts its lease") {
                     true => Some(removing.await),
@@ -151,7 +154,7 @@ impl Collector {
                     Ok(()) => {
                         let forgotten =
                             kept_boots::forget_if_gone(&holdings.registry, pending.image_id);
-                        // A registry that is full takes no note, and must not keep data from going.
+                        // A full registry rejects this write, and that must not block the removal of data.
                         if let Err(error) = forgotten.await {
                             tracing::warn!(image.id = %pending.image_id, %error, "the boot set of a deleted image stays");
                         }
@@ -206,16 +209,15 @@ impl Collector {
                 holdings.counters.objects_reaped.add(u64::from(removed));
                 Ok(())
             }
-            // As another node would have said. What lies under the key is found as an orphan.
+            // Treat this as done, as another node would have. Any object under the key is later found as an orphan.
             Err(StoreError::BadLocation) if location.is_exact() => Ok(()),
-            // A store that cannot remove (http): the data is not ours (image-api 7.3).
+            // A read-only store, such as HTTP, cannot delete, and its data does not belong to this service.
             Err(StoreError::Unsupported(_)) if !named.store.capabilities().writable => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    /// Remembers a failure, so that it is not tried again before a pause. `false`: there is no
-    /// room for another.
+    /// Records a failed removal so that it is retried with backoff. Returns false if the retry table is full.
     fn put_off(&mut self, pending: &PendingDelete, error: &StoreError) -> bool {
         let is_remembered = self
             .failed
@@ -235,7 +237,7 @@ impl Collector {
         is_remembered
     }
 
-    /// Tells the registry what is gone.
+    /// Reports the completed removals to the registry.
     async fn reaped(&mut self) -> Result<(), StepError> {
         if self.done.is_empty() {
             return Ok(());
@@ -246,7 +248,7 @@ impl Collector {
             None => registry.data_reaped(sequences).await,
         };
         match told {
-            // The next owner does it again.
+            // If the lease was lost, its next holder repeats the removals.
             Ok(()) | Err(Error::Rejected(Rejection::DutyHeld)) => {}
             Err(error) => return Err(error.into()),
         }
@@ -254,7 +256,7 @@ impl Collector {
         Ok(())
     }
 
-    /// What it has to do at the head of the queue.
+    /// Returns this collector's entries from the first batch of the queue.
     fn head(&self) -> Result<Vec<PendingDelete>, Error> {
         let mut head = self
             .holdings
@@ -282,7 +284,7 @@ impl Collector {
         }
     }
 
-    /// Adds the head of the queue to a report.
+    /// Adds the backlog and findings for the head of the queue to `report`.
     pub(super) fn tell_of_queue(&self, report: &mut Report) -> Result<(), Error> {
         let head = self.head()?;
         report.backlog = head.len() as u64;
@@ -294,12 +296,12 @@ impl Collector {
         Ok(())
     }
 
-    /// For who has done no step.
+    /// Returns the findings for the head of the queue, without requiring a step to have run.
     pub(super) fn waiting(&self) -> Result<Vec<Finding>, Error> {
         Ok(self.findings(&self.head()?))
     }
 
-    /// What is overdue, and all of it while nothing may be removed.
+    /// Returns findings for the overdue entries, or for all entries while the reaper is paused or in a dry run.
     fn findings(&self, head: &[PendingDelete]) -> Vec<Finding> {
         let (mut findings, is_held_back) = (Vec::new(), !head.is_empty() && self.is_held_back());
         for pending in head {

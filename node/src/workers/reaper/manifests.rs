@@ -1,10 +1,10 @@
-//! The reaper's search for manifest bodies that no image names any more.
+//! The part of the reaper that removes stored manifests which no image refers to.
 //!
-//! Images with the same data share one body, so none can go with its image. A sweep looks at a page
-//! of the bodies, `max_suspects` of them, the next sweep at the next page. A body stays while an
-//! image names it, or a deleted one that is still to leave the cache, or it was put within the grace:
-//! an upload puts its manifest, anew if it is there already, before the image names it. Should one go
-//! in error, it is made anew from the data.
+//! Images with identical data share a manifest, so it cannot be deleted along with an image. Each sweep examines the
+//! next page of `max_suspects` manifests. A manifest is kept if an image refers to it, if a deleted image that is still
+//! cached does, or if it was written within the grace period. The grace period protects uploads, which write the
+//! manifest, even if it already exists, before the image refers to it. A manifest that is removed by mistake is rebuilt
+//! from the data.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -14,11 +14,11 @@ use tokio::time::Instant;
 use super::Reaper;
 use crate::workers::StepError;
 
-/// Records that are read in one go: few, since clients wait for the thread meanwhile.
+/// The number of records to read before yielding. It is small because clients may be waiting for the thread.
 const PAGE: usize = 64;
 
 impl Reaper {
-    /// Removes bodies that nothing names.
+    /// Removes unreferenced manifests from the next page, if a sweep is due.
     pub(super) async fn sweep_manifests(&mut self) -> Result<(), StepError> {
         if self.next_manifests > Instant::now() {
             return Ok(());
@@ -28,7 +28,7 @@ impl Reaper {
         let page = self
             .on_bodies(move |bodies| bodies.list(after, most))
             .await?;
-        // Behind the last page is the first.
+        // Wrap around to the first page after the last.
         let last = page.last().map(|(name, _)| *name);
         self.manifests_after = last.filter(|_| page.len() == most);
         let grace = self.config.orphan_grace;
@@ -42,7 +42,8 @@ impl Reaper {
                 unnamed.remove(&ManifestName(name));
             }
         }
-        // Asked after the listing: what it shows as old was named by then, if ever.
+        // Read the registry after the listing. A manifest that was listed as old was referenced by then, if it ever
+        // was.
         let view = self.app.registry.read().await?;
         for images in view.pages(PAGE) {
             for manifest in images?.iter().filter_map(|image| image.manifest) {
@@ -66,7 +67,7 @@ impl Reaper {
         Ok(())
     }
 
-    /// Does what blocks on the bodies.
+    /// Runs `work` on the manifest store in a blocking thread.
     async fn on_bodies<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Manifests) -> Result<T, glimpse_cache::Error> + Send + 'static,

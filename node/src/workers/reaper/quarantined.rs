@@ -1,4 +1,4 @@
-//! Lists quarantined objects (`data::quarantine`) for the operator, and deletes them when their time is over.
+//! Lists quarantined objects (`data::quarantine`) for the operator, and deletes them when their quarantine ends.
 
 use futures_util::TryStreamExt as _;
 use glimpse_store::{Listed, Stat, StoreError};
@@ -32,7 +32,7 @@ pub(super) fn finding(store: &str, object: &Listed, config: &ReaperConfig) -> Op
     ))
 }
 
-/// Returns the quarantined objects in staging, which no census covers.
+/// Returns the quarantined objects in staging, which the store scans do not cover.
 pub(super) async fn in_staging(staging: &NamedStore) -> Result<Vec<Listed>, StepError> {
     let is_quarantined =
         |object: &Listed| std::future::ready(Quarantined::from_key(&object.key).is_some());

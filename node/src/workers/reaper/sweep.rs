@@ -1,4 +1,5 @@
-//! The reaper's search for orphans: first all of a store is counted (`census`), then what was seen before goes.
+//! The part of the reaper that finds and removes orphans. It first scans the whole store (`census`), then removes the
+//! orphans that an earlier scan also found.
 
 use std::sync::Arc;
 
@@ -18,17 +19,17 @@ use crate::{
     workers::{Finding, StepError, holdings::Holdings},
 };
 
-/// Which stores one node searches.
+/// Selects which stores a sweep covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Part {
-    /// Those of which each node may have a part: every node its own.
+    /// Stores of which each node may hold a part. Every node scans its own part.
     Own,
-    /// Those that are the same for all: one node for all.
+    /// Stores that are the same for all nodes. One node scans them for the whole cluster.
     All,
 }
 
 impl Collector {
-    /// Searches the stores whose turn it is, each for itself.
+    /// Scans the stores that are due and removes confirmed orphans. A failure in one store does not affect the others.
     pub(crate) async fn sweep(&mut self, part: Part) -> Result<(), StepError> {
         let mut outcome = Ok(());
         let holdings = Arc::clone(&self.holdings);
@@ -58,7 +59,7 @@ impl Collector {
         outcome
     }
 
-    /// Removes what unfinished puts left where the store itself knows that their writer is gone, and counts the rest.
+    /// Removes the unfinished writes that the store itself knows to be abandoned, then scans everything else.
     async fn search(&mut self, named: &NamedStore) -> Result<(), StepError> {
         let name = &named.name;
         let failed = |error| StepError::store(name, error);
@@ -69,7 +70,7 @@ impl Collector {
                 tracing::info!(store = name, removed, "removed unfinished uploads");
             }
         }
-        // What it knew before is forgotten only when the whole store has been seen.
+        // Keep the previous results until the whole store has been scanned.
         let before = self.censuses.get(name);
         let mut census = Census::take(&self.holdings, named, before, &self.config).await?;
         let is_new =
@@ -83,7 +84,7 @@ impl Collector {
         expired
     }
 
-    /// If too much looks orphaned; else it ends.
+    /// Raises the store's alarm if suspiciously many objects look orphaned, and clears it otherwise.
     fn raise_alarm(&self, store: &str, census: &Census) {
         let mut alarms = self.holdings.tidings.alarms.lock();
         if !census.is_too_much(&self.config) {
@@ -105,7 +106,7 @@ impl Collector {
         }
     }
 
-    /// Tries each that is ripe once, over as many steps as that takes.
+    /// Tries once to remove each confirmed orphan. This may take several steps.
     async fn remove_orphans(
         &mut self,
         named: &NamedStore,
@@ -143,7 +144,7 @@ impl Collector {
         outcome
     }
 
-    /// Whether it is dealt with.
+    /// Checks one orphan again and removes it. Returns true if it was removed or handed to the replicator.
     async fn remove_orphan(
         &self,
         named: &NamedStore,
@@ -151,7 +152,7 @@ impl Collector {
         suspect: Suspect,
     ) -> Result<bool, StepError> {
         let (name, store, key) = (&named.name, named.own(), thing.key());
-        // The last look asks the group, not only this node.
+        // The final check uses a linearizable read instead of this node's local state.
         let view = self.holdings.registry.read().await?;
         let about = thing.about(&view, &self.holdings.roster(&view)?, name)?;
         let fate = decide::orphan(
@@ -179,7 +180,7 @@ impl Collector {
             }
         };
         if about == Object::Stray {
-            // The replicator reads the other copies first.
+            // Hand the object to the replicator, which verifies the other copies before removing it.
             let mut strays = self.holdings.tidings.strays.lock();
             let has_room = strays.len() < self.config.max_failures;
             strays.extend(has_room.then(|| ((id, name.clone()), url.clone())));
@@ -190,11 +191,12 @@ impl Collector {
             tracing::warn!(image.id = key, %other, store = name, "an object stays, because another image has it");
             return Ok(false);
         }
-        // Another node may search the same directory, and an image without data may get some meanwhile: an upload of
-        // its own keeps both out.
+        // Another node may scan the same directory, and an image without data may receive some meanwhile. The reaper
+        // prevents both races by starting an upload of its own.
         if view.image(id)?.is_some() {
             drop(view);
-            // Anybody can put one into his own account: that is not in the image's way, and waits for its end.
+            // Any user can put an object with this key into their own account. It does not block the image, so leave
+            // it until the image is deleted.
             let urls = store
                 .urls(key)
                 .map_err(|error| StepError::store(name, error));
@@ -202,7 +204,8 @@ impl Collector {
             return Ok(is_in_the_way && self.leftover(name, id).await?);
         }
         drop(view);
-        // Where it was found: the place of a key may go by an owner, and it has none any more.
+        // Delete by the URL that was listed. A key's location may depend on the image's owner, which is no longer
+        // known.
         match objects::remove_put(named, url).await {
             Ok(removed) => {
                 if removed {
@@ -219,7 +222,8 @@ impl Collector {
     }
 }
 
-/// One look at all that the stores and staging have, as far as this node reaches it, and at what is overdue for removal.
+/// Returns the findings of a single scan of the stores and staging, as far as this node can reach them, and of the
+/// overdue deletions.
 pub(crate) async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
     let (holdings, config, mut findings) =
         (Holdings::of(app), &app.config.workers.reaper, Vec::new());

@@ -1,5 +1,7 @@
-//! The auditor of the registry: each node compares its own tables with themselves (`glimpse_registry::audit`), and has
-//! what two looks agree on repaired for all. How far a long look is stands in a note, for the next process.
+//! The registry auditor. Each node checks its own tables for internal consistency (`glimpse_registry::audit`).
+//!
+//! An inconsistency that two audits agree on is repaired for the whole cluster. The position of a long audit is
+//! checkpointed in the registry, so that the next process can resume it.
 
 mod suspects;
 
@@ -21,24 +23,24 @@ use super::{
 };
 use crate::app::App;
 
-/// The worker.
+/// The worker that audits the registry.
 pub struct RegistryAuditor {
     app: Arc<App>,
     suspects: Suspects,
     look: Option<Parked>,
-    /// Of the look that is under way.
+    /// The position of the audit in progress.
     bookmark: Option<Bookmark>,
     checkpoint: Checkpoint<Option<Bookmark>>,
 }
 
-/// What a step goes on with.
+/// Where a step continues from: an audit that is still in memory, or a new view with an optional saved position.
 enum Look {
     Held(Box<Audit>),
     At(View, Option<Bookmark>),
 }
 
-/// A look between two steps. It is let go when the next one does not come, as in a pause: while its view is held, the
-/// file of the tables grows.
+/// Holds an audit between two steps. The audit is dropped if the next step does not come in time, for example during a
+/// pause, because the table file grows while the audit holds its view.
 struct Parked(oneshot::Sender<()>, JoinHandle<Option<Audit>>);
 
 impl Parked {
@@ -55,7 +57,7 @@ impl Parked {
 }
 
 impl RegistryAuditor {
-    /// One that has not looked yet.
+    /// Creates the auditor, with no audit in progress.
     pub fn new(app: Arc<App>) -> Self {
         let interval = app.config.workers.registry_auditor.checkpoint_interval;
         Self {
@@ -67,7 +69,7 @@ impl RegistryAuditor {
         }
     }
 
-    /// The look that is under way, in this process or the one before, or else a new one if that is due.
+    /// Returns the audit in progress, which an earlier process may have started, or else a new one if one is due.
     async fn pick(&mut self) -> Result<Option<Look>, Error> {
         if let Some(parked) = self.look.take()
             && let Some(audit) = parked.take().await
@@ -101,7 +103,7 @@ impl RegistryAuditor {
 
     async fn conclude(&mut self, flaws: Vec<Flaw>) -> Result<(), Error> {
         let registry = &self.app.registry;
-        // First: the next look must not take this one's flaws for its own.
+        // Clear the checkpoint first, so that the next audit does not take this audit's findings for its own.
         self.checkpoint.keep(&None).await?;
         self.bookmark = None;
         let dry_run = notes::settings(registry, Self::NAME).dry_run;
@@ -116,7 +118,7 @@ fn terms(app: &App) -> Terms {
     config.terms(app.registry.node(), stores)
 }
 
-/// Looks at a slice. Gives the flaws, or else the look.
+/// Audits one slice of rows. Returns the inconsistencies if the audit is complete, or else the audit to continue.
 async fn advance(app: &App, look: Look) -> Result<Result<Vec<Flaw>, Audit>, Error> {
     let (terms, rows) = (terms(app), app.config.workers.registry_auditor.slice);
     let advanced = super::breaks::compute(move || {
@@ -138,7 +140,7 @@ async fn advance(app: &App, look: Look) -> Result<Result<Vec<Flaw>, Audit>, Erro
     })
 }
 
-/// What one look finds now, at full speed. Changes nothing.
+/// Runs a complete audit without throttling and returns its findings. Changes nothing.
 pub async fn examine(app: &App) -> Result<Vec<Finding>, Error> {
     let mut look = Look::At(app.registry.read().await?, None);
     loop {
@@ -154,7 +156,7 @@ pub async fn examine(app: &App) -> Result<Vec<Finding>, Error> {
 
 impl Worker for RegistryAuditor {
     const NAME: &'static str = "registry-auditor";
-    /// Each repair is one command.
+    /// Cancelling is safe because each repair is a single command.
     const CAN_BE_BROKEN_OFF: bool = true;
     const CAN_DRY_RUN: bool = true;
 

@@ -1,5 +1,6 @@
-//! What looks at the registry have found, when the next one is due, and what is repaired. It needs a registry and tokio's
-//! time and nothing else, so that a simulation can run it.
+//! Tracks the inconsistencies that registry audits have found, schedules the next audit, and makes the repairs.
+//!
+//! It depends only on a registry and Tokio's clock, so that the simulation can run it.
 
 use std::time::Duration;
 
@@ -17,18 +18,19 @@ use crate::{
     workers::{Finding, Report},
 };
 
-/// How far it is with a flaw.
+/// The stage that an inconsistency has reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// Another look is to come soon.
+    /// Found, and waiting for a second audit soon.
     Suspected,
-    /// The next look, soon, shows whether that has helped.
+    /// A repair was made. The next audit, which runs soon, shows whether it worked.
     Repaired,
-    /// It stays until the next regular look at least.
+    /// Confirmed, and left in place at least until the next regular audit.
     Confirmed,
 }
 
-/// Decides about a flaw that a look has found, and that was at `before`. `is_old`: it was first seen long enough ago.
+/// Returns the next stage of an inconsistency that an audit has found and that was at stage `before`. `is_old` says
+/// whether it was first seen long enough ago.
 fn decide(before: Stage, is_old: bool, may_repair: bool) -> Stage {
     match before {
         _ if !is_old => Stage::Suspected,
@@ -40,24 +42,25 @@ fn decide(before: Stage, is_old: bool, may_repair: bool) -> Stage {
 struct Suspect {
     flaw: Flaw,
     stage: Stage,
-    /// The end of the first look that found it.
+    /// When the audit that first found it ended.
     since: (Instant, Timestamp),
 }
 
-/// See the module.
+/// The known inconsistencies in the registry, and the schedule of audits.
 pub struct Suspects {
     config: RegistryAuditorConfig,
     duty_lease: Duration,
     all: Vec<Suspect>,
     due: Option<Instant>,
     is_hurried: bool,
-    /// Of the last look.
+    /// When the last audit started.
     begun: Instant,
     done: Report,
 }
 
 impl Suspects {
-    /// None yet. The first look is soon: a node may be started more often than looks are due.
+    /// Creates an empty list. The first audit is scheduled soon, because a node may restart more often than the audit
+    /// interval.
     pub fn new(config: &WorkersConfig) -> Self {
         let (own, now) = (config.registry_auditor.clone(), Instant::now());
         Self {
@@ -71,12 +74,12 @@ impl Suspects {
         }
     }
 
-    /// When the next look is.
+    /// Returns when the next audit is scheduled, if one is.
     pub fn due(&self) -> Option<Instant> {
         self.due
     }
 
-    /// Whether that is now.
+    /// Returns true if an audit should start now.
     pub fn is_due(&self) -> bool {
         self.is_hurried || self.due.is_some_and(|due| due <= Instant::now())
     }
@@ -85,14 +88,14 @@ impl Suspects {
         self.is_hurried = true;
     }
 
-    /// What a look is to be at.
+    /// Records the start of an audit and returns the view to audit.
     pub(super) async fn begin(&mut self, registry: &Registry) -> Result<View, Error> {
         self.begun = Instant::now();
         (self.due, self.is_hurried) = (Some(self.begun), false);
         registry.read().await
     }
 
-    /// A whole look on this thread, and what follows from it. `stores`: those that are configured.
+    /// Runs a complete audit on this thread and makes the resulting repairs. `stores` names the configured stores.
     #[cfg(test)]
     pub async fn look(&mut self, registry: &Registry, stores: &[&str]) -> Result<(), Error> {
         let stores = stores.iter().map(|&name| name.to_owned()).collect();
@@ -104,10 +107,10 @@ impl Suspects {
         Ok(())
     }
 
-    /// Takes what a look has found, and repairs what it has confirmed.
+    /// Records the results of an audit, repairs the inconsistencies that it confirmed, and schedules the next audit.
     pub(super) async fn conclude(&mut self, registry: &Registry, flaws: Vec<Flaw>, dry_run: bool) {
         let now = (Instant::now(), registry.clock());
-        // What is derived from damaged tables is no better.
+        // Make no repairs if the tables are damaged, because anything derived from them is unreliable too.
         let may_repair = !dry_run && !flaws.iter().any(|it| it.remedy == Remedy::OtherTables);
         let mut earlier = std::mem::take(&mut self.all);
         for flaw in flaws {
@@ -151,7 +154,8 @@ impl Suspects {
         self.due = pause.map(|pause| Instant::now() + pause);
     }
 
-    /// How long a flaw must have been there. A lease is dead only if it has stood still for as long as it lasts.
+    /// Returns how long an inconsistency must persist to be confirmed. A lease counts as dead only after it has gone
+    /// unrenewed for its full duration.
     fn patience(&self, flaw: &Flaw) -> Duration {
         match matches!(flaw.remedy, Remedy::Command(UpkeepCommand::DropDuty(_))) {
             true => self.config.second_look.max(self.duty_lease),
@@ -159,7 +163,7 @@ impl Suspects {
         }
     }
 
-    /// For the runner.
+    /// Builds the worker's status report.
     pub fn report(&self, now: Timestamp) -> Report {
         let open = self.all.iter().filter(|it| it.stage != Stage::Repaired);
         let next = |due: Instant| now.plus(due.saturating_duration_since(Instant::now()));
@@ -220,7 +224,7 @@ mod tests {
 
     #[test]
     fn a_flaw_is_repaired_only_at_a_later_look_and_not_again_at_once() {
-        // before, old enough, may be repaired
+        // (previous stage, old enough, may repair), and the expected stage.
         for (facts, stage) in [
             ((Suspected, false, true), Suspected),
             ((Suspected, true, true), Repaired),

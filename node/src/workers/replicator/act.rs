@@ -1,7 +1,8 @@
-//! One errand, from its first read to the command that records it.
+//! Executes one replication job, from its first read to the registry command that records the result.
 //!
-//! It deletes no copy itself. What is to go it puts into the reaper's queue, in the command that changes the record, and
-//! that holds only while the copies are those that the errand began with. Nothing is recorded that was not read back from its store.
+//! A job never deletes a recorded copy itself. It adds the copy to the reaper's queue in the same command that updates
+//! the record, and that command succeeds only if the copies are unchanged since the job began. A copy is recorded only
+//! after it has been read back from its store.
 
 use std::sync::Arc;
 
@@ -19,21 +20,21 @@ use crate::{
     workers::{holdings::Holdings, roster::Roster},
 };
 
-/// How often a result is offered to a record whose attributes keep changing.
+/// Maximum number of attempts to record a result when the image's attributes keep changing.
 const RECORD_ATTEMPTS: usize = 5;
 
-/// How an errand has ended.
+/// The outcome of a replication job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Done {
-    /// A copy is made, mended or given up.
+    /// A copy was created, repaired or dropped.
     Healed,
-    /// A step on the way is taken, or the record has changed: the image is to be looked at again.
+    /// An intermediate step was completed, or the record has changed, so the image must be examined again.
     Again,
-    /// The copies are as they were.
+    /// The copies are unchanged.
     Nothing,
 }
 
-/// Why an errand is to be tried again later.
+/// The reason why a replication job failed and must be retried later.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Failure {
     #[error(transparent)]
@@ -58,15 +59,16 @@ pub(super) enum Failure {
     TooSlow,
 }
 
-/// An errand at work.
+/// The context of a running replication job.
 pub(super) struct Act {
     pub(super) holdings: Arc<Holdings>,
     pub(super) roster: Roster,
-    /// At the version that was decided on.
+    /// The image's record at the version for which the job was decided.
     pub(super) image: Arc<Image>,
     pub(super) named: NamedStore,
     pub(super) tally: Tally,
-    /// A defective object under the image's key that the record does not name. It may have chunks that no copy has.
+    /// A defective object under the image's key that the record does not list. It may contain chunks that no recorded
+    /// copy has.
     pub(super) remains: Option<Location>,
 }
 
@@ -84,7 +86,7 @@ impl Act {
                 Err(StoreError::NotFound | StoreError::BadLocation) => Ok(Done::Nothing),
                 Err(error) => Err(error.into()),
             },
-            // Nothing else proves a chunk.
+            // Build the manifest first, because chunks cannot be verified without it.
             Errand::Make(_) | Errand::Drop { .. } if self.image.manifest.is_none() => {
                 self.learn().await
             }
@@ -122,7 +124,7 @@ impl Act {
                 None => {}
             }
         }
-        // What an earlier attempt has put, or what was moved there.
+        // Check for an object that an earlier attempt wrote or that was moved here.
         let (own, key) = (&Arc::clone(self.named.own()), self.image.id.to_string());
         for url in own.urls(&key)? {
             let found = self.aimed(self.named.location(url));
@@ -142,11 +144,12 @@ impl Act {
             };
         }
         let attempts = match own.attempts(Some(&key)).await {
-            // The right to list them may be missing for good.
+            // The permission to list unfinished uploads may be missing permanently.
             Err(StoreError::Denied(_)) => Vec::new(),
             listed => listed?,
         };
-        // Segments without their manifest, or an image without its snapshot, look the same, and may be all that is left.
+        // Secure the data first. Segments without their manifest, or an RBD image without its snapshot, look like
+        // unfinished uploads but may be all that is left of the image.
         if !attempts.is_empty() && defective.is_some() {
             self.secure().await?;
         }
@@ -155,14 +158,15 @@ impl Act {
         }
         let made = self.named.location(self.fetch_into(own.as_ref()).await?);
         if !is_planted("a new copy is not read back") {
-            // Its bytes were counted on their way there.
+            // Do not count the read-back against the rate limit; the bytes were counted when they were written.
             self.tally.credit(self.image.size.unwrap_or(0));
             self.prove(&made, Arc::clone(own)).await?;
         }
         self.adopt(defective, &made.url).await
     }
 
-    /// The same copy; where each node has its own, no other will do for it.
+    /// Pins a location to its holder if each node has its own part of the store, so that no other node's copy is read
+    /// instead.
     pub(super) fn aimed(&self, copy: Location) -> Location {
         match self.roster.has_parts(&copy.store) && copy.holder().is_some() {
             true => copy.exact(),
@@ -170,8 +174,8 @@ impl Act {
         }
     }
 
-    /// Has the reaper remove a defective object, so that a sound one can take its name. Its good chunks may be the only
-    /// ones, so all of the image has to be somewhere else first.
+    /// Queues a defective object for the reaper, so that a healthy copy can take its key. The object may hold the only
+    /// good version of some chunks, so the whole image is first secured elsewhere.
     async fn clear(&self, defective: Location) -> Result<Done, Failure> {
         if self.named.store.has_clones(&defective.url).await? {
             return Err(StoreError::InUse.into());
@@ -181,7 +185,7 @@ impl Act {
         Ok(Done::Again)
     }
 
-    /// Records what lies at that URL as this node's copy. What clients have noted on the one that it replaces stays.
+    /// Records the object at `url` as this node's copy, keeping the metadata that clients set on the copy it replaces.
     async fn adopt(&self, replaced: Option<&Location>, url: &str) -> Result<Done, Failure> {
         let mut copy = self.named.location(url.to_owned());
         for (key, value) in replaced.iter().flat_map(|replaced| &replaced.metadata) {
@@ -192,7 +196,7 @@ impl Act {
         self.record(replaced, Some(copy), None).await
     }
 
-    /// Changes the record: `sound` takes the place of `struck`, and `discarded` is for the reaper.
+    /// Updates the record: `sound` replaces `struck`, and `discarded` is queued for the reaper.
     async fn record(
         &self,
         struck: Option<&Location>,
@@ -213,11 +217,11 @@ impl Act {
                 )) => {}
                 Err(error) => return Err(error.into()),
             }
-            // A new name or tag is no reason to read it all again.
+            // Retry if only attributes such as the name or tags have changed, so that the data need not be read again.
             let view = registry.read().await?;
             let is_as_before = |now: &Arc<Image>| {
                 (&now.locations, now.manifest) == (&began.locations, began.manifest)
-                    // An import that has come and gone may have removed what lay under the key.
+                    // An import that ran meanwhile may have removed the object under the key.
                     && (now.import.is_none() || now.is_in(&self.named.name))
             };
             match view.image(began.id)?.filter(is_as_before) {

@@ -1,7 +1,8 @@
-//! What this node is to do about one image in one store, from facts alone.
+//! Pure functions that decide what this node should do about one image in one store.
 //!
-//! No node gives orders. Each works out who is to hold the image, fetches a copy if it is one of them, and gives its own
-//! up if it is not and they all have theirs. Nodes that disagree for a while make a copy too many, never one too few.
+//! There is no coordinator. Each node computes which nodes should hold the image. If it is one of them, it fetches a
+//! copy. If it is not, it drops its own copy once all of them have theirs. Nodes that disagree temporarily may create
+//! too many copies, but never too few.
 
 use glimpse_registry::image::{ImageId, Location};
 use glimpse_replication::planted::is_planted;
@@ -11,37 +12,38 @@ use crate::workers::{
     wants::{self, Choice, Want},
 };
 
-/// What is known.
+/// The inputs to the decision about one image in one store.
 pub(super) struct Facts<'a> {
     pub(super) roster: &'a Roster,
     pub(super) image: ImageId,
     pub(super) store: &'a str,
-    /// Those in that store, as the record has them.
+    /// The image's recorded copies in this store.
     pub(super) copies: Vec<Location>,
-    /// What the rules want there that are about it.
+    /// The requirements of the placement rules that apply to the image in this store.
     pub(super) wanted: Vec<Want<'a>>,
-    /// An object on this node's disk that is not among the copies.
+    /// An object of the image on this node's disk that is not among the recorded copies.
     pub(super) stray: Option<Location>,
-    /// This node may have the image in its spool.
+    /// Whether this node may have the image in its spool.
     pub(super) is_spooled: bool,
 }
 
-/// What is to be done.
+/// A replication job.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Errand {
-    /// See to it that there is a sound copy where this node writes, in place of that defective one if there is one.
+    /// Ensure that there is a healthy copy where this node writes, replacing the given defective copy if there is one.
     Make(Option<Location>),
-    /// Name this node as the holder of a copy that has none, if it lies here.
+    /// Record this node as the holder of a copy that has none, if the copy is on this node.
     Claim(Location),
-    /// Give up this node's object, if all of those are found sound.
+    /// Drop this node's object, provided that all copies in `kept` are verified as healthy.
     Drop { own: Location, kept: Vec<Location> },
-    /// Strike a copy from the record that has left the cluster with its node, or was counted twice.
+    /// Remove a copy from the record because its node has left the cluster or it was recorded twice.
     Forget(Location),
-    /// Remove it from this node's spool, if a copy is found sound.
+    /// Remove the image from this node's spool, provided that a copy is verified as healthy.
     Unspool,
 }
 
-/// Those for one image, each with its store. It leaves the spool last.
+/// Returns the replication jobs for one image, each with its store. The image is removed from the spool only when
+/// nothing else is left to do.
 pub(super) fn errands<'a>(facts: &[Facts<'a>], may_unspool: bool) -> Vec<(&'a str, Errand)> {
     let decided = |facts: &Facts<'a>| Some((facts.store, errand(facts)?));
     let mut errands = Vec::from_iter(facts.iter().filter_map(decided));
@@ -51,7 +53,7 @@ pub(super) fn errands<'a>(facts: &[Facts<'a>], may_unspool: bool) -> Vec<(&'a st
     errands
 }
 
-/// `None`: nothing, or nothing yet.
+/// Returns the job for one store, or `None` if there is nothing to do yet.
 fn errand(facts: &Facts) -> Option<Errand> {
     match facts.roster.has_parts(facts.store) {
         true => among_parts(facts),
@@ -59,14 +61,14 @@ fn errand(facts: &Facts) -> Option<Errand> {
     }
 }
 
-/// In a store that is the same for all nodes.
+/// Decides for a store that is the same for all nodes.
 fn in_one_place(facts: &Facts) -> Option<Errand> {
     let Facts { roster, copies, .. } = facts;
     if copies.is_empty() {
         let is_mine = !facts.wanted.is_empty() && roster.owns(facts.image);
         return is_mine.then_some(Errand::Make(None));
     }
-    // One object was taken for two, before both nodes had told that they mount the same directory.
+    // One object may have been recorded twice before both nodes had reported that they mount the same directory.
     let disks = |copy: &Location| roster.member(copy.holder()?)?.disks.get(facts.store);
     for (at, copy) in copies.iter().enumerate() {
         if disks(copy).is_some() && copies[..at].iter().any(|other| disks(other) == disks(copy)) {
@@ -84,11 +86,12 @@ fn in_one_place(facts: &Facts) -> Option<Errand> {
     Some(Errand::Make(Some(copy.clone())))
 }
 
-/// In a store of which each node has a part.
+/// Decides for a store of which each node has its own part.
 fn among_parts(facts: &Facts) -> Option<Errand> {
     let Facts { roster, copies, .. } = facts;
     let matters = !facts.wanted.is_empty() || roster.members.iter().any(|one| one.is_draining);
-    // Made while the node was alone. Until it has said so, nobody knows how many copies there are.
+    // A copy without a holder was made while its node was standalone. The number of copies is unknown until that node
+    // claims it.
     if let Some(copy) = copies.iter().find(|copy| copy.holder().is_none()) {
         let claim = (matters && copy.defect().is_none()).then(|| Errand::Claim(copy.clone()));
         return claim.or_else(|| in_one_place(facts));
@@ -106,14 +109,15 @@ fn among_parts(facts: &Facts) -> Option<Errand> {
         let gone = copies.iter().find(has_left).filter(|_| is_first);
         return gone.cloned().map(Errand::Forget);
     }
-    // Its holder has left, and may have put it into a directory that this node mounts too.
+    // The copy's holder has left, and may have written it to a directory that this node also mounts.
     if let [copy] = copies.as_slice()
         && matters
         && roster.is_unclaimed(copy)
     {
         return Some(Errand::Claim(copy.clone()));
     }
-    // What lies here may be the last object that is right, and others fetch only what the record leads them to.
+    // This node's object may be the last intact one, and other nodes fetch only from recorded copies, so get it
+    // recorded.
     let is_recorded_right = mine.map_or(facts.stray.is_none(), |own| own.defect().is_none());
     let is_needed = copies.iter().any(|copy| copy.defect().is_some())
         && !holders.iter().any(|node| sound_at(node).is_some());
@@ -130,7 +134,7 @@ fn among_parts(facts: &Facts) -> Option<Errand> {
     );
     let is_enough = kept.len() >= (holders.len() + missing).max(1)
         || is_planted("a copy is given up before the others are made") && !kept.is_empty();
-    // Who has not told its disks may mount this node's.
+    // A node that has not reported its disks may be mounting this node's directory.
     let has_told = |node: &str| {
         roster
             .member(node)
@@ -140,7 +144,8 @@ fn among_parts(facts: &Facts) -> Option<Errand> {
     (is_enough && is_sure).then_some(Errand::Drop { own, kept })
 }
 
-/// The nodes that are to hold the image. Without a rule it stays with those who have it and stay.
+/// Returns the nodes that should hold the image. Without a placement rule, it stays on its current holders, except
+/// those that are draining or gone.
 pub(super) fn choice<'a>(facts: &'a Facts) -> Choice<'a> {
     let roster = facts.roster;
     let stays = |node: &&str| roster.member(node).is_some_and(|one| !one.is_draining);
@@ -158,7 +163,7 @@ pub(super) fn choice<'a>(facts: &'a Facts) -> Choice<'a> {
         };
     }
     let mut best = roster.candidates(facts.image, facts.store);
-    // Who has no room comes last, and keeps what it has.
+    // Rank full nodes last, unless they already have a healthy copy.
     best.sort_by_key(|node| {
         let has_it = |copy: &Location| copy.holder() == Some(node) && copy.defect().is_none();
         let is_full = |one: &Member| one.full.contains(facts.store);
@@ -174,7 +179,7 @@ mod tests {
     use super::*;
     use crate::workers::roster::tests::roster;
 
-    /// Its holder's name, `-` for none; with `*` behind it a defective one.
+    /// Parses a copy from its holder's name, or `-` for no holder. A trailing `*` marks it as defective.
     fn copy(word: &str) -> Location {
         let holder = Some(word.trim_end_matches('*')).filter(|name| *name != "-");
         let location = Location {
@@ -202,7 +207,7 @@ mod tests {
         }
     }
 
-    /// What each node has of the image beside the recorded copies.
+    /// What each node has of the image, in addition to the recorded copies.
     #[derive(Clone, Copy, PartialEq)]
     enum Has {
         Nothing,
@@ -211,7 +216,8 @@ mod tests {
         SpooledLong,
     }
 
-    /// What all nodes do with an image for which they rank as the alphabet has them, and that is `a`'s.
+    /// Describes what every node would do for an image that ranks the nodes alphabetically and is in the share of node
+    /// `a`.
     fn all_do(nodes: &str, copies: &str, wanted: Option<usize>, has: Has) -> String {
         let all = roster("a", "a b c d");
         let mut images = (0_u128..).map(|number| ImageId(number.to_be_bytes()));
@@ -247,13 +253,13 @@ mod tests {
             ("a b c",    "c a b",   Some(2), "c drops for ab"),
             ("a b c",    "c a b*",  Some(2), "b mends b"),
             ("a b c",    "c* a b",  Some(2), "c drops for ab"),
-            // Absent, back again, removed.
+            // A node is absent, returns, or is removed.
             ("a? b c",   "a b",     Some(2), "c makes"),
             ("a? b c",   "a b c",   Some(2), ""),
             ("b c",      "a b",     Some(2), "b forgets a, c makes"),
             ("b c",      "a",       Some(2), "b makes, c makes"),
             ("b c",      "a",       Some(1), "b makes, c claims"),
-            // Draining, with and without a rule, and where too few would be left.
+            // A node is draining: with and without a rule, and when too few copies would remain.
             ("a< b c",   "a b",     Some(2), "c makes"),
             ("a< b c",   "a b c",   Some(2), "a drops for bc"),
             ("a< b c",   "a",       None,    "b makes"),
@@ -261,7 +267,7 @@ mod tests {
             ("a< b c",   "a*",      None,    "a mends a, b makes"),
             ("a< b",     "a b",     Some(2), ""),
             ("a<",       "a",       None,    ""),
-            // Without room, and with room again.
+            // A node is full, and then has space again.
             ("a# b c",   "a b",     Some(2), ""),
             ("a# b c",   "b",       Some(2), "c makes"),
             ("a# b c",   "a* b c",  Some(2), "a drops for bc"),
@@ -272,12 +278,12 @@ mod tests {
             ("a b c?",   "c",       None,    ""),
             ("a b c",    "a b c",   None,    ""),
             ("a b c",    "c*",      None,    "c mends c"),
-            // Whose it is, or whose disk that is, is not known.
+            // A copy's holder or a node's disk is unknown.
             ("a b",      "-",       Some(2), "a claims, b claims"),
             ("a b",      "-",       None,    ""),
             ("a b",      "-*",      Some(2), "a mends -"),
             ("a b c d!", "a b c d", Some(2), ""),
-            // One place for all.
+            // All nodes use the same storage.
             ("a= b= c",  "c",       Some(2), ""),
             ("a= b= c",  "a c",     Some(1), ""),
             ("a= b= c",  "a b c",   Some(1), "a forgets b"),

@@ -1,5 +1,7 @@
-//! An image is put together chunk by chunk, each from whichever copy or cache has it right. So copies that have all
-//! rotted, in different places, still make a sound one.
+//! Reassembles an image chunk by chunk, taking each chunk from any copy or cache that has it intact.
+//!
+//! A healthy copy can therefore be built even if every existing copy is corrupt, as long as they are corrupt in
+//! different chunks.
 
 use std::sync::{
     Arc,
@@ -15,23 +17,23 @@ use glimpse_store::{Store, Write};
 use super::act::{Act, Failure};
 use crate::workers::{breaks, look::Chunks};
 
-/// Chunks that are on their way at once.
+/// Maximum number of concurrent chunk reads.
 const FETCHED_AT_ONCE: usize = 4;
 
-/// A copy, and how it is read.
+/// A copy, and the store through which it is read.
 type Source = (Location, Arc<dyn Store>);
 
-/// Where the chunks come from.
+/// The sources from which an image's chunks are read.
 struct Sources<'a> {
     act: &'a Act,
     manifest: Manifest,
     copies: Vec<Source>,
-    /// The one that gave the last chunk: it is asked first.
+    /// Index of the copy that supplied the last chunk, which is tried first for the next one.
     last: AtomicUsize,
 }
 
 impl Act {
-    /// The image's copies that can be asked, the likeliest and nearest first.
+    /// Returns the image's reachable copies, with healthy before defective and then local before remote.
     pub(super) fn sources(&self) -> Vec<Source> {
         let (roster, mut sources) = (&self.roster, Vec::new());
         for copy in self
@@ -64,7 +66,7 @@ impl Act {
         })
     }
 
-    /// Makes sure that each chunk can be had without the spool.
+    /// Verifies that every chunk is available without the spool.
     pub(super) async fn prove_sources(&self) -> Result<(), Failure> {
         let sources = self.without_spool().await?;
         for index in 0..sources.manifest.chunk_count() {
@@ -76,7 +78,7 @@ impl Act {
         Ok(())
     }
 
-    /// Puts the image into a store under its key, and says where.
+    /// Writes the image to `store` under its key, and returns the URL.
     pub(super) async fn fetch_into(&self, store: &dyn Store) -> Result<String, Failure> {
         let mut sources = self.without_spool().await?;
         if let Ok(Some((spool, copies))) = self.holdings.spooled(self.image.id).await {
@@ -88,7 +90,7 @@ impl Act {
         match sources.write_to(writer.as_mut()).await {
             Ok(()) => Ok(writer.finish().await?.url),
             Err(failure) => {
-                // What is left is discarded before the next attempt.
+                // If the abort fails, the remains are discarded before the next attempt.
                 drop(writer.abort().await);
                 Err(failure)
             }
@@ -102,7 +104,7 @@ impl Sources<'_> {
         while !left.is_empty() {
             let slice = breaks::slice(self.act.holdings.config.replicator.slice);
             let slice = usize::try_from(slice.div_ceil(CHUNK_SIZE.into())).unwrap_or(usize::MAX);
-            // No read is under way between two slices, where the errand may rest for long.
+            // Finish all reads within the slice, because the job may be suspended for a long time between slices.
             let (mut asked, mut bytes) = (left.by_ref().take(slice), 0);
             let mut coming = FuturesOrdered::new();
             loop {

@@ -1,24 +1,26 @@
-//! Long work that is written from its beginning to its end, and done in steps: it goes on only while a step waits for it,
-//! and a step ends where the work has spent some bytes. In between the runner keeps the pace.
+//! Runs a long task, written as one future, as a series of worker steps.
+//!
+//! The future makes progress only while a step polls it, and a step ends whenever the task reports the bytes it has
+//! processed. The runner applies the rate limit between steps.
 
 use std::{future::poll_fn, sync::Arc, task::Poll};
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
-/// Where work tells what it has spent.
+/// The handle through which a task reports the bytes it has processed.
 #[derive(Clone, Default)]
 pub(super) struct Tally(Arc<Mutex<Account>>);
 
 #[derive(Default)]
 struct Account {
-    /// Since the step began; `Some`: it is to end.
+    /// Bytes processed in the current step. `Some` signals that the step should end.
     spent: Option<u64>,
     credit: u64,
 }
 
 impl Tally {
-    /// Ends the step, which has read or moved so many bytes.
+    /// Ends the current step, reporting that it has read or transferred `bytes`.
     pub(super) async fn spend(&self, bytes: u64) {
         {
             let mut account = self.0.lock();
@@ -29,13 +31,13 @@ impl Tally {
         tokio::task::yield_now().await;
     }
 
-    /// So many of the next bytes do not count.
+    /// Exempts the next `bytes` from the count.
     pub(super) fn credit(&self, bytes: u64) {
         self.0.lock().credit = bytes;
     }
 }
 
-/// Such work.
+/// A long task that runs one step at a time.
 pub(super) struct Job<T> {
     work: BoxFuture<'static, T>,
     tally: Tally,
@@ -51,7 +53,7 @@ impl<T> Job<T> {
         Self { work, tally }
     }
 
-    /// One step: its bytes, and what came of the work if that has ended.
+    /// Runs one step. Returns the bytes processed, and the task's result if it has finished.
     pub(super) async fn advance(&mut self) -> (u64, Option<T>) {
         poll_fn(|context| {
             let polled = self.work.as_mut().poll(context);

@@ -1,4 +1,4 @@
-//! Which images are lost, and which have fewer copies than they are to have, as of the last look at each.
+//! Tracks which images are lost and which have too few copies, as of the last time each was examined.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use glimpse_registry::image::{Image, ImageId};
 use super::{decide::Facts, survey};
 use crate::metrics::Metrics;
 
-/// Each with the number of the pass in or after which it was seen.
+/// The lost and under-replicated images, each with the number of the pass during or after which it was seen.
 #[derive(Default)]
 pub(super) struct Lacks {
     lost: BTreeMap<ImageId, u64>,
@@ -27,7 +27,7 @@ impl Lacks {
         }
     }
 
-    /// That pass has ended: what it has not met is deleted.
+    /// Forgets the images that the completed `pass` did not see, since they have been deleted.
     pub(super) fn forget_before(&mut self, pass: u64) {
         if std::mem::replace(&mut self.forgotten_before, pass) != pass {
             self.lost.retain(|_, seen| *seen >= pass);

@@ -1,8 +1,8 @@
-//! The replicator: keeps each image in the stores and on the nodes that are to have it (`[[placement]]`), and makes
-//! copies anew that an auditor has marked as defective.
+//! The replicator keeps each image in the stores and on the nodes that `[[placement]]` requires, and rebuilds copies
+//! that an auditor has marked as defective.
 //!
-//! Each node sees to its own disks. In a store that is the same for all, a node sees to its share of the images, and
-//! writes only under that share's lease.
+//! Each node manages its own disks. In a store that is the same for all nodes, each node handles its share of the
+//! images, and writes only while it holds that share's lease.
 
 mod act;
 mod decide;
@@ -51,49 +51,51 @@ type Item = (ImageId, String);
 
 type Outcome = Result<Done, Failure>;
 
-/// An errand under way.
+/// A replication job in progress.
 struct Running {
     item: Item,
-    /// When it was found.
+    /// When the need for the job was found.
     since: Timestamp,
     job: Job<Outcome>,
-    /// The one whose lease it needs.
+    /// The name of the lease that the job needs, if any.
     duty: Option<String>,
-    /// How long its next step may take. It earns time with each byte, so that a slow source cannot hold up all other images.
+    /// The timeout for the job's next step. Each byte transferred extends it and elapsed time reduces it, so that a
+    /// slow source cannot block all other images.
     patience: Duration,
 }
 
-/// The worker.
+/// The worker that creates, repairs and drops copies.
 pub(crate) struct Replicator {
     holdings: Arc<Holdings>,
     picker: Picker,
-    /// As it was at the last step.
+    /// The cluster's members as of the last step.
     roster: Roster,
-    /// The note [`KEPT_COPIES_CHANGED`] at the last step.
+    /// The value of the note [`KEPT_COPIES_CHANGED`] as of the last step.
     kept_change: Option<String>,
-    /// What was found to do, and when. It is only a hint: the errand is decided when its turn comes.
+    /// Items that need work, and when each was found. An entry is only a hint; the job is decided again when its turn
+    /// comes.
     queue: VecDeque<(Item, Timestamp)>,
-    /// What waits for the reaper or for a lease, or has failed.
+    /// Items that have failed or are waiting for the reaper or a lease.
     waiting: BTreeMap<Item, Timestamp>,
-    /// When those are looked at again.
+    /// When the waiting items are next examined.
     next_poll: Instant,
     retries: Retries<Item>,
     running: Option<Running>,
-    /// By name.
+    /// The lease handles, by name.
     duties: BTreeMap<String, Duty>,
-    /// The pass in which it has last listed the spool.
+    /// The pass during which the spool was last listed.
     spool_listed: Option<u64>,
     lacks: Lacks,
-    /// What a dry run would have done.
+    /// During a dry run, the actions that would have been taken.
     announced: Option<BTreeMap<Item, Finding>>,
-    /// Of an errand, with its image.
+    /// The error of the last failed job, with its image and store.
     last_failure: Option<String>,
     found: u64,
     healed: u64,
 }
 
 impl Replicator {
-    /// That of one node.
+    /// Creates the replicator of a node.
     pub(crate) fn new(holdings: Arc<Holdings>) -> Self {
         Self {
             picker: Picker::new(Arc::clone(&holdings), Self::NAME),
@@ -115,7 +117,7 @@ impl Replicator {
         }
     }
 
-    /// What is to be done for the image, of which those are the facts.
+    /// Returns the replication jobs that `facts` call for.
     fn errands(&self, image: &Image, facts: &[Facts]) -> Vec<(Item, Errand)> {
         let is_whole = image.copies().all(|copy| copy.defect().is_none());
         let may_unspool = is_whole && self.holdings.is_spooled_too_long(image.id);
@@ -123,7 +125,7 @@ impl Replicator {
         Vec::from_iter(errands.map(|(store, errand)| ((image.id, store.to_owned()), errand)))
     }
 
-    /// Fills the queue; says how many records it has read for that.
+    /// Examines the next images and queues those that need work. Returns the number of records read.
     async fn pick(&mut self) -> Result<u64, StepError> {
         self.picker.save().await?;
         if self.next_poll <= Instant::now() {
@@ -139,7 +141,7 @@ impl Replicator {
         Ok(images.len() as u64)
     }
 
-    /// Queues what no change of a record tells of.
+    /// Queues the work that no record change signals: retries, unrecorded objects and spooled images.
     async fn poll(&mut self) {
         let due = self
             .waiting
@@ -149,7 +151,7 @@ impl Replicator {
         for item in strays {
             self.enqueue(item);
         }
-        // A spool that fails keeps no image waiting that does not need it.
+        // A spool failure must not delay the images that do not need the spool.
         if let Err(error) = self.look_at_spool().await {
             tracing::warn!(%error, "the spool cannot be looked through");
         }
@@ -194,7 +196,7 @@ impl Replicator {
         }
     }
 
-    /// Whether it is new.
+    /// Queues an item unless it is already queued or waiting. Returns true if it was added.
     fn enqueue(&mut self, item: Item) -> bool {
         let is_new =
             !self.waiting.contains_key(&item) && self.queue.iter().all(|(one, _)| *one != item);
@@ -204,7 +206,7 @@ impl Replicator {
         is_new
     }
 
-    /// Decides anew what is to be done for an item, and begins it.
+    /// Decides again what an item needs, based on the current record, and starts the job.
     async fn begin(&mut self, item: Item, since: Timestamp) -> Result<(), Error> {
         let view = self.holdings.registry.read().await?;
         self.follow(&view)?;
@@ -227,7 +229,7 @@ impl Replicator {
             self.settle(&item);
             return Ok(());
         }
-        // What is put there now would be removed instead.
+        // Wait while a deletion is queued for this place, because the reaper would remove a copy written there now.
         let has_parts = self.roster.has_parts(&item.1);
         let is_in_the_way = view.leaving(image.id)?.iter().any(|copy| {
             copy.store == item.1
@@ -258,7 +260,7 @@ impl Replicator {
         Ok(())
     }
 
-    /// One step of the errand; says how many bytes it has moved.
+    /// Runs one step of the job, and returns the number of bytes it transferred.
     async fn advance(&mut self, mut running: Running) -> u64 {
         let begun = Instant::now();
         let Some((bytes, outcome)) = self.under_lease(&mut running).await else {
@@ -276,14 +278,15 @@ impl Replicator {
         };
         if let Some(name) = &running.duty {
             self.duties.remove(name);
-            // Else it ends with its lease.
+            // If releasing the lease fails, it expires by itself.
             drop(self.holdings.registry.leave_duty(name).await);
         }
         self.conclude(running.item, running.since, outcome);
         bytes
     }
 
-    /// As [`Job::advance`]; `None`: the lease that it needs is another node's.
+    /// Runs [`Job::advance`] with a timeout, under the job's lease if it needs one. Returns `None` if the lease cannot
+    /// be acquired or kept.
     async fn under_lease(&mut self, running: &mut Running) -> Option<(u64, Option<Outcome>)> {
         let too_slow = (0, Some(Err(Failure::TooSlow)));
         let step = timeout(running.patience, running.job.advance());
@@ -328,13 +331,13 @@ impl Replicator {
         }
     }
 
-    /// Nothing is left to do for it.
+    /// Clears the state of an item that needs no further work.
     fn settle(&mut self, item: &Item) {
         self.retries.forget(item);
         self.holdings.tidings.strays.lock().remove(item);
     }
 
-    /// It is looked at again soon; where too much is, by the next pass.
+    /// Sets an item aside to be examined again soon. If too many are waiting, it is left to the next pass.
     fn put_aside(&mut self, item: Item, since: Timestamp) {
         match self.waiting.len() < self.holdings.config.max_failing {
             true => drop(self.waiting.insert(item, since)),
@@ -342,7 +345,7 @@ impl Replicator {
         }
     }
 
-    /// Where nodes have come or gone, or a dry run begins or ends, everything is looked at again.
+    /// Starts a new pass over all images if the cluster's members have changed, or a dry run has started or ended.
     fn follow(&mut self, view: &View) -> Result<(), Error> {
         let roster = self.holdings.roster(view)?;
         let is_dry = notes::settings(&self.holdings.registry, Self::NAME).dry_run;
@@ -350,7 +353,7 @@ impl Replicator {
             (self.announced, self.running) = (is_dry.then(BTreeMap::new), None);
             self.hurry();
         }
-        // The picker finds changed records by `updated_at`, which those of deleted images keep.
+        // The picker detects changes by `updated_at`, which does not change for deleted images.
         let kept_change = view.note(KEPT_COPIES_CHANGED)?;
         if kept_change != self.kept_change {
             self.kept_change = kept_change;
@@ -366,7 +369,7 @@ impl Replicator {
 
 impl Worker for Replicator {
     const NAME: &'static str = "replicator";
-    /// Whatever it is broken off in, the next process finds what is left.
+    /// Cancelling is safe at any point, because the next process works out what is left to do.
     const CAN_BE_BROKEN_OFF: bool = true;
     const CAN_DRY_RUN: bool = true;
 

@@ -1,4 +1,5 @@
-//! Which images the replicator looks at: those whose record has just changed, and all of them pass by pass.
+//! Selects the images for the replicator to examine: those whose record has just changed, and all images in periodic
+//! passes.
 
 use std::sync::Arc;
 
@@ -12,34 +13,35 @@ use tokio::time::Instant;
 
 use crate::workers::{Report, checkpoint::Checkpoint, holdings::Holdings};
 
-/// Records that are read in one step, of either kind.
+/// The number of records read per step, both for recent changes and for the pass.
 const PAGE: usize = 32;
 
-/// What is kept across a restart.
+/// The state that is saved across restarts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Note {
-    /// The row at which the pass is; `None`: there is none.
+    /// The next row of the current pass, or `None` if no pass is in progress.
     cursor: Option<u32>,
 }
 
-/// See the module.
+/// Yields the images that the replicator should examine next.
 pub(super) struct Picker {
     holdings: Arc<Holdings>,
     now: Note,
     checkpoint: Checkpoint<Note>,
-    /// Changes up to this were seen, or will be by a pass.
+    /// Changes up to this time have been seen, or will be covered by a pass.
     seen_until: Timestamp,
-    /// When the next pass begins, if none is under way then.
+    /// When the next pass starts, unless one is still in progress then.
     next_pass: Instant,
-    /// How many have begun, and ended.
+    /// The number of passes started. The next field counts those completed.
     begun: u64,
     passes: u64,
     last_pass: Option<Timestamp>,
 }
 
 impl Picker {
-    /// It ends the pass that its last note speaks of, and then makes a whole one: for what has changed meanwhile.
+    /// Creates a picker that first finishes the checkpointed pass, and then makes a full pass to cover what has changed
+    /// meanwhile.
     pub(super) fn new(holdings: Arc<Holdings>, worker: &str) -> Self {
         let registry = &holdings.registry;
         let interval = holdings.config.replicator.checkpoint_interval;
@@ -56,12 +58,12 @@ impl Picker {
         }
     }
 
-    /// A pass begins, after the one that is under way.
+    /// Starts a new pass as soon as the current one, if any, has ended.
     pub(super) fn hurry(&mut self) {
         self.next_pass = Instant::now();
     }
 
-    /// The next ones; none: for now there are no more.
+    /// Returns the next images to examine. The list is empty if there are none for now.
     pub(super) fn next(&mut self, view: &View) -> Result<Vec<Arc<Image>>, Error> {
         let mut images = view.changed_after(self.seen_until, PAGE)?;
         self.seen_until = images
@@ -87,12 +89,12 @@ impl Picker {
         Ok(images)
     }
 
-    /// The number of the last pass that has begun, and whether it has ended.
+    /// Returns the number of the most recent pass, and whether it has ended.
     pub(super) fn pass(&self) -> (u64, bool) {
         (self.begun, self.now.cursor.is_none())
     }
 
-    /// Keeps how far a pass is that lasts long.
+    /// Saves the position of a long pass, if a checkpoint is due.
     pub(super) async fn save(&mut self) -> Result<(), Error> {
         if self.checkpoint.is_due() {
             self.checkpoint.keep(&self.now).await?;

@@ -1,4 +1,4 @@
-//! What an errand makes sure of, by reading, before it relies on it.
+//! The checks that a replication job makes, by reading the stores, before it relies on a copy.
 
 use std::sync::Arc;
 
@@ -15,18 +15,20 @@ use crate::{
 };
 
 impl Act {
-    /// Whether this store and another one of the image are one place under two names, as an object shows that is put
-    /// here for a moment. What lies under the image's key is then that store's copy, and no second one.
+    /// Returns true if this store and another store of the image are the same storage under two names. The object under
+    /// the image's key is then the other store's copy, not a second one.
+    ///
+    /// The test writes a temporary probe object to this store and looks for it in the others.
     pub(super) async fn is_another_store(&self) -> Result<bool, StoreError> {
         let (own, others) = (self.named.own(), self.image.locations.iter());
         let others = others.filter(|at| at.store != self.named.name);
         let mut others = Vec::from_iter(others.filter_map(|at| self.holdings.writable(&at.store)));
-        // There only images have a place.
+        // A store with per-project accounts can hold only images, so it cannot take a probe.
         if others.is_empty() || own.projects().is_some() {
             return Ok(false);
         }
         let key = ImageId(u128::from(self.holdings.registry.node()).to_be_bytes()).to_string();
-        // What an earlier one has left anywhere would be taken for this one.
+        // Remove any probe left by an earlier test, which would be mistaken for this one.
         others.retain(|other| other.store.projects().is_none());
         for named in others.iter().chain([&&self.named]) {
             objects::remove_key(named, &key).await?;
@@ -47,7 +49,7 @@ impl Act {
         is_seen
     }
 
-    /// Reads copies that count as sound until one is.
+    /// Reads the copies that are not marked as defective until one is verified as healthy. Fails if none is.
     pub(super) async fn prove_any(&self) -> Result<(), Failure> {
         let mut outcome = Err(Failure::NoCopy);
         for (copy, store) in self.sources() {
@@ -72,7 +74,7 @@ impl Act {
         }
     }
 
-    /// `None`: there is no such object.
+    /// Reads a copy and returns whether it is healthy, or `None` if the object does not exist.
     pub(super) async fn is_sound(
         &self,
         copy: &Location,

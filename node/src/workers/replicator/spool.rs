@@ -1,7 +1,7 @@
-//! The spool: where an image lies while objects that may have its only good chunks are replaced.
+//! The spool, which holds an image while the objects that may contain its only good chunks are being replaced.
 //!
-//! It stays there for `keep_spooled` after its copies were put right, since a server may carry out a delete long after
-//! it has timed out; and then until a copy was read once more (`Errand::Unspool`).
+//! An image stays in the spool for `keep_spooled` after its copies are repaired, because a server may perform a delete
+//! long after the request timed out. It is then removed once a copy has been verified again (`Errand::Unspool`).
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use super::act::{Act, Done, Failure};
 use crate::{data::objects, workers::holdings::Holdings};
 
 impl Holdings {
-    /// Learns what an earlier process has spooled, and clears away what was not finished.
+    /// Discovers the images that an earlier process spooled, and removes unfinished spool files.
     pub(super) async fn list_spool(&self) -> Result<(), StoreError> {
         let Some(spool) = self.machine.spool(false).await? else {
             return Ok(());
@@ -31,17 +31,17 @@ impl Holdings {
         Ok(())
     }
 
-    /// The image is in the spool, or about to be, and its time there begins anew.
+    /// Records that the image is in the spool or about to be, and restarts its retention time.
     pub(super) fn needs_spool(&self, id: ImageId) {
         self.tidings.spooled.lock().insert(id, Instant::now());
     }
 
-    /// Whether it may be there.
+    /// Returns true if the image may be in the spool.
     pub(super) fn is_spooled(&self, id: ImageId) -> bool {
         self.tidings.spooled.lock().contains_key(&id)
     }
 
-    /// Whether the image is in the spool, and has not needed that for long enough.
+    /// Returns true if the image is in the spool and has not needed it for `keep_spooled`.
     pub(super) fn is_spooled_too_long(&self, id: ImageId) -> bool {
         let needed = self.tidings.spooled.lock().get(&id).copied();
         needed.is_some_and(|at| {
@@ -60,7 +60,7 @@ impl Holdings {
         Ok(())
     }
 
-    /// The spool if there is one, and where it would have the image.
+    /// Returns the spool, if it exists, and the locations at which it would hold the image.
     pub(super) async fn spooled(
         &self,
         id: ImageId,
@@ -74,7 +74,7 @@ impl Holdings {
 }
 
 impl Act {
-    /// Makes sure that all of the image is somewhere else than in its defective copies: in a sound one, or in the spool.
+    /// Ensures that the whole image exists outside its defective copies, either in a healthy copy or in the spool.
     pub(super) async fn secure(&self) -> Result<(), Failure> {
         if is_planted("a defective copy goes before its chunks are saved")
             || self.prove_any().await.is_ok()
@@ -96,7 +96,8 @@ impl Act {
                         holdings.needs_spool(id);
                         return Ok(());
                     }
-                    // It may be all that is left of its other chunks.
+                    // Check the other sources first, because this damaged file may be the last to hold some of the
+                    // chunks.
                     Some(false) => {
                         self.prove_sources().await?;
                         objects::remove(spool.as_ref(), &copy.url).await?;
@@ -107,7 +108,7 @@ impl Act {
         }
         let spool = holdings.machine.spool(true).await?;
         let spool = spool.ok_or(StoreError::Unsupported("there is no spool"))?;
-        // Before: a put that fails may have taken effect.
+        // Record this before writing, because a failed write may still have taken effect.
         holdings.needs_spool(id);
         let fetched = self.fetch_into(spool.as_ref()).await;
         if let Err(Failure::NoSource(_) | Failure::Manifest(_)) = fetched {
@@ -116,7 +117,8 @@ impl Act {
         self.prove(&in_spool(fetched?), spool).await
     }
 
-    /// That no copy is marked says only that no auditor has come by.
+    /// Removes the image from the spool after verifying a copy. The absence of defect marks is not enough, because the
+    /// auditor may not have checked the copies yet.
     pub(super) async fn unspool(&self) -> Result<Done, Failure> {
         self.prove_any().await?;
         self.holdings

@@ -1,4 +1,4 @@
-//! The facts of an image's copies, and what is wrong with them for an operator who looks at the whole cluster.
+//! Gathers the facts about an image's copies, and reports placement problems across the cluster to the operator.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -16,17 +16,18 @@ use crate::{
     },
 };
 
-/// Records that are read in one go.
+/// The number of records to read before yielding.
 const PAGE: usize = 256;
 
-/// Those of each store that has the image or is to have it; none while its copies must not be touched.
+/// Returns the facts for each store that has the image or should have it. Returns nothing while the image's copies must
+/// not be changed.
 pub(super) fn facts<'a>(
     holdings: &'a Holdings,
     roster: &'a Roster,
     image: &'a Image,
 ) -> Vec<Facts<'a>> {
-    // A store that has gone may be here under another name, and a second location would be the same object. The updater
-    // sees to that first.
+    // An unknown store may be configured under a new name, in which case a second location would be the same object.
+    // The updater must resolve that first.
     let is_known = |at: &Location| holdings.stores.get(&at.store).is_some();
     let is_renamed = |at: &Location| {
         !is_known(at)
@@ -42,7 +43,7 @@ pub(super) fn facts<'a>(
     let stores = BTreeSet::from_iter(stores.chain(wanted.keys().copied()));
     let of_store = |store: &'a str| {
         let named = holdings.writable(store)?;
-        // Before its nodes have told their disks, nobody knows whether they are the same.
+        // Until the nodes have reported their disks, it is unknown whether they share a directory.
         if named.elsewhere.is_some() && !roster.has_parts(store) && !roster.is_shared(store) {
             return None;
         }
@@ -65,7 +66,7 @@ pub(super) fn facts<'a>(
     stores.into_iter().filter_map(of_store).collect()
 }
 
-/// What a dry run says in place of an errand.
+/// Returns the finding that a dry run reports instead of running a job.
 pub(super) fn announce(subject: String, errand: &Errand) -> Finding {
     let (wrong, remedy) = match errand {
         Errand::Make(None) => ("a copy is wanted", "this node would make it"),
@@ -90,7 +91,7 @@ pub(super) fn announce(subject: String, errand: &Errand) -> Finding {
     Finding::new(subject, wrong, remedy)
 }
 
-/// What is wrong and what helps, where the store has fewer sound copies than it is to have.
+/// Returns the problem and its remedy if the store has fewer healthy copies than required.
 pub(super) fn shortfall(facts: &Facts) -> Option<(String, &'static str)> {
     let Facts { roster, copies, .. } = facts;
     let has_parts = roster.has_parts(facts.store);
@@ -123,7 +124,8 @@ pub(super) fn shortfall(facts: &Facts) -> Option<(String, &'static str)> {
     Some((format!("sound copies: {sound} of {wanted}{place}"), remedy))
 }
 
-/// Nodes that hold no copies for now, or that only a rule knows; images that are lost, or have fewer copies than they are to have.
+/// Returns findings for nodes that are absent or draining, nodes that a placement rule names but that are not members,
+/// and images that are lost or have too few copies.
 pub(crate) async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
     let (holdings, view) = (Holdings::of(app), app.registry.read().await?);
     let roster = holdings.roster(&view)?;

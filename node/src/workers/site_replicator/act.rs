@@ -1,4 +1,4 @@
-//! Brings one image at a site in line with the registry as it is now.
+//! Brings one image at a remote site in line with the current state of the registry.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,14 +19,14 @@ use crate::{
     replicate::{copier::Copier, plan::Obstacle, record::Record, report::Outcome, tries::Manner},
 };
 
-/// Tries are counted and put off by the worker.
+/// Settings for a single attempt. The worker does its own retries and backoff.
 const ONCE: Manner = Manner {
     is_dry_run: false,
     retry_for: Duration::ZERO,
     tell: |_| {},
 };
 
-/// Why an image is not in line.
+/// The reason why an image could not be synchronized.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Failed {
     #[error(transparent)]
@@ -50,7 +50,7 @@ pub(super) struct Act<'a> {
 }
 
 impl Act<'_> {
-    /// Whether anything was changed at the site.
+    /// Synchronizes one image. Returns true if anything was changed at the site.
     pub(super) async fn on(&self, id: ImageId) -> Result<bool, Failed> {
         let view = self.app.registry.read().await?;
         let (image, entry) = (view.image(id)?, Ledger(&self.site.name).entry(&view, id)?);
@@ -85,7 +85,7 @@ impl Act<'_> {
             return Err(Failed::Site(Obstacle::OtherData.to_string()));
         }
         if there.is_none() && before.agreed.is_some() && !before.is_ours {
-            // It may have come from there, and its delete be on the way.
+            // The image may have been replicated from that site, and its deletion may be on the way here.
             return Err(Failed::Site(
                 "it was there from elsewhere and is deleted there: it is not put back".to_owned(),
             ));
@@ -98,7 +98,7 @@ impl Act<'_> {
         };
         let mut has_changed = false;
         if entry.is_ours {
-            // First, or a crash could leave an image there that nobody here knows of.
+            // Write the ledger entry first. Otherwise a crash could leave an untracked image at the site.
             self.note(id, Some(entry.clone())).await?;
             let line = self
                 .copier
@@ -109,7 +109,7 @@ impl Act<'_> {
             }
             has_changed = line.result != Outcome::Equal;
             if image.checksum.is_none() {
-                // Its data was never hashed here.
+                // The data was never hashed locally, so record the site's size and checksum.
                 let there = target.show(id).await?;
                 entry.size = there.as_ref().and_then(Record::size);
                 entry.checksum = there.and_then(|there| Some(there.text("checksum")?.to_owned()));
@@ -127,7 +127,7 @@ impl Act<'_> {
     async fn delete(&self, id: ImageId, entry: Entry) -> Result<bool, Failed> {
         let (site, target) = (&self.site.name, &self.copier.target);
         let mut there = target.show(id).await?.filter(|_| entry.is_ours);
-        // An upload that was cut would wait for its rest for a day.
+        // Cancel an interrupted upload, which would otherwise wait a day for its remaining data.
         if there
             .as_ref()
             .is_some_and(|there| there.status() == "saving")
@@ -147,7 +147,7 @@ impl Act<'_> {
                 false
             }
             Some(there) => {
-                // It was not protected here when it was deleted; the site may not have heard of that.
+                // The image was unprotected when it was deleted here, but that change may not have reached the site.
                 if there.image["protected"] == true {
                     let unprotect =
                         [json!({"op": "replace", "path": "/protected", "value": false})];

@@ -1,34 +1,36 @@
-//! What is due for an image at a site, and what may be deleted there. Pure.
+//! Pure functions that decide what to do for an image at a remote site, and what may be deleted there.
 
 use super::ledger::Entry;
 use crate::replicate::record::Record;
 
-/// An image at this site.
+/// The state of an image at the local site.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Here {
     Gone,
-    /// Its data is arriving, or it is deleted and may yet be restored.
+    /// The image is receiving its data, or is deleted but may still be restored.
     Unsettled,
     Settled {
-        /// A rule wants it at the site.
+        /// Whether a placement rule requires the image at the remote site.
         is_wanted: bool,
-        /// Changes with its record and members.
+        /// A fingerprint that changes with the image's record and members.
         state: u64,
     },
 }
 
-/// The more urgent first: what was withdrawn here does not wait for what is new.
+/// The action due for an image, most urgent first, so that deletions and updates do not wait for new copies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Due {
     Delete,
     Update,
     Copy,
-    /// Nothing has changed here; there something may have.
+    /// Nothing has changed locally, but something may have changed at the site.
     Recheck,
 }
 
-/// `None`: the site has nothing to do with it. What was put there is kept equal also when no rule wants it any more: it
-/// may have been made private, and an id that is deleted there can never come back.
+/// Returns the action due for an image, or `None` if there is none for this site.
+///
+/// An image that was copied to the site is kept in sync even when no rule requires it any more. It may have been made
+/// private, and deleting it is not an option because a deleted ID cannot be reused there.
 pub(super) fn due(here: Here, entry: Option<&Entry>) -> Option<Due> {
     match (here, entry) {
         (Here::Unsettled, _) | (Here::Gone, None) => None,
@@ -43,7 +45,7 @@ pub(super) fn due(here: Here, entry: Option<&Entry>) -> Option<Due> {
     }
 }
 
-/// Whether what the site has is what was put there.
+/// Returns true if the site's image is the one that this cluster put there.
 pub(super) fn is_as_put(entry: &Entry, there: &Record) -> bool {
     let checksum = entry.checksum.as_deref();
     let has_that_data = entry.size == there.size() && checksum == there.text("checksum");

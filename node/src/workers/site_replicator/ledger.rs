@@ -1,31 +1,33 @@
-//! What this cluster has at a site: an entry for each image, in notes of the registry.
+//! The ledger of this cluster's images at a remote site: one entry per image, stored in the registry's key-value
+//! records.
 //!
-//! An entry whose image is gone is its tombstone. It stays until the site has confirmed the delete, however long that
-//! takes and whatever else the registry has forgotten by then. A registry that is new, or restored, has no entries for
-//! the images that it does not know, and so deletes none of them.
+//! An entry whose image is gone serves as a tombstone. It stays until the site has confirmed the deletion, however long
+//! that takes and whatever else the registry has purged by then. A new or restored registry has no entries for images
+//! that it does not know, and so never deletes them.
 
 use std::collections::BTreeMap;
 
 use glimpse_registry::{Registry, Result, View, image::ImageId};
 use serde::{Deserialize, Serialize};
 
-/// One image at the site.
+/// The ledger entry for one image at the site.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Entry {
-    /// It was put there from here, or adopted. Others are only known to be there.
+    /// Whether this cluster created or adopted the image at the site. Other images are only known to exist there.
     pub(super) is_ours: bool,
-    /// Of the data that it was given.
+    /// The size of the data that was sent to the site. The next field is its checksum.
     pub(super) size: Option<u64>,
     pub(super) checksum: Option<String>,
-    /// What the image was like here when the site last agreed; `None`: not yet.
+    /// The image's local fingerprint when the site was last in sync, or `None` if it never was.
     pub(super) agreed: Option<u64>,
 }
 
-/// The entries of the ids that end with one byte: a note is written as a whole, and is bounded.
+/// The entries whose image IDs end in the same byte. The ledger is split because a key-value record is written as a
+/// whole and has a size limit.
 type Page = BTreeMap<String, Entry>;
 
-/// That of the site of this name.
+/// The ledger of the site with this name.
 #[derive(Clone, Copy)]
 pub(super) struct Ledger<'a>(pub(super) &'a str);
 
@@ -44,7 +46,7 @@ impl Ledger<'_> {
         Ok(self.page(view, number)?.remove(&id.to_string()))
     }
 
-    /// Replaces or removes one; nobody else may do so meanwhile.
+    /// Replaces or removes an entry. The caller must prevent concurrent writes to the ledger.
     pub(super) async fn set(
         self,
         registry: &Registry,
@@ -66,7 +68,7 @@ impl Ledger<'_> {
         registry.put_note(&self.key(number), note).await
     }
 
-    /// What cannot be read is forgotten, which deletes nothing.
+    /// Reads one page. An unreadable page is treated as empty, which never causes a deletion.
     fn page(self, view: &View, number: u8) -> Result<Page> {
         let note = view.note(&self.key(number))?;
         Ok(note

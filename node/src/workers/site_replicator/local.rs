@@ -1,4 +1,4 @@
-//! This node as the source of a copy.
+//! Lets this node act as the source of a copy to another site.
 
 use std::sync::Arc;
 
@@ -22,10 +22,10 @@ use crate::{
     replicate::{Pieces, Source, record::Record},
 };
 
-/// The data of one image.
+/// A source that reads one image's data from this node.
 pub(super) struct Local<'a>(pub(super) &'a Arc<App>, pub(super) &'a Arc<Image>);
 
-/// The image as the API shows it to an admin, as far as a copy has it too.
+/// Builds the record that the API would show an admin, limited to the fields that apply to a copy.
 pub(super) fn record(image: &Image, members: Option<Vec<Member>>) -> Record {
     let attributes = &image.attributes;
     let mut shown = json!({

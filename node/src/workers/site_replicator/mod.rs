@@ -1,7 +1,8 @@
-//! Keeps at another site the images that rules of `[[placement]]` want there. One worker for each of `[[sites]]`, so that
-//! a site that is away holds up no other; one node does it for all.
+//! The site replicator keeps images at the remote sites that `[[placement]]` rules require.
 //!
-//! What is owed follows from the registry alone (`survey.rs`, `ledger.rs`): no listing of the site decides anything.
+//! There is one worker per entry in `[[sites]]`, so that an unreachable site does not delay the others. One node does
+//! this for the whole cluster. The pending work is derived from the registry alone (`survey.rs`, `ledger.rs`), never
+//! from a listing of the site.
 
 mod act;
 mod decide;
@@ -39,17 +40,17 @@ use crate::{
     },
 };
 
-/// The worker of one site.
+/// The worker that replicates images to one site.
 pub struct SiteReplicator {
     app: Arc<App>,
     site: SiteConfig,
     duty: Duty,
-    /// `None`: not logged in.
+    /// The connection to the site, or `None` if not logged in.
     copier: Option<Copier>,
     queue: VecDeque<ImageId>,
-    /// Those that are known to be out of line, whether they are in the queue or put off.
+    /// Images known to be out of sync, whether queued or in backoff.
     owed: BTreeSet<ImageId>,
-    /// Those that the site is still to be asked about.
+    /// Images that still have to be rechecked at the site.
     unchecked: BTreeSet<ImageId>,
     next_survey: Instant,
     next_recheck: Instant,
@@ -58,7 +59,7 @@ pub struct SiteReplicator {
     report: Report,
 }
 
-/// How a site is logged in to. The file is read each time, so that secrets can be changed.
+/// Loads a site's login settings. The file is read on every call, so that secrets can be rotated.
 pub(crate) fn cloud_of(site: &SiteConfig) -> Result<Cloud, String> {
     let file = site.credentials.as_ref();
     file.map_or(Ok(Cloud::default()), |file| {
@@ -74,7 +75,7 @@ async fn connect(site: &SiteConfig) -> Result<Endpoint, String> {
     Ok(endpoint)
 }
 
-/// Sites that cannot be asked, and what each is owed.
+/// Returns findings for unreachable sites and for the work pending for each site.
 pub async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
     let mut found = Vec::new();
     for site in &app.config.sites {
@@ -92,7 +93,7 @@ pub async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
 }
 
 impl SiteReplicator {
-    /// One for each site.
+    /// Creates one worker for each configured site.
     pub fn all(app: &Arc<App>) -> Vec<Self> {
         let (config, now) = (&app.config, Instant::now());
         let new = |site: &SiteConfig| Self {
@@ -112,7 +113,7 @@ impl SiteReplicator {
         config.sites.iter().map(new).collect()
     }
 
-    /// Fills the queue anew, also in the midst of a long pass: what is urgent then goes first.
+    /// Rebuilds the queue. This also happens during a long pass, so that urgent work moves to the front.
     async fn pick(&mut self, is_dry_run: bool) -> Result<(), StepError> {
         let all = survey(&self.app, &self.site).await?;
         let (config, now) = (&self.app.config.workers.site_replicator, Instant::now());
@@ -161,7 +162,8 @@ impl SiteReplicator {
         self.report.backlog_since = (!self.owed.is_empty()).then_some(since);
     }
 
-    /// The way to the site, which answers: its being away is not counted against images.
+    /// Returns a connection to the site after checking that it responds, so that an outage is not counted as a failure
+    /// of individual images.
     async fn reach(&mut self) -> Result<Copier, StepError> {
         let site = &self.site;
         if let Some(copier) = self.copier.take()
@@ -187,7 +189,7 @@ impl SiteReplicator {
         Ok(Copier::new(target, choices, &bounds))
     }
 
-    /// Sees to the first images of the queue.
+    /// Synchronizes the first few images in the queue concurrently.
     async fn work(&mut self, rate: u64) -> Result<Work, StepError> {
         let mut copier = self.reach().await?;
         copier.meter.rate = rate;
@@ -226,7 +228,7 @@ impl SiteReplicator {
 
 impl Worker for SiteReplicator {
     const NAME: &'static str = "site-replicator";
-    /// It writes, but any transfer may be broken off, and one may last for hours.
+    /// Any transfer can safely be interrupted, and one may last for hours.
     const CAN_BE_BROKEN_OFF: bool = true;
     const CAN_DRY_RUN: bool = true;
 

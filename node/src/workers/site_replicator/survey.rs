@@ -1,4 +1,4 @@
-//! What a site is owed, by the registry alone.
+//! Determines the work pending for a site, from the registry alone.
 
 use std::sync::Arc;
 
@@ -14,17 +14,17 @@ use super::{
 };
 use crate::{app::App, config::SiteConfig, workers::Finding};
 
-/// Records that are read at once.
+/// The number of records per page.
 const PAGE: usize = 256;
 
-/// Something that is due for an image.
+/// An action that is due for an image.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Owed {
     pub(super) due: Due,
     pub(super) id: ImageId,
 }
 
-/// All that is due, in the order in which it is to be done.
+/// Returns all actions due for a site, most urgent first.
 pub(super) async fn survey(app: &Arc<App>, site: &SiteConfig) -> Result<Vec<Owed>> {
     let (view, app, site) = (app.registry.read().await?, Arc::clone(app), site.clone());
     let all = tokio::task::spawn_blocking(move || {
@@ -43,11 +43,11 @@ pub(super) async fn survey(app: &Arc<App>, site: &SiteConfig) -> Result<Vec<Owed
         all.sort_by_key(|owed| owed.due);
         Ok(all)
     });
-    // An error: the runtime is stopping.
+    // The task can fail if the runtime is shutting down.
     all.await.unwrap_or(Ok(Vec::new()))
 }
 
-/// How an image stands here, and the members that go with it.
+/// Returns an image's local state, and the members to replicate with it.
 pub(super) fn look(
     app: &App,
     site: &SiteConfig,
@@ -71,7 +71,7 @@ pub(super) fn look(
     let mut short = [0; 8];
     state.finalize_xof().fill(&mut short);
     let mut rules = app.config.placement.iter();
-    // An image that never gets data is of no use there, and selectors of size could not judge it.
+    // Skip queued images: one that never gets data is useless at the site, and size selectors could not evaluate it.
     let is_wanted = image.status != Status::Queued
         && rules.any(|rule| rule.sites.contains(&site.name) && rule.selects(image, now));
     let state = u64::from_le_bytes(short);
@@ -79,7 +79,7 @@ pub(super) fn look(
 }
 
 impl Owed {
-    /// `None`: nothing is known to be wrong.
+    /// Describes the pending action as a finding. Returns `None` for a routine recheck.
     pub(super) fn finding(&self, site: &str) -> Option<Finding> {
         let (wrong, remedy) = match self.due {
             Due::Delete => (

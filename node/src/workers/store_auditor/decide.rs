@@ -1,21 +1,22 @@
-//! What a look at a stored copy means, given the look before.
+//! Decides whether a defect in a stored copy is confirmed, given the result of the previous check.
 
 use glimpse_replication::planted::is_planted;
 use serde::{Deserialize, Serialize};
 
 use crate::workers::look::Defect;
 
-/// How sure that is.
+/// How certain it is that a copy is defective.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Certainty {
-    /// Seen once: it may have been a store's bad moment, or a copy that was just replaced.
+    /// Seen once. It may have been a transient store error, or a copy that was just being replaced.
     Suspected,
-    /// Seen twice, with `second_look` between.
+    /// Seen twice, at least `second_look` apart.
     Confirmed,
 }
 
-/// What holds of a copy that was found with a defect now. `is_apart`: the one before was first seen long enough ago.
+/// Returns the defect and certainty to record for a copy in which the defect `now` was just found. `is_apart` says
+/// whether the previous defect was first seen long enough ago.
 pub(super) fn verdict(
     before: Option<(Defect, Certainty)>,
     now: Defect,
@@ -24,7 +25,7 @@ pub(super) fn verdict(
     match before {
         _ if is_planted("one look instead of two") => (now, Certainty::Confirmed),
         Some((defect, _)) if defect == now && is_apart => (now, Certainty::Confirmed),
-        // A read that fails says nothing against what one has shown.
+        // A failed read does not override the result of a successful one.
         Some(known) if known.0 == now || now == Defect::Unreadable => known,
         Some(_) | None => (now, Certainty::Suspected),
     }

@@ -1,4 +1,4 @@
-//! What one node's audit of the stores has come to. It is kept as a note in the registry.
+//! The progress and findings of one node's store audit, saved as a key-value record in the registry.
 
 use std::time::Duration;
 
@@ -17,37 +17,37 @@ use crate::{
     },
 };
 
-/// See the module.
+/// The persisted state of a store auditor on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Ledger {
-    /// The one that is under way.
+    /// The pass in progress, if any.
     pub(super) pass: Option<Pass>,
     pub(super) last_pass: Option<Pass>,
-    /// How many have ended.
+    /// The number of completed passes.
     pub(super) passes: u64,
-    /// How many defects were confirmed.
+    /// The number of defects confirmed so far.
     found: u64,
     pub(super) findings: Vec<Finding>,
 }
 
-/// One walk through all images.
+/// One audit pass over all images.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Pass {
     pub(super) began: Timestamp,
     pub(super) ended: Option<Timestamp>,
-    /// The row of the first image that is not done.
+    /// The row of the first image that has not been audited yet.
     pub(super) cursor: u32,
-    /// Copies that were as they should be, and those that were not.
+    /// The number of healthy copies. The next field counts the defective ones.
     pub(super) sound: u64,
     pub(super) defective: u64,
-    /// Those in a store that stayed away, or is not configured.
+    /// The number of copies skipped because their store stayed unavailable or is not configured.
     pub(super) unchecked: u64,
     pub(super) bytes: u64,
 }
 
-/// A copy that was not as it should be at the last look.
+/// A copy that was defective when it was last checked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Finding {
     pub(super) image: ImageId,
@@ -55,15 +55,16 @@ pub(super) struct Finding {
     holder: Option<String>,
     pub(super) defect: Defect,
     pub(super) certainty: Certainty,
-    /// When this defect was seen first.
+    /// When this defect was first seen.
     since: Timestamp,
-    /// When the last look was, and at which version of the record.
+    /// When the copy was last checked. The next field is the record's version at that time.
     looked: Timestamp,
     version: Version,
-    /// It has not had its second look yet.
+    /// Whether the copy is still waiting for its recheck.
     #[serde(default)]
     pub(super) is_new: bool,
-    /// The same two moments by a clock that does not jump; for what an earlier process has found, the start of this one.
+    /// When the defect was first seen, by the monotonic clock; the next field is the time of the last check. For a
+    /// finding loaded from an earlier process, both are the time of loading.
     #[serde(skip, default = "Instant::now")]
     first_look: Instant,
     #[serde(skip, default = "Instant::now")]
@@ -75,26 +76,29 @@ impl Finding {
         (self.image, &self.store, self.holder.as_deref()) == (image, &copy.store, copy.holder())
     }
 
-    /// The copy that it is about, if the image still has that.
+    /// Returns the copy that this finding refers to, if the image still has it.
     pub(super) fn copy_in(&self, image: &Image) -> Option<Location> {
         image.copies().find(|copy| self.is_of(image.id, copy))
     }
 
-    /// Whether another look may tell more: it is not sure, may pass, or the copy may have been made anew.
+    /// Returns true if another check may change the result: the defect is unconfirmed or may be transient, or the copy
+    /// may have been rebuilt.
     pub(super) fn is_open(&self, version: Version) -> bool {
         self.certainty == Certainty::Suspected
             || self.defect == Defect::Unreadable
             || self.version != version
     }
 
-    /// What the record is to say of the copy. One that cannot be read may be sound behind a broken network.
+    /// Returns the defect to mark in the image's record, if it is confirmed. An unreadable copy is never marked,
+    /// because it may be healthy behind a broken network.
     pub(super) fn mark(&self) -> Option<&'static str> {
         let is_sure = self.certainty == Certainty::Confirmed && self.defect != Defect::Unreadable;
         is_sure.then(|| self.defect.as_str())
     }
 }
 
-/// Whether so much time lies between. Either way: what was noted while the clock was far ahead holds nothing up.
+/// Returns true if the two times are at least `time` apart in either direction, so that a timestamp saved while the
+/// clock was far ahead does not block anything.
 pub(super) fn are_apart(then: Timestamp, now: Timestamp, time: Duration) -> bool {
     Duration::from_micros(now.0.abs_diff(then.0)) >= time
 }
@@ -104,7 +108,7 @@ impl Ledger {
         self.findings.iter().find(|one| one.is_of(image, copy))
     }
 
-    /// Takes note of a look, and tells the log what is news.
+    /// Records the result of checking a copy, and logs any change in its state.
     pub(super) fn note(
         &mut self,
         look: &Look,
@@ -154,7 +158,8 @@ impl Ledger {
             version: look.image.version,
         });
         if self.findings.len() > config.max_findings {
-            // What an outage has left goes first, then what the records say anyway.
+            // Drop unreadable copies first, since an outage produces many, and then defects that the records already
+            // show.
             self.findings.sort_by_key(|one| {
                 (
                     one.defect == Defect::Unreadable,
@@ -174,7 +179,7 @@ impl Ledger {
         those.count()
     }
 
-    /// For people: with times and ids as the API writes them.
+    /// Builds the status report, with times and IDs formatted as in the API.
     pub(super) fn report(&self, next_pass: Option<Timestamp>) -> Report {
         let pass = |pass: &Pass| {
             let mut told = json!(pass);

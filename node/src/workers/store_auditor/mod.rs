@@ -1,8 +1,10 @@
-//! The auditors of stores compare every stored copy with its record now and then, so that what is lost or has rotted is
-//! known before somebody boots from it. One reads every byte; the other, far more often, asks only for sizes. What two
-//! looks have shown is marked in the record, for the replicator and for the image's owner. They touch no store.
+//! The store auditors periodically compare every stored copy with its record, so that missing or corrupt data is found
+//! before a client needs it.
 //!
-//! Each node audits what it has put into its own directories, and its share of the rest.
+//! One auditor reads every byte. The other runs far more often and checks only sizes. A defect confirmed by two checks
+//! is marked in the record, for the replicator and the image's owner. The auditors never modify a store.
+//!
+//! Each node audits the copies in its own directories, and its share of the rest.
 
 mod decide;
 mod ledger;
@@ -34,33 +36,33 @@ use crate::{
     stores::healing::has_no_driver,
 };
 
-/// Images that one step passes over at most, where none of them has a copy for this node.
+/// Maximum number of images that one step skips when none has a copy for this node to audit.
 const PAGE: usize = 32;
 
-/// The one that reads every byte.
+/// The auditor that reads every byte.
 pub(crate) type StoreAuditor = Auditor<true>;
-/// The one that asks for sizes.
+/// The auditor that checks only sizes.
 pub(crate) type StoreScanner = Auditor<false>;
 
-/// Either.
+/// A store auditor. It verifies the full content of copies if `READS` is true, and only their sizes otherwise.
 pub(crate) struct Auditor<const READS: bool> {
     holdings: Arc<Holdings>,
     config: StoreAuditorConfig,
     ledger: Ledger,
     checkpoint: Checkpoint<Ledger>,
-    /// What is left to do for one image; the last one is under way.
+    /// The remaining checks for the current image. The last one is in progress.
     looks: Vec<Look>,
-    /// Whether those are of the pass, and not out of turn.
+    /// Whether the current checks belong to the regular pass, as opposed to a recheck or an early audit.
     is_of_pass: bool,
     is_hurried: bool,
-    /// When the last pass began, or this process, by a clock that nobody sets.
+    /// When the last pass or this process started, by the monotonic clock.
     pass_began: Instant,
-    /// Stores whose probes fail, and since when.
+    /// Stores whose health probes are failing, and since when.
     away: BTreeMap<String, Instant>,
 }
 
 impl<const READS: bool> Auditor<READS> {
-    /// That of this node, which goes on from its last note.
+    /// Creates this node's auditor, which resumes from its last checkpoint.
     pub(crate) fn new(holdings: Arc<Holdings>) -> Self {
         let config = holdings.config.store_auditor.clone();
         let checkpoint =
@@ -87,14 +89,16 @@ impl<const READS: bool> Auditor<READS> {
         }
     }
 
-    /// Whether this node has taken the name of another one, and has not yet seen what it lacks of that one's copies.
+    /// Returns true if this node has replaced another of the same name, and has not yet scanned for which of that
+    /// node's copies it is missing.
     fn is_heir(&self, view: &View) -> Result<bool, Error> {
         let (known, name) = (view.cluster()?, self.holdings.node.as_ref());
         let mut former = known.nodes.iter().filter(|node| node.removed);
         Ok(!READS && self.ledger.passes == 0 && former.any(|node| Some(&node.name) == name))
     }
 
-    /// What `interval` counts from: the last pass, or else the oldest image. `None`: no pass comes by itself.
+    /// Returns the time from which `interval` is counted: the start of the last pass, or else the creation of the
+    /// oldest image. `None` means that no pass is scheduled.
     fn audited(&self, view: &View) -> Result<Option<Timestamp>, Error> {
         Ok(match &self.ledger.last_pass {
             _ if self.interval().is_zero() => None,
@@ -103,7 +107,7 @@ impl<const READS: bool> Auditor<READS> {
         })
     }
 
-    /// The store of that name, if it can be audited now.
+    /// Returns the named store if it is configured and healthy.
     fn auditable(&self, store: &str) -> Option<&NamedStore> {
         self.holdings
             .stores
@@ -111,7 +115,7 @@ impl<const READS: bool> Auditor<READS> {
             .filter(|named| named.health.check().is_ok())
     }
 
-    /// Notes which stores are away, and since when.
+    /// Updates the list of unavailable stores.
     fn watch_stores(&mut self) {
         for (name, named) in &self.holdings.stores.by_name {
             if named.health.check().is_ok() {
@@ -122,18 +126,19 @@ impl<const READS: bool> Auditor<READS> {
         }
     }
 
-    /// Whether the pass waits for a store to come back.
+    /// Returns true if the pass should wait for an unavailable store to recover.
     fn waits_for(&self, store: &str) -> bool {
         self.away
             .get(store)
             .is_some_and(|since| since.elapsed() < self.config.outage_patience)
     }
 
-    /// The copies that are for this node to audit. What it has found is, whoever has joined since.
+    /// Returns the copies that this node must audit. A copy for which it has a finding remains its responsibility, even
+    /// if nodes have joined since.
     fn mine(&self, roster: &Roster, image: &Image) -> Vec<Location> {
         let is_mine = |copy: &Location| {
             let store = self.holdings.stores.get(&copy.store);
-            // That is somebody else's to keep.
+            // Skip data that this service does not maintain.
             if store.is_some_and(|named| !named.store.capabilities().writable)
                 || has_no_driver(&copy.url)
             {
@@ -156,7 +161,7 @@ impl<const READS: bool> Auditor<READS> {
             Some(holder) if Some(holder) == self.holdings.node.as_deref() => {
                 Arc::clone(named.own())
             }
-            // No other node's object may answer for it.
+            // Read exactly this holder's copy, so that another node's object cannot stand in for it.
             Some(holder) if roster.has_parts(&copy.store) && roster.member(holder).is_some() => {
                 named.of(&copy.clone().exact())
             }
@@ -165,7 +170,7 @@ impl<const READS: bool> Auditor<READS> {
         Some(Look::new(Arc::clone(image), copy, store))
     }
 
-    /// Finds what to look at next. Findings and the pass take turns.
+    /// Selects the next copies to check, alternating between rechecks and the regular pass.
     fn pick(&mut self) -> Result<(), Error> {
         let (view, now) = (
             self.holdings.registry.read_local(),
@@ -197,7 +202,7 @@ impl<const READS: bool> Auditor<READS> {
         Ok(())
     }
 
-    /// A finding that is to be looked at again.
+    /// Returns a check for the first finding that is due for a recheck.
     fn suspect(&self, view: &View) -> Result<Option<Look>, Error> {
         for finding in &self.ledger.findings {
             if finding.last_look.elapsed() >= self.config.second_look
@@ -213,7 +218,7 @@ impl<const READS: bool> Auditor<READS> {
         Ok(None)
     }
 
-    /// Takes a copy that a reader has doubted, and of which nothing is known yet.
+    /// Dequeues a copy that a reader has reported as suspect and that has no finding yet, and returns a check for it.
     fn doubted(&self, view: &View) -> Result<Option<Look>, Error> {
         let roster = self.holdings.roster(view)?;
         let next = || self.holdings.tidings.doubts.lock().pop_first();
@@ -243,7 +248,8 @@ impl<const READS: bool> Auditor<READS> {
         Ok(!is_dry && is_maintained && registry.has_upkeep()?)
     }
 
-    /// Whether the ledger is full of what waits for its second look: a further defect would be forgotten.
+    /// Returns true if the ledger is full of findings that await their recheck, so that another defect would be
+    /// dropped.
     fn is_full(&self) -> bool {
         let waiting = self.ledger.findings.iter().filter(|one| {
             one.is_new && one.defect != Defect::Unreadable && self.auditable(&one.store).is_some()
@@ -251,7 +257,7 @@ impl<const READS: bool> Auditor<READS> {
         waiting.count() >= self.config.max_findings
     }
 
-    /// Moves the pass on to the next image that has copies for this node, or ends it.
+    /// Advances the pass to the next image that has copies for this node to audit, or ends the pass.
     fn walk(&mut self, view: &View, now: Timestamp) -> Result<(), Error> {
         let Some(mut pass) = self.ledger.pass.clone().filter(|_| !self.is_full()) else {
             return Ok(());
@@ -299,7 +305,7 @@ impl<const READS: bool> Auditor<READS> {
         Ok(())
     }
 
-    /// Goes on with a look. Says how many bytes it has read.
+    /// Continues a check, and returns the number of bytes read.
     async fn advance(&mut self, mut look: Look) -> Result<u64, Error> {
         let before = look.offset;
         let seen = match READS {
@@ -309,7 +315,7 @@ impl<const READS: bool> Auditor<READS> {
         let bytes = look.offset - before;
         self.holdings.metrics.audit_bytes.inc_by(bytes);
         match seen {
-            // Where that fails, the image is picked again.
+            // If recording the result fails, the image is selected again.
             Some(seen) => self
                 .conclude(&look, &seen)
                 .await
@@ -321,7 +327,7 @@ impl<const READS: bool> Auditor<READS> {
 
     async fn conclude(&mut self, look: &Look, seen: &Seen) -> Result<(), Error> {
         let (registry, id) = (&self.holdings.registry, look.image.id);
-        // After the look, and as new as can be: what was deleted meanwhile is rightly gone.
+        // Read the latest record after the check, because a copy that was deleted meanwhile is not a defect.
         let is_recorded = |now: Arc<Image>| now.copies().any(|one| one.is_same_copy(&look.copy));
         let counts =
             *seen == Seen::Sound || registry.read().await?.image(id)?.is_some_and(is_recorded);
@@ -343,7 +349,7 @@ impl<const READS: bool> Auditor<READS> {
         Ok(())
     }
 
-    /// Has the record say what is sure of the copy, unless it has changed since the look began.
+    /// Sets or clears the copy's defect mark in the record, unless the record has changed since the check began.
     async fn mark(&self, look: &Look, seen: &Seen) -> Result<(), Error> {
         let (registry, Look { image, copy, .. }) = (&self.holdings.registry, look);
         let found = self
@@ -351,7 +357,7 @@ impl<const READS: bool> Auditor<READS> {
             .finding(image.id, copy)
             .and_then(|one| one.mark());
         let mark = match seen {
-            // What the reaper is to remove must not pass for sound.
+            // Keep the mark on a copy that is queued for the reaper, so that it does not count as healthy.
             Seen::Sound
                 if READS
                     && copy.defect().is_some()
@@ -372,7 +378,7 @@ impl<const READS: bool> Auditor<READS> {
         }
     }
 
-    /// Drops what was found of copies that are no more, and keeps the ledger if it has changed.
+    /// Drops the findings for copies that no longer exist, and saves the ledger if it has changed.
     async fn save(&mut self) -> Result<(), Error> {
         let view = self.holdings.registry.read_local();
         self.ledger
@@ -445,7 +451,7 @@ impl<const READS: bool> Worker for Auditor<READS> {
         tokio::time::sleep(self.config.checkpoint_interval).await;
     }
 
-    /// A pass begins, after the one that is under way.
+    /// Starts a new pass as soon as the current one, if any, has ended.
     fn hurry(&mut self) {
         self.is_hurried = true;
     }
@@ -475,12 +481,12 @@ impl<const READS: bool> Worker for Auditor<READS> {
     }
 }
 
-/// One look at the size of each copy that is this node's to audit.
+/// Checks the size of every copy that this node must audit, once, and returns the findings.
 pub(crate) async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
     let scanner = StoreScanner::new(Holdings::of(app));
     let (mut row, mut findings) = (0, Vec::new());
     while findings.len() < Report::MOST_FINDINGS {
-        // Anew for each page: what was deleted meanwhile is rightly gone.
+        // Read the registry again for each page, so that images deleted meanwhile are not reported as missing.
         let view = app.registry.read().await?;
         let (images, roster) = (
             view.images_from(row, PAGE)?,

@@ -1,21 +1,21 @@
-//! What the updater does about an image, from facts alone.
+//! A pure function that decides what the updater does about an image.
 
-/// The facts of an image.
+/// The inputs to the decision about one image.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Facts {
-    /// It is active or deactivated, and no task holds it.
+    /// Whether the image is active or deactivated, and not held by a task.
     pub(super) is_settled: bool,
-    /// A read would put its locations right.
+    /// Whether the image has a location that reading the image would correct.
     pub(super) has_stale_location: bool,
-    /// It has no manifest, or not the hashes that images are to have.
+    /// Whether the image lacks a manifest or the required hashes.
     pub(super) is_undescribed: bool,
-    /// Its size is known, and a configured store has it.
+    /// Whether the image's size is known and a configured store has its data.
     pub(super) is_readable: bool,
-    /// Nobody has changed it for `min_age`.
+    /// Whether the image has been unchanged for `min_age`.
     pub(super) is_old: bool,
 }
 
-/// What is to be done.
+/// An update that an image's record needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Errand {
     HealLocations,
@@ -23,7 +23,7 @@ pub(super) enum Errand {
 }
 
 impl Errand {
-    /// What is wrong, and what is done about it.
+    /// Returns the descriptions of the problem and its remedy, for a finding.
     pub(super) const fn words(self) -> (&'static str, &'static str) {
         match self {
             Self::HealLocations => (

@@ -1,5 +1,8 @@
-//! The updater: gives records what they would get only if somebody read their images, or never: current store ids, a
-//! manifest, hashes. One node does it for all. The records themselves say what is left to do, so a restart loses nothing.
+//! The updater adds to image records what they would otherwise get only when the image is read, or never: current store
+//! IDs, a manifest and hashes.
+//!
+//! One node does this for the whole cluster. The records themselves show what is left to do, so a restart loses
+//! nothing.
 
 mod decide;
 
@@ -25,28 +28,28 @@ use crate::{
     stores::healing,
 };
 
-/// Records that one step passes over at most.
+/// Maximum number of records that one step examines.
 const PAGE: usize = 64;
 
-/// The note, which all nodes share.
+/// The updater's checkpoint, shared by all nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Ledger {
-    /// Of the pass that is under way: when it began, and the row of the first image that is not done.
+    /// For the pass in progress, its start time and the row of the first unfinished image.
     pass: Option<(Timestamp, u32)>,
     last_pass: Option<Timestamp>,
     passes: u64,
 }
 
-/// An image that is not done: it is being read, has failed, or was found by a dry run.
+/// An image whose update is outstanding: it is being read, has failed, or was found by a dry run.
 struct Waiting {
     since: Timestamp,
     finding: Finding,
-    /// At this version it is of no use to try again.
+    /// The record version at which the update failed permanently. It is not retried at that version.
     refused: Option<Version>,
 }
 
-/// The worker.
+/// The worker that brings image records up to date.
 pub struct Updater {
     app: Arc<App>,
     config: UpdaterConfig,
@@ -62,7 +65,7 @@ pub struct Updater {
 }
 
 impl Updater {
-    /// That of this node.
+    /// Creates this node's updater, which resumes from the shared checkpoint.
     pub fn new(app: Arc<App>) -> Self {
         let config = app.config.workers.updater.clone();
         let checkpoint = Checkpoint::of_all(&app.registry, Self::NAME, config.checkpoint_interval);
@@ -96,9 +99,9 @@ impl Updater {
         })
     }
 
-    /// One interval after the last pass, or else after the oldest image was made.
+    /// Returns when the next pass is due: one interval after the last pass, or else after the oldest image was created.
     fn next_pass(&self) -> Result<Option<Timestamp>, Error> {
-        // What was noted while the clock was far ahead holds nothing up.
+        // Ignore a time that was saved while the clock was far ahead.
         let (registry, interval) = (&self.app.registry, self.config.interval);
         let is_sane = |last: &Timestamp| *last <= registry.clock().plus(interval);
         let from = match self.ledger.last_pass.filter(is_sane) {
@@ -112,7 +115,8 @@ impl Updater {
         Ok(from.map(|from| from.plus(interval)))
     }
 
-    /// The next image of the pass, or else one that is to be tried again. The cursor stays at an image until it is done.
+    /// Returns the next image of the pass or, between passes, one that is due for a retry. The cursor stays on an image
+    /// until it is done.
     fn pick(&mut self) -> Result<Option<(Arc<Image>, Errand)>, Error> {
         let view = self.app.registry.read_local();
         let Some((began, row)) = self.ledger.pass else {
@@ -154,7 +158,7 @@ impl Updater {
         self.retries.forget(&id);
     }
 
-    /// Does the next piece of work.
+    /// Does the next piece of work: corrects an image's locations, or reads one slice of its data.
     async fn advance(&mut self) -> Result<Work, Error> {
         let (app, slice) = (
             Arc::clone(&self.app),
@@ -235,7 +239,7 @@ impl Updater {
         }
         match is_final {
             true => self.retries.forget(&image.id),
-            // Else the next pass finds it.
+            // If the retry table is full, the next pass finds the image again.
             false => drop(self.retries.failed(image.id, error)),
         }
         self.pass_over(image);
@@ -252,7 +256,7 @@ impl Updater {
 
 impl Worker for Updater {
     const NAME: &'static str = "updater";
-    /// Each change is one command.
+    /// Cancelling is safe because each change is a single command.
     const CAN_BE_BROKEN_OFF: bool = true;
     const CAN_DRY_RUN: bool = true;
 
@@ -260,7 +264,7 @@ impl Worker for Updater {
         let app = Arc::clone(&self.app);
         let (registry, now) = (&app.registry, app.registry.clock());
         if let Some(noted) = self.checkpoint.reload() {
-            // Another node or process has gone on, and knows what is left.
+            // Another node or process has advanced the checkpoint, so discard the local state.
             (self.ledger, self.reading) = (noted, None);
             self.waiting.clear();
             self.retries.retain(|_| false);
