@@ -1,4 +1,5 @@
-//! The Image API as a client asks it.
+//! A client for the Image API. It logs in, adds the token to each request, renews an expired token and follows
+//! pagination links.
 
 use std::collections::HashSet;
 
@@ -18,18 +19,18 @@ use crate::terminal::plain;
 
 pub(crate) const NO_IMAGE_API: &str = "it does not answer as an Image API does";
 
-/// Why there is no client.
+/// The reason why a client could not be created.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NoClient {
-    /// What is said of the cloud makes no sense.
+    /// The cloud's settings are invalid.
     #[error("{0}")]
     Settings(String),
-    /// The login did not work.
+    /// The login failed.
     #[error("{0}")]
     Login(String),
 }
 
-/// A client with an identity.
+/// An Image API client, together with its credentials.
 pub(crate) struct Client {
     wire: Wire,
     base: String,
@@ -38,7 +39,8 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Of the API at `endpoint`, or where Keystone says that it is. Logs in where the login asks for it.
+    /// Creates a client for the API at `endpoint`, or at the endpoint in Keystone's catalog if none is given. Logs in
+    /// first if that is needed to obtain a token or the endpoint.
     pub(crate) async fn new(
         cloud: &Cloud,
         login: Login,
@@ -65,7 +67,7 @@ impl Client {
             }
         };
         let endpoint = endpoint.trim_end_matches('/');
-        // Links in the API's answers have the version in them.
+        // Links in the API's responses already include the version.
         let base = endpoint.strip_suffix("/v2").unwrap_or(endpoint);
         Ok(Self {
             wire: Wire::new(cloud, base, stalls).map_err(NoClient::Settings)?,
@@ -75,12 +77,12 @@ impl Client {
         })
     }
 
-    /// Where the API is.
+    /// Returns the API's base URL, without `/v2`.
     pub(crate) fn base(&self) -> &str {
         &self.base
     }
 
-    /// The beginning of a request to a path of the API.
+    /// Starts building a request for a path of the API, with the current token if there is one.
     pub(crate) fn request(&self, method: Method, path: &str) -> RequestBuilder {
         let request = self.wire.request(method, &format!("{}{path}", self.base));
         match &*self.token.lock() {
@@ -89,8 +91,8 @@ impl Client {
         }
     }
 
-    /// Sends a request and gives the answer with its body unread. A token that has expired is renewed
-    /// once.
+    /// Sends a request and returns the response with its body unread. After a 401, renews the token if possible and
+    /// retries once.
     pub(crate) async fn open(
         &self,
         method: Method,
@@ -110,7 +112,7 @@ impl Client {
         }
     }
 
-    /// Sends a request whose answer is short, and reads that.
+    /// Sends a request that expects a small response, and reads the whole response within a timeout.
     pub(crate) async fn call(
         &self,
         method: Method,
@@ -121,7 +123,7 @@ impl Client {
         read_answer(self.open(method, path, with).await?).await
     }
 
-    /// `GET` of a path; `None`: 404.
+    /// Fetches JSON from `path`. Returns `None` on 404.
     pub(crate) async fn find(&self, path: &str) -> Result<Option<Value>, String> {
         let answer = self.call(Method::GET, path, |request| request).await?;
         match answer.status {
@@ -130,13 +132,13 @@ impl Client {
         }
     }
 
-    /// `GET` of a path that must be there.
+    /// Fetches JSON from `path`. A 404 is an error.
     pub(crate) async fn get(&self, path: &str) -> Result<Value, String> {
         let answer = self.call(Method::GET, path, |request| request).await?;
         answer.json()
     }
 
-    /// All of a list, page by page; `most` at most.
+    /// Fetches a paginated list, starting at the path `first`, and returns at most `most` items.
     pub(crate) async fn list(
         &self,
         first: &str,
@@ -148,7 +150,8 @@ impl Client {
         Ok(found)
     }
 
-    /// What is on the pages of a list, each thing once; no more pages are asked for once there are `most`.
+    /// Fetches the pages of a list and returns their items without duplicates. Stops requesting pages once it has
+    /// `most` items, so it may return more than that.
     pub(crate) async fn pages(
         &self,
         first: &str,
@@ -160,17 +163,17 @@ impl Client {
         while let Some(link) = next.take().filter(|_| found.len() < most) {
             let answer = self.call(Method::GET, &link, |request| request).await;
             let (mut page, before) = (answer.map_err(Broken::Cut)?.told()?, found.len());
-            // Namespaces have no id.
+            // Metadata namespaces have no id, so they are compared as a whole.
             let is_new = |item: &Value| seen.insert(item.get("id").unwrap_or(item).to_string());
             found.extend(items_of(&mut page, key)?.into_iter().filter(is_new));
-            // A page without anything new would not be the last of such pages.
+            // Stop at a page with no new items, because the server might keep sending such pages forever.
             let link = page["next"].as_str().filter(|_| found.len() > before);
             next = link.map(str::to_owned);
         }
         Ok(found)
     }
 
-    /// A change that must succeed; gives what the answer says.
+    /// Sends a modifying request and returns the JSON of the response. Any status other than success is an error.
     pub(crate) async fn change(
         &self,
         method: Method,
@@ -186,7 +189,7 @@ impl Client {
 }
 
 impl Answer {
-    /// What a successful answer says; null if nothing.
+    /// Parses the body of a successful response as JSON. An empty body gives null, and an error status gives an error.
     pub(crate) fn json(&self) -> Result<Value, String> {
         if !self.status.is_success() {
             return Err(refusal(self.status, &self.body));
@@ -198,7 +201,7 @@ impl Answer {
             .map_err(|cause| format!("the server answered no JSON: {cause}"))
     }
 
-    /// The same for who tries again where that may help.
+    /// Parses the body of a successful response as JSON, with an error that tells the caller whether a retry may help.
     pub(crate) fn told(&self) -> Result<Value, Broken> {
         match self.status.is_success() {
             true => self.json().map_err(Broken::Refused),
@@ -207,7 +210,7 @@ impl Answer {
     }
 }
 
-/// Takes the things out of a page of a list.
+/// Takes the array of items under `key` out of one page of a list.
 pub(crate) fn items_of(page: &mut Value, key: &str) -> Result<Vec<Value>, Broken> {
     match page.get_mut(key).map(Value::take) {
         Some(Value::Array(items)) => Ok(items),
@@ -215,12 +218,12 @@ pub(crate) fn items_of(page: &mut Value, key: &str) -> Result<Vec<Value>, Broken
     }
 }
 
-/// The status and, in the server's words, why.
+/// Formats an error response as its status, followed by the server's message if there is one.
 pub(crate) fn refusal(status: StatusCode, body: &[u8]) -> String {
     let answer: Value = serde_json::from_slice(body).unwrap_or_default();
     let message = answer["message"].as_str();
     let message = message.or_else(|| answer["error"]["message"].as_str());
-    // Other services send a piece of a page, with line breaks.
+    // Other services send a fragment of HTML with line breaks.
     let message = message.unwrap_or_default().replace("<br />", " ");
     let words: Vec<&str> = message.split_whitespace().collect();
     match words.is_empty() {
@@ -229,7 +232,7 @@ pub(crate) fn refusal(status: StatusCode, body: &[u8]) -> String {
     }
 }
 
-/// A text within a path or a query.
+/// Percent-encodes text for use in a URL path or query.
 pub(crate) fn escape(text: &str) -> String {
     const ESCAPED: &percent_encoding::AsciiSet = &NON_ALPHANUMERIC
         .remove(b'_')

@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use self::settings::Region;
 
-/// Settings that say where an API is.
+/// Settings that contain the address of an API.
 const ADDRESSES: [&str; 5] = [
     "auth_url",
     "endpoint",
@@ -21,8 +21,9 @@ const ADDRESSES: [&str; 5] = [
 
 const SECRETS: &[&str] = &["password", "token", "application_credential_secret"];
 
-/// Groups of settings that variables may supply, each with further settings that rule it out. A cloud that has any
-/// setting of a group takes none of that group from the variables, so `OS_PROJECT_ID` cannot displace its `project_name`.
+/// Groups of settings that environment variables may supply, each paired with other settings that rule the group out.
+/// If a cloud has any setting of a group, it takes none of that group from the environment, so `OS_PROJECT_ID` cannot
+/// override its `project_name`.
 const VARIABLE_GROUPS: [(&[&str], &[&str]); 12] = [
     (&["auth_type"], SECRETS),
     (SECRETS, &[]),
@@ -66,14 +67,15 @@ const SHARED_DOMAINS: &[&str] = &[
     "default_domain",
 ];
 
-/// Variables by name.
+/// Environment variables by name.
 pub(crate) type Environment = BTreeMap<String, String>;
 
-/// The settings of a cloud under openstacksdk's names, those of `auth` included. It holds secrets, so it has no `Debug`.
+/// The settings of a cloud, including those under `auth`, keyed by openstacksdk's names. It contains secrets, so it
+/// does not implement `Debug`.
 #[derive(Default)]
 pub(crate) struct Cloud {
     settings: BTreeMap<String, String>,
-    /// Settings that were not used, for the user to see.
+    /// Warnings about ignored settings, to be shown to the user.
     pub(crate) warnings: Vec<String>,
 }
 
@@ -84,7 +86,7 @@ impl Cloud {
         values.find(|value| !value.is_empty()).map(String::as_str)
     }
 
-    /// Returns true if the switch `name` is set to `value`.
+    /// Returns true if the boolean setting `name` is set to `value`.
     pub(crate) fn says(&self, name: &str, value: bool) -> bool {
         self.text(&[name])
             .is_some_and(|text| text.eq_ignore_ascii_case(&value.to_string()))
@@ -95,7 +97,7 @@ impl Cloud {
         self.settings.insert(name.to_owned(), value.to_owned());
     }
 
-    /// Takes from `variables` each group of settings that the cloud leaves out.
+    /// Copies from `variables` each group of settings that this cloud does not set.
     fn fill_from(&mut self, variables: &Self) {
         let is_missing =
             |(group, others): &(&[&str], &[&str])| self.text(group).or(self.text(others)).is_none();
@@ -108,7 +110,7 @@ impl Cloud {
     }
 }
 
-/// Returns the variables of this process.
+/// Returns the environment variables of this process.
 pub(crate) fn environment() -> Environment {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
@@ -120,7 +122,7 @@ fn variable<'e>(environment: &'e Environment, name: &str) -> Option<&'e str> {
     value.filter(|value| !value.is_empty())
 }
 
-/// Returns the cloud `name` of one file, without regard to other files or variables.
+/// Loads the cloud `name` from the file at `path`, ignoring other files and the environment.
 pub(crate) fn in_file(path: &Path, name: &str) -> Result<Cloud, String> {
     let file = files::read(path).map_err(|cause| format!("{}: {cause}", path.display()))?;
     let none = || format!("{} has no cloud {name}", path.display());
@@ -129,8 +131,12 @@ pub(crate) fn in_file(path: &Path, name: &str) -> Result<Cloud, String> {
         .map_err(|cause| format!("{}: cloud {name}: {cause}", path.display()))
 }
 
-/// Returns the cloud `name` or `OS_CLOUD`; else the cloud that the variables describe; else the only cloud of the files,
-/// unless the caller `has_endpoint` and so needs none. Without any cloud, it returns what the variables set.
+/// Selects a cloud, in this order:
+/// 1. The cloud named by `name` or `OS_CLOUD`.
+/// 2. The cloud that the `OS_*` variables describe.
+/// 3. The only cloud in the files. This is skipped if the caller already has an endpoint.
+///
+/// If there is no cloud at all, returns whatever the variables set.
 pub(crate) fn find(
     name: Option<&str>,
     region: Option<&str>,
@@ -181,8 +187,8 @@ pub(crate) fn find(
     Ok(cloud)
 }
 
-/// Returns the cloud `name` of the files alone, for a command that works with two clouds and must not send the
-/// credentials in the variables to both.
+/// Loads the cloud `name` without filling it in from the `OS_*` variables. A command that works with two clouds uses
+/// this so that it does not send the credentials from the environment to both.
 pub(crate) fn find_without_variables(
     name: &str,
     environment: &Environment,
@@ -208,7 +214,7 @@ fn entry_of_variables(environment: &Environment) -> Value {
     Value::Object(settings.collect())
 }
 
-/// Returns the paths of `clouds.yaml` and `secure.yaml`, for messages, and the clouds of both merged.
+/// Returns the paths of `clouds.yaml` and `secure.yaml`, for use in messages, and the merged clouds of both files.
 fn read_clouds(environment: &Environment) -> Result<(String, Map<String, Value>), String> {
     let mut paths: Vec<String> = Vec::new();
     let mut clouds = Value::Null;

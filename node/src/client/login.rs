@@ -1,4 +1,4 @@
-//! A token of Keystone, and from its catalog where the Image API is.
+//! Logs in to Keystone with a cloud's settings, and finds the Image API endpoint in the service catalog.
 
 use http::{HeaderValue, StatusCode};
 use reqwest::Method;
@@ -10,31 +10,31 @@ use super::{
     wire::{Stalls, Wire},
 };
 
-/// How the caller shows who it is.
+/// How the client authenticates.
 pub(crate) enum Login {
-    /// Not at all, or with a token that it brings along.
+    /// No login is needed: the client sends either no token or a token that it was given.
     Ready(Option<HeaderValue>),
-    /// With a token that Keystone makes, again when it has expired.
+    /// The client gets its token from Keystone, and gets a new one when it expires.
     Keystone(Box<Keystone>),
 }
 
 pub(crate) struct Keystone {
     wire: Wire,
-    /// Ends in `/v3`.
+    /// Keystone's URL, ending in `/v3`.
     url: String,
-    /// What a token is asked for with. `None`: the one that is there is used as it is.
+    /// The body of the token request, or `None` if the supplied token is used as it is.
     request: Option<Value>,
-    /// That one.
+    /// The token supplied in the settings, if any.
     pub(super) given: Option<HeaderValue>,
     service: String,
     service_name: Option<String>,
-    /// In order of preference.
+    /// The acceptable endpoint interfaces, in order of preference.
     interfaces: Vec<String>,
     region: Option<String>,
 }
 
 impl Login {
-    /// Where the cloud says that the API is; without that the catalog does.
+    /// Returns the Image API endpoint from the cloud's settings, or `None` if it has to be looked up in the catalog.
     pub(crate) fn endpoint<'c>(&self, cloud: &'c Cloud) -> Option<&'c str> {
         let known = cloud.text(&["image_endpoint_override", "image_endpoint"]);
         match self {
@@ -43,7 +43,7 @@ impl Login {
         }
     }
 
-    /// A token to show, if there is to be one; a new one where such can be made.
+    /// Returns the token to send, if any. Gets a new one from Keystone if the settings allow that.
     pub(crate) async fn token(self) -> Result<Option<HeaderValue>, String> {
         match self {
             Self::Ready(token) => Ok(token),
@@ -52,7 +52,7 @@ impl Login {
         }
     }
 
-    /// What a cloud's settings come to.
+    /// Determines the login method and credentials from a cloud's settings.
     pub(crate) fn of(cloud: &Cloud) -> Result<Self, String> {
         let token = cloud.text(&["token"]);
         let kind = match cloud.text(&["auth_type"]) {
@@ -112,7 +112,7 @@ impl Login {
         let url = need("auth_url")?;
         let url = url.trim_end_matches('/');
         let url = url.strip_suffix("/v2.0").unwrap_or(url);
-        // An application credential has its own scope, and Keystone refuses another.
+        // An application credential has its own scope, and Keystone rejects a request that specifies another.
         let scope = match kind {
             "v3applicationcredential" => None,
             _ => scope(cloud, kind)?,
@@ -147,7 +147,7 @@ impl Login {
 }
 
 impl Keystone {
-    /// A token, and what the catalog says.
+    /// Returns a token and the service catalog. Requests a new token unless the supplied one is used as it is.
     pub(super) async fn token(&self) -> Result<(HeaderValue, Value), String> {
         let (method, path) = match &self.request {
             Some(_) => (Method::POST, "/auth/tokens"),
@@ -181,12 +181,12 @@ impl Keystone {
         Ok((token, catalog))
     }
 
-    /// Whether a token can be made anew.
+    /// Returns true if this login can obtain a new token.
     pub(super) fn renews(&self) -> bool {
         self.request.is_some()
     }
 
-    /// Where the Image API is, by the catalog.
+    /// Finds the Image API endpoint in the service catalog.
     pub(super) fn endpoint(&self, catalog: &Value) -> Result<String, String> {
         let list = |of: &Value, key: &str| of[key].as_array().cloned().unwrap_or_default();
         let services = catalog.as_array().into_iter().flatten();
@@ -222,7 +222,7 @@ impl Keystone {
     }
 }
 
-/// A value for `X-Auth-Token` that no log shows.
+/// Converts a token to an `X-Auth-Token` value that is marked sensitive, which keeps it out of logs.
 fn secret(token: &str) -> Result<HeaderValue, String> {
     let mut token = HeaderValue::from_str(token).map_err(|_| "the token is no token")?;
     token.set_sensitive(true);
@@ -267,8 +267,9 @@ fn scope(cloud: &Cloud, kind: &str) -> Result<Option<Value>, String> {
     }
 }
 
-/// Returns the domain of the `owner`, "user" or "project". As in keystoneauth, any id overrides any name. The settings
-/// from the second `domain_id` on apply only where keystoneauth would send no domain, which Keystone refuses.
+/// Returns the domain of `owner`, which is "user" or "project". As in keystoneauth, any id overrides any name. The
+/// candidates from the second `domain_id` onward apply only where keystoneauth would send no domain, which Keystone
+/// rejects.
 fn domain_of(owner: &str, cloud: &Cloud, kind: &str) -> Value {
     let has_project = cloud.text(&["project_id", "project_name"]).is_some();
     let has_default = matches!(kind, "password" | "token");

@@ -1,5 +1,5 @@
-//! A client of the Image API, this node's or any other, for the commands that ask one and for replication to other
-//! sites. Clouds and logins are described as for openstacksdk.
+//! A client for any Image API, whether it is this node's or another service's. It is used by commands that call the API
+//! and by replication to other sites. Clouds and logins are configured in the same way as for openstacksdk.
 
 mod api;
 pub(crate) mod cloud;

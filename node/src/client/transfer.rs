@@ -1,5 +1,5 @@
-//! What transfers of image data have in common: they are hashed on the way, and tried again within a
-//! bound where they are cut.
+//! Shared code for transfers of image data. Data is hashed as it is transferred, and an interrupted transfer is retried
+//! with backoff until it has made no progress for a given time.
 
 use std::time::Duration;
 
@@ -14,39 +14,39 @@ use super::{
 };
 use crate::data::hashes::{Algorithm, Pair};
 
-/// A transfer in which nothing moves for so long is cut.
+/// A transfer that moves no data for this long is aborted.
 pub(crate) const STALL: Duration = Duration::from_secs(60);
 
-/// Bytes that are read, hashed and sent at once.
+/// Number of bytes that are read, hashed and sent at a time.
 const PIECE: usize = 1 << 20;
 
-/// Before the second attempt; doubled for each further one, up to the last.
+/// Delay before the first retry. It doubles with each further retry, up to the maximum below.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LAST_PAUSE: Duration = Duration::from_secs(30);
 
-/// Why a transfer ended before its end.
+/// The reason why a transfer did not complete.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Broken {
-    /// It may go on with another request.
+    /// A transient failure. The transfer may be retried with another request.
     Cut(String),
-    /// It cannot.
+    /// A permanent failure. Retrying will not help.
     Refused(String),
 }
 
 impl Broken {
-    /// Why.
+    /// Returns the error message.
     pub(crate) fn cause(self) -> String {
         match self {
             Self::Cut(cause) | Self::Refused(cause) => cause,
         }
     }
 
-    /// Of a request without an answer.
+    /// Creates a retryable error for a request that got no response.
     pub(crate) fn cut(error: reqwest::Error) -> Self {
         Self::Cut(failed(error))
     }
 
-    /// Of an answer without success.
+    /// Creates the error for an unsuccessful response, reading the message from its body.
     pub(crate) async fn of(response: reqwest::Response) -> Self {
         let status = response.status();
         let answer = read_answer(response).await;
@@ -54,7 +54,8 @@ impl Broken {
         Self::of_status(status, &body)
     }
 
-    /// A server that is busy, starts, or has waited in vain may do better in a moment.
+    /// Classifies an error status. 408, 429 and 5xx are retryable, because a server that timed out, is busy or is
+    /// starting may recover shortly.
     pub(crate) fn of_status(status: StatusCode, body: &[u8]) -> Self {
         let cause = refusal(status, body);
         match status {
@@ -65,17 +66,18 @@ impl Broken {
     }
 }
 
-/// The attempts of one transfer.
+/// The retry state of one transfer.
 pub(crate) struct Attempts {
     patience: Duration,
-    /// The first failure since something came through. A request may run for hours before it is cut.
+    /// Time of the first failure since the last progress. The timeout counts from here because a request may run for
+    /// hours before it fails.
     failing_since: Option<Instant>,
     pause: Duration,
     furthest: u64,
 }
 
 impl Attempts {
-    /// They end when nothing has come through for so long.
+    /// Creates a retry state that gives up after failing without progress for the given time.
     pub(crate) fn within(patience: Duration) -> Self {
         Self {
             patience,
@@ -85,14 +87,14 @@ impl Attempts {
         }
     }
 
-    /// Something came through.
+    /// Records progress, which resets the timeout and the backoff.
     pub(crate) fn moved(&mut self) {
         self.failing_since = None;
         self.pause = FIRST_PAUSE;
     }
 
-    /// It is at this byte. To get where it has been before is no progress: what is refused at its end and begun anew
-    /// would go on for ever.
+    /// Records that the transfer has reached byte offset `at`. Only a new highest offset counts as progress. Otherwise
+    /// a transfer that always fails at its end and restarts would be retried forever.
     pub(crate) fn reached(&mut self, at: u64) {
         if at > self.furthest {
             self.furthest = at;
@@ -100,7 +102,7 @@ impl Attempts {
         }
     }
 
-    /// Waits before the next attempt, or gives it back where there is none.
+    /// Waits before the next attempt. Returns the error instead if it is permanent or the time for retries has run out.
     pub(crate) async fn again(&mut self, broken: Broken) -> Result<(), Broken> {
         let since = self.failing_since.get_or_insert_with(Instant::now);
         let goes_on = since.elapsed() + self.pause < self.patience;
@@ -113,23 +115,23 @@ impl Attempts {
     }
 }
 
-/// Reads the next piece; an empty one is the end.
+/// Reads the next block of the file. An empty block means end of file.
 pub(crate) async fn piece(from: &mut File) -> std::io::Result<Bytes> {
     let mut buffer = BytesMut::with_capacity(PIECE);
     from.read_buf(&mut buffer).await?;
     Ok(buffer.freeze())
 }
 
-/// The hashes of data, from its first byte to its last.
+/// The running hashes of image data, which must be fed in order from the first byte to the last.
 pub(crate) struct Hashes {
     algorithm: Algorithm,
     pair: Pair,
-    /// Bytes so far.
+    /// Number of bytes hashed so far.
     pub(crate) at: u64,
 }
 
 impl Hashes {
-    /// By the algorithm of this image, as far as that is known.
+    /// Starts hashing with the image's `os_hash_algo`, or with SHA-512 if that is missing or unknown.
     pub(crate) fn start(image: &Value) -> Result<Self, String> {
         let named = image["os_hash_algo"].as_str().and_then(Algorithm::parse);
         let algorithm = named.unwrap_or(Algorithm::Sha512);
@@ -148,7 +150,8 @@ impl Hashes {
         Ok(())
     }
 
-    /// Fails where the data is not what the server says of the image's. False: it says no hash.
+    /// Verifies the data against the hash in the image record, and fails on a mismatch. Returns false if the record has
+    /// no hash to compare with.
     pub(crate) async fn verify(self, image: &Value) -> Result<bool, String> {
         let (md5, hash) = self
             .pair

@@ -1,4 +1,5 @@
-//! HTTP as a cloud wants it: whom to trust, and answers of bounded size within a bounded time.
+//! The HTTP transport for a cloud. It applies the cloud's TLS settings, never follows redirects, and limits the size
+//! and duration of responses other than image data.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -9,38 +10,38 @@ use reqwest::{Method, RequestBuilder};
 use super::cloud::Cloud;
 use crate::outbound::chain;
 
-/// For a connection, and for a whole answer that is no image data.
+/// Timeout for connecting. The next constant is the timeout for a whole response that is not image data.
 const CONNECT: Duration = Duration::from_secs(20);
 const ANSWER: Duration = Duration::from_secs(60);
 
-/// Bytes of such an answer at most.
+/// Maximum size of a response body that is read into memory.
 const ANSWER_BYTES: usize = 64 << 20;
 
-/// What a server answered.
+/// An HTTP response whose body has been read completely.
 pub(crate) struct Answer {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Vec<u8>,
 }
 
-/// The value of a header, if it is there and is text.
+/// Returns the value of a header if it is present and is valid text.
 pub(crate) fn header_text<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
     headers.get(name)?.to_str().ok()
 }
 
-/// What becomes of a connection whose server takes nothing of what is sent.
+/// What happens to a connection when the server stops accepting data.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stalls {
-    /// It is cut after a minute.
+    /// The connection is closed after one minute.
     Cut,
-    /// The caller knows how long that may take, and watches it.
+    /// The connection stays open. The caller knows how long a stall may last and enforces its own timeout.
     Watched,
 }
 
 pub(super) struct Wire(reqwest::Client);
 
 impl Wire {
-    /// For requests to the server of this URL.
+    /// Creates an HTTP client for requests to the server at `url`.
     pub(super) fn new(cloud: &Cloud, url: &str, stalls: Stalls) -> Result<Self, String> {
         let file = |key: &str| cloud.text(&[key]).map(expand_home);
         let (ca_file, certificate, key) = (file("cacert"), file("cert"), file("key"));
@@ -49,17 +50,17 @@ impl Wire {
             true => Trust::new(ca_file.as_deref(), insecure),
             false => Trust::Nothing,
         };
-        // Without `key`, the certificate's file holds the key too.
+        // If `key` is not set, the certificate file also contains the key.
         let identity = certificate.as_deref();
         let identity = identity.map(|path| (path, key.as_deref().unwrap_or(path)));
         let tls = glimpse_tls::client_config(trust, identity).map_err(|cause| cause.to_string())?;
         let builder = reqwest::Client::builder()
             .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
-            // A redirect would take the token elsewhere.
+            // Following a redirect could send the token to another server.
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT)
             .tls_backend_preconfigured(tls)
-            // A peer that is gone without a word.
+            // Detects a peer that disappeared without closing the connection.
             .tcp_user_timeout((stalls == Stalls::Cut).then_some(ANSWER));
         builder.build().map(Self).map_err(chain)
     }
@@ -70,19 +71,19 @@ impl Wire {
             .header("accept", "application/json")
     }
 
-    /// Sends what brings a short answer, and reads it.
+    /// Sends a request that expects a small response, and reads the response.
     pub(super) async fn send(&self, request: RequestBuilder) -> Result<Answer, String> {
         let response = Self::short(request).send().await.map_err(failed)?;
         read_answer(response).await
     }
 
-    /// Bounds the time of a request whose answer is short.
+    /// Sets the overall timeout on a request that expects a small response.
     pub(super) fn short(request: RequestBuilder) -> RequestBuilder {
         request.timeout(ANSWER)
     }
 }
 
-/// Reads the answer to its end.
+/// Reads a whole response into memory. Fails if the body exceeds the size limit.
 pub(crate) async fn read_answer(mut response: reqwest::Response) -> Result<Answer, String> {
     let mut body = Vec::new();
     while let Some(piece) = response.chunk().await.map_err(failed)? {
@@ -98,7 +99,8 @@ pub(crate) async fn read_answer(mut response: reqwest::Response) -> Result<Answe
     })
 }
 
-/// Which server, and all causes; nothing else of the URL, which may have secrets.
+/// Formats a request error with the server's origin and the full chain of causes. The rest of the URL is omitted
+/// because it may contain secrets.
 pub(crate) fn failed(error: reqwest::Error) -> String {
     let server = error.url().map(|url| url.origin().ascii_serialization());
     match server {

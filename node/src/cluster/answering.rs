@@ -1,20 +1,20 @@
-//! What other nodes ask this one for: objects of its stores, manifests, and requests of clients that it alone can
-//! answer.
+//! Serves HTTP requests from other nodes: for objects in this node's stores, for manifests and chunks, and for client
+//! requests that only this node can handle.
 //!
-//! | | |
+//! | Request | Meaning |
 //! | --- | --- |
-//! | `GET /objects/{store}/{url}?{from}-{to}` | these bytes of an object |
-//! | `HEAD /objects/{store}/{url}` | what is known of it |
-//! | `DELETE /objects/{store}/{url}` | removes it |
-//! | `DELETE /keys/{store}/{key}` | quarantines and removes what was put under a key |
-//! | `GET /manifests/{name}` | a manifest's body |
-//! | `GET /chunks/{name}/{length}/read/{image}/{offset}` | a chunk, which this node is to read for all if it lacks it; or who else has it (303) |
-//! | `GET /chunks/{name}/{length}/insist/{image}/{offset}` | the same for who was there in vain |
-//! | `GET /chunks/{name}/{length}/held`, `coming` | a chunk if it is held, or will be soon |
-//! | `GET /holdings` | which ones are, coarsely |
-//! | `GET /readings/{image}` | the chunks of an image, which this node is to read for all |
-//! | `/snapshots/{id}` | takes a snapshot of the registry (`snapshots`) |
-//! | `/v2/…` | as the Image API |
+//! | `GET /objects/{store}/{url}?{from}-{to}` | Returns a byte range of an object. |
+//! | `HEAD /objects/{store}/{url}` | Returns an object's metadata. |
+//! | `DELETE /objects/{store}/{url}` | Deletes an object. |
+//! | `DELETE /keys/{store}/{key}` | Quarantines and deletes whatever was written under a key. |
+//! | `GET /manifests/{name}` | Returns the body of a manifest. |
+//! | `GET /chunks/{name}/{length}/read/{image}/{offset}` | Returns a chunk, reading it on behalf of the cluster if it is not cached, or names another node that has it (303). |
+//! | `GET /chunks/{name}/{length}/insist/{image}/{offset}` | Like `read`, for a peer that followed the 303 and did not get the chunk. |
+//! | `GET /chunks/{name}/{length}/held`, `coming` | Returns a chunk if it is cached (`held`) or will be soon (`coming`). |
+//! | `GET /holdings` | Returns an approximate inventory of the cached chunks. |
+//! | `GET /readings/{image}` | Returns the chunks of an image, which this node reads on behalf of the cluster. |
+//! | `/snapshots/{id}` | Receives a snapshot of the registry (see `snapshots`). |
+//! | `/v2/…` | Handles a forwarded Image API request. |
 
 use std::{convert::Infallible, io, sync::Arc};
 
@@ -39,11 +39,11 @@ use crate::{
     stores::elsewhere::{FOREIGN, SIZE, status},
 };
 
-/// Marks a request that another node has passed on: it goes no further.
+/// Marks a request that another node has forwarded. Such a request is never forwarded again.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Relayed;
 
-/// Answers what comes over a node's connection until that ends.
+/// Serves HTTP requests on a connection from the peer `from` until the connection closes.
 pub(super) async fn serve(
     stream: impl Io + 'static,
     from: u64,
@@ -119,7 +119,7 @@ fn unknown() -> StoreError {
     StoreError::Unsupported("there is no such request between nodes")
 }
 
-/// What is asked of this node's part of a store, below `/{kind}/{store}/{what}`.
+/// Handles a request to `/{kind}/{store}/{what}` against this node's own part of a store.
 pub(crate) async fn answer_for_store(
     named: &NamedStore,
     kind: &str,

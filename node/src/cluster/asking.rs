@@ -1,5 +1,5 @@
-//! Questions of operators (`glimpse cluster`), which any member answers: what only the leader knows or can do
-//! goes on to that.
+//! Administrative requests from `glimpse cluster` and from other nodes. Any member accepts them, and forwards to the
+//! leader those that only the leader can answer or carry out.
 
 use std::{
     collections::BTreeMap,
@@ -27,99 +27,101 @@ use super::{
 };
 use crate::{app::App, config::Config, workers::roster};
 
-/// What can be asked.
+/// An administrative request to a cluster member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Question {
-    /// How it is.
+    /// Report the status of the cluster.
     Status,
-    /// To end the membership of a node, unless images are lost with it.
+    /// Remove the named node from the cluster, unless that would lose image data.
     Remove(String),
-    /// To end it all the same.
+    /// Remove the named node even if image data is lost.
     Abandon(String),
-    /// To have a node vote that learns.
+    /// Promote the named learner to a voter.
     Promote(String),
-    /// To have another node lead, that one or whoever fits.
+    /// Transfer leadership to the named node, or to any suitable node if none is named.
     Transfer(Option<String>),
-    /// How fast this one is.
+    /// Report the receiving node's fsync latency.
     Pace,
-    /// Whether that is a member, by its id.
+    /// Report whether the node with this Raft id is a member.
     Knows(u64),
-    /// What would be lost with the disks of a node, by its name.
+    /// Report which images would be lost together with the named node's disks.
     SoleData(String),
-    /// To have a node give its copies to the others, or to end that.
+    /// Start (true) or stop (false) draining the named node, which moves its copies to other nodes.
     Drain(String, bool),
-    /// What a node has still to give to them.
+    /// Report what the named node still has to move to other nodes before it is drained.
     Left(String),
 }
 
-/// How fast a node is, as it says itself.
+/// A node's disk latency, as measured by the node itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Pace {
-    /// Milliseconds of the slowest fsync of its log lately.
+    /// Duration of the slowest recent fsync of the node's Raft log, in milliseconds.
     sync_ms: u64,
 }
 
 const ANOTHER: &str = "an answer to another question";
 
-/// An fsync that takes longer makes all writes slow that wait for it.
+/// Fsync duration in milliseconds at which a node's disk is reported as slow. Such an fsync delays every write that
+/// waits for it.
 const SLOW_SYNC: u64 = 100;
-/// So does a node to which a question and its answer take longer.
+/// Request round-trip time at which a node's network is reported as slow.
 const SLOW_ANSWER: Duration = Duration::from_millis(250);
-/// A node that does not answer for so long is not waited for.
+/// Timeout for a request that another node can answer immediately.
 const NO_ANSWER: Duration = Duration::from_millis(500);
 
-/// How a cluster is, as one node sees it.
+/// The status of the cluster as seen by one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClusterStatus {
-    /// Of the cluster.
+    /// The cluster's id.
     pub(crate) cluster_id: String,
-    /// Who says this; only the leader knows how far the others are.
+    /// Name of the reporting node. Only the leader knows how far the other nodes' logs have progressed.
     pub(crate) told_by: String,
-    /// Who leads.
+    /// Name of the leader, if one is known.
     pub(crate) leader: Option<String>,
     /// Raft term.
     pub(crate) term: u64,
     /// Last committed index.
     pub(crate) committed: u64,
-    /// Every node, by name.
+    /// All nodes, sorted by name.
     pub(crate) nodes: Vec<NodeStatus>,
 }
 
-/// How one node is.
+/// The status of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeStatus {
-    /// `node.name`
+    /// The node's `node.name`.
     pub(crate) name: String,
-    /// Its id.
+    /// The node's Raft id.
     pub(crate) raft_id: u64,
-    /// Where the others reach it.
+    /// The address at which other nodes reach this node.
     pub(crate) address: String,
-    /// Of its program; empty: it was never there.
+    /// The Glimpse version that the node runs. Empty if the node has never been seen.
     pub(crate) version: String,
-    /// What it is.
+    /// The node's role in the cluster.
     pub(crate) role: Role,
-    /// Entries that its log lacks; `None`: who says this does not know.
+    /// Number of committed entries missing from the node's log, or `None` if the reporting node does not know.
     pub(crate) behind: Option<u64>,
-    /// Milliseconds since it was heard; `None`: it was not.
+    /// Milliseconds since the last message from the node, or `None` if there has been none.
     pub(crate) silent_ms: Option<u64>,
-    /// Milliseconds of the slowest fsync of its log lately; `None`: it does not answer.
+    /// Duration of the slowest recent fsync of the node's Raft log in milliseconds, or `None` if the node does not
+    /// respond.
     pub(crate) sync_ms: Option<u64>,
-    /// What of it makes the cluster slow.
+    /// The ways in which this node slows the cluster down.
     pub(crate) slow: Vec<Slow>,
 }
 
-/// What can be slow.
+/// A reason why a node is slow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Slow {
-    /// The disk of its log.
+    /// The disk that holds its Raft log is slow.
     Disk,
-    /// The way to it, or the node itself.
+    /// The node responds slowly, because of either the network or the node itself.
     Network,
 }
 
 impl Slow {
-    /// As the JSON has it.
+    /// Returns the name that is used in JSON.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Disk => "disk",
@@ -128,24 +130,24 @@ impl Slow {
     }
 }
 
-/// What a node is in its cluster.
+/// A node's role in its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Role {
-    /// It decides what comes next.
+    /// The Raft leader, which decides the order of log entries.
     Leader,
-    /// It counts for majorities.
+    /// A follower that counts towards the quorum.
     Voter,
-    /// It has the log and does not vote.
+    /// A node that receives the log but does not vote.
     Learner,
-    /// It is known and not yet a member.
+    /// A node that is registered but is not yet a Raft member.
     Joining,
-    /// It was removed and is still a member.
+    /// A node that has been removed but is still a Raft member.
     Leaving,
 }
 
 impl Role {
-    /// As the JSON has it.
+    /// Returns the name that is used in JSON.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Leader => "leader",
@@ -157,7 +159,7 @@ impl Role {
     }
 }
 
-/// Answers; why not is for people.
+/// Handles an administrative request. An error is a message for the operator.
 pub(super) async fn answer(
     cluster: &Arc<Cluster>,
     app: &Arc<App>,
@@ -172,7 +174,7 @@ pub(super) async fn answer(
         return Err("the certificate is not one of a member".to_owned());
     }
     let status = registry.status();
-    // What others can say as well.
+    // Only these requests go to the leader. Any member can handle the others.
     let is_for_leader = matches!(
         question,
         Question::Status | Question::Transfer(_) | Question::Promote(_)
@@ -276,7 +278,7 @@ fn pace(registry: &Registry) -> Pace {
     }
 }
 
-/// What each node says of its pace, and how long it took for that; those that do not answer are missing.
+/// Asks every node for its fsync latency and measures the round-trip time. Nodes that do not respond are omitted.
 async fn paces(cluster: &Cluster, registry: &Registry, known: &Known) -> Paces {
     let ask = async |node: &Node| {
         if node.raft_id == cluster.members.own {
@@ -292,7 +294,7 @@ async fn paces(cluster: &Cluster, registry: &Registry, known: &Known) -> Paces {
     told.into_iter().flatten().collect()
 }
 
-/// Whether that member knows another one; `None`: it does not say.
+/// Asks `member` whether it knows `raft_id` as a member. Returns `None` if it does not answer.
 pub(super) async fn knows(cluster: &Cluster, member: &Node, raft_id: u64) -> Option<bool> {
     match ask_other(cluster, member, Question::Knows(raft_id)).await {
         Ok(Reply::Knows(knows)) => Some(knows),
@@ -300,7 +302,7 @@ pub(super) async fn knows(cluster: &Cluster, member: &Node, raft_id: u64) -> Opt
     }
 }
 
-/// Asks another node what it can say at once.
+/// Sends another node a request that it can answer immediately, with a short timeout.
 async fn ask_other(cluster: &Cluster, node: &Node, question: Question) -> Result<Reply, String> {
     let wants = Wants::Ask {
         question,
@@ -310,10 +312,11 @@ async fn ask_other(cluster: &Cluster, node: &Node, question: Question) -> Result
     exchange(&node.name, &node.address, keys, NO_ANSWER, wants).await
 }
 
-/// By raft id.
+/// Each node's fsync latency and round-trip time, by Raft id.
 type Paces = BTreeMap<u64, (Pace, Duration)>;
 
-/// Nothing of a node that does not answer: nobody waits for it.
+/// Returns the ways in which a node is slow. A node that does not respond is not reported as slow, because the cluster
+/// does not wait for it.
 fn slow(told: Option<&(Pace, Duration)>) -> Vec<Slow> {
     let disk = told.is_some_and(|(pace, _)| pace.sync_ms >= SLOW_SYNC);
     let network = told.is_some_and(|(_, took)| *took >= SLOW_ANSWER);
@@ -321,7 +324,7 @@ fn slow(told: Option<&(Pace, Duration)>) -> Vec<Slow> {
     disk.chain(network.then_some(Slow::Network)).collect()
 }
 
-/// What this node sees.
+/// Builds the cluster status from this node's point of view.
 fn look(cluster: &Cluster, registry: &Registry, known: &Known, paces: &Paces) -> ClusterStatus {
     let status = registry.status();
     let nodes = known.nodes.iter().filter_map(|node| {
@@ -368,7 +371,7 @@ fn look(cluster: &Cluster, registry: &Registry, known: &Known, paces: &Paces) ->
     }
 }
 
-/// Asks the node whose configuration this is.
+/// Sends a request to the node that `config` configures. Returns the cluster status if the reply contains one.
 pub(crate) async fn ask_own(
     config: &Config,
     question: Question,
@@ -386,7 +389,7 @@ pub(crate) async fn ask_own(
     }
 }
 
-/// Asks it what a node has still to give to the others.
+/// Asks the node that `config` configures what `node` still has to move to other nodes before it is drained.
 pub(crate) async fn ask_what_is_left(config: &Config, node: &str) -> Result<Left, String> {
     let Reply::Left(left) = ask_self(config, Question::Left(node.to_owned())).await? else {
         return Err(ANOTHER.to_owned());
@@ -403,14 +406,14 @@ async fn ask_self(config: &Config, question: Question) -> Result<Reply, String> 
         question,
         relayed: false,
     };
-    // Of all addresses this machine's own is the nearest.
+    // If the node listens on all addresses, connect over loopback.
     let address = listen
         .replace("0.0.0.0:", "127.0.0.1:")
         .replace("[::]:", "[::1]:");
     ask(config, &config.node.name, &address, wants).await
 }
 
-/// Asks a node with the certificate of a configuration.
+/// Sends a request to the node `name` at `address`, using the cluster certificate from `config`.
 pub(super) async fn ask(
     config: &Config,
     name: &str,
@@ -419,12 +422,12 @@ pub(super) async fn ask(
 ) -> Result<Reply, String> {
     let tls = Tls::open(&config.cluster.tls).map_err(|error| format!("cluster.tls: {error}"))?;
     let keys = tls.map(|tls| tls.keys());
-    // It may have to wait for its leader.
+    // The other node may have to wait for its leader.
     let patience = config.cluster.timeout + config.registry.timeout * 2;
     exchange(name, address, keys, patience, wants).await
 }
 
-/// One question and its answer. A refusal is an error.
+/// Connects to a node, sends one request and reads the reply. A rejection is returned as an error.
 async fn exchange(
     name: &str,
     address: &str,
@@ -453,7 +456,8 @@ async fn exchange(
     }
 }
 
-/// Why there was no answer, with what to look at where something else than a node of this cluster may be there.
+/// Formats a connection error. Adds a hint on what to check if the address may belong to something other than a node of
+/// this cluster.
 fn cause(error: &io::Error, under_tls: bool) -> String {
     let tls = error.get_ref().and_then(|cause| cause.downcast_ref());
     let is_plain = matches!(tls, Some(rustls::Error::InvalidMessage(_)));
@@ -482,7 +486,7 @@ mod tests {
         assert_eq!(told(5, 1), []);
         assert_eq!(told(150, 1), [Slow::Disk]);
         assert_eq!(told(150, 300), [Slow::Disk, Slow::Network]);
-        // Nobody waits for who does not answer.
+        // A node that does not respond is not slow, because the cluster does not wait for it.
         assert_eq!(slow(None), []);
     }
 }

@@ -1,6 +1,6 @@
-//! Requests to other nodes: HTTP/1.1 on connections of their own, kept for the next one. They carry what this node
-//! lacks (`stores/elsewhere.rs`, manifests), what one node reads for all (`data/once`), and requests of clients that only
-//! another node can answer.
+//! Sends HTTP/1.1 requests to other nodes over pooled connections, which are separate from the Raft connections. The
+//! requests fetch data that this node lacks (`stores/elsewhere.rs`, manifests), fetch data that one node reads on
+//! behalf of the whole cluster (`data/once`), and forward client requests that only another node can handle.
 
 use std::{
     collections::HashMap,
@@ -28,32 +28,33 @@ use tokio::{
 
 use super::{Cluster, members::Member, sending, wire::Wants};
 
-/// What a request is for. No kind can take the places of another.
+/// The purpose of a request to a peer. Each purpose has its own concurrency limit, so that one cannot starve another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Purpose {
-    /// Data that this node lacks.
+    /// Fetches data that this node lacks.
     Data,
-    /// A client, whose upload may take its time.
+    /// Forwards a client's request, which may be a slow upload.
     Client,
-    /// A snapshot of the registry.
+    /// Sends a snapshot of the registry.
     Snapshot,
-    /// A chunk that is read for all; who reads it may need data of others.
+    /// Fetches a chunk that the peer reads on behalf of the cluster. The peer may in turn need data from other nodes.
     Chunk,
-    /// An image that is read for all.
+    /// Follows an image that the peer reads on behalf of the cluster.
     Reading,
 }
 
 impl Purpose {
-    /// How many there are.
+    /// The number of variants.
     pub(super) const COUNT: usize = 5;
 
-    /// Whether an answer begins at once, however long it takes to come.
+    /// Returns true if the peer sends the response headers immediately, however long the body takes.
     fn is_prompt(self) -> bool {
         matches!(self, Self::Chunk | Self::Reading)
     }
 }
 
-/// Connections that wait for a request, and places for those at work, by node and purpose.
+/// The connection pools, one for each peer and purpose. Each has idle connections and permits that limit concurrent
+/// requests.
 #[derive(Default)]
 pub(super) struct Calls(Mutex<HashMap<(u64, Purpose), Arc<Line>>>);
 
@@ -77,11 +78,12 @@ impl Calls {
 }
 
 impl Cluster {
-    /// The other nodes; the one of that name first.
+    /// Returns the other members, with the one named `first` at the front.
     pub(crate) fn others(&self, first: Option<&str>) -> Vec<Peer> {
         let mut others = self.members.all();
         if first.is_some_and(|first| others.iter().all(|member| member.name != first)) {
-            // On a database a node has data a moment after its first start, before the steward has seen it.
+            // With a database backend, a node can hold data right after its first start, before the membership
+            // controller has seen it.
             self.catch_up();
             others = self.members.all();
         }
@@ -91,17 +93,18 @@ impl Cluster {
         others.into_iter().map(peer).collect()
     }
 
-    /// How long a node may take to begin an answer.
+    /// Returns how long a peer may take to start its response (`cluster.timeout`).
     pub(crate) fn patience(&self) -> Duration {
         self.config.timeout
     }
 
-    /// How long one may say nothing that reads something for all.
+    /// Returns how long a peer may stay silent while it reads on behalf of the cluster (`cache.peer_timeout`).
     pub(crate) fn peer_timeout(&self) -> Duration {
         self.peer_timeout
     }
 
-    /// Sends a request to another node; how long it may take is the caller's to say. The answer's body is to be read to its end, or the connection goes.
+    /// Sends a request to another node. The caller is responsible for the overall timeout. The connection is reused
+    /// only if the response body is read to its end.
     pub(crate) async fn call(
         self: &Arc<Self>,
         node: u64,
@@ -124,7 +127,7 @@ impl Cluster {
                 Some(sender) => sender,
                 None => timeout(patience, self.connect(node)).await??,
             };
-            // One that has ended meanwhile has taken nothing.
+            // If a pooled connection has closed in the meantime, nothing was sent on it, so it is safe to try another.
             let ready = timeout(patience, sender.ready()).await;
             if !matches!(ready, Ok(Ok(()))) && !is_new {
                 continue;
@@ -154,14 +157,14 @@ impl Cluster {
         }
     }
 
-    /// Passes a client's request on to the node that can answer it.
+    /// Forwards a client's request to the node that can handle it.
     pub(crate) async fn relay(
         self: &Arc<Self>,
         node: u64,
         mut request: Request<Body>,
     ) -> io::Result<Response> {
         let headers = request.headers_mut();
-        // Of one connection only (RFC 9110 7.6.1); who waits for a word to go on gets it here.
+        // Remove hop-by-hop headers (RFC 9110 7.6.1). This node answers `Expect: 100-continue` itself.
         for name in [
             header::CONNECTION,
             header::TRANSFER_ENCODING,
@@ -183,7 +186,7 @@ impl Cluster {
         let (sender, connection) = http1::handshake(TokioIo::new(stream))
             .await
             .map_err(io::Error::other)?;
-        // Ends with its sender.
+        // The task ends when the sender is dropped.
         tokio::spawn(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(peer.name, %error, "a connection for requests to a node broke");
@@ -196,13 +199,13 @@ impl Cluster {
 /// Another node of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Peer {
-    /// Its id in the group.
+    /// The node's Raft id.
     pub(crate) raft_id: u64,
-    /// `node.name`
+    /// The node's `node.name`.
     pub(crate) name: String,
 }
 
-/// The body of an answer; once it was read, its connection waits for the next request.
+/// The body of a peer's response. If it has been read to its end, dropping it returns the connection to the pool.
 struct Answer {
     body: Incoming,
     ended: bool,

@@ -1,4 +1,4 @@
-//! One connection between nodes, plain or under TLS, and who is at its other end.
+//! Opens and accepts connections between nodes, with or without TLS, and identifies the peer at the other end.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -12,21 +12,21 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::tls::{Keys, is_for};
 
-/// Either kind.
+/// A byte stream, either plain TCP or TLS.
 pub(super) trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
-/// Who is at the other end.
+/// What is known about the identity of a connection's peer.
 #[derive(Clone)]
 pub(super) enum Proof {
-    /// Some process of this machine.
+    /// The peer presented no certificate. Without TLS, it is some process on this machine.
     Near,
-    /// Who has this certificate, which the cluster's authority has signed.
+    /// The peer holds this certificate, which is signed by the cluster's CA.
     Certificate(CertificateDer<'static>),
 }
 
 impl Proof {
-    /// Whether it is, or may be, the node of that name.
+    /// Returns true if the peer may act as the node `name`. Always true if there is no certificate.
     pub(super) fn is_of(&self, name: &str) -> bool {
         match self {
             Self::Near => true,
@@ -35,7 +35,7 @@ impl Proof {
     }
 }
 
-/// Connects to the node of that name. A peer that takes nothing for `patience` is given up.
+/// Connects to the node `name`. The connection fails if the peer accepts no data for `patience`.
 pub(super) async fn connect(
     name: &str,
     address: &str,
@@ -46,7 +46,7 @@ pub(super) async fn connect(
     stream.set_nodelay(true)?;
     let socket = SockRef::from(&stream);
     socket.set_tcp_user_timeout(Some(patience))?;
-    // Also one that says nothing while it is waited for.
+    // Keepalive also detects a dead peer while this node is only waiting for data.
     socket.set_tcp_keepalive(&keepalive(patience))?;
     let Some(keys) = keys else {
         return Ok(Box::new(stream));
@@ -58,9 +58,9 @@ pub(super) async fn connect(
     Ok(Box::new(stream))
 }
 
-/// Who is silent for so long is asked whether it is still there.
+/// Returns TCP keepalive settings that start probing once the connection has been idle for the given time.
 fn keepalive(patience: Duration) -> TcpKeepalive {
-    // The kernel counts in whole seconds, and knows no 0.
+    // The kernel counts in whole seconds and does not accept 0.
     let every = Duration::from_secs(1);
     TcpKeepalive::new()
         .with_time(patience.max(every))
@@ -68,13 +68,14 @@ fn keepalive(patience: Duration) -> TcpKeepalive {
         .with_retries(3)
 }
 
-/// Takes a connection.
+/// Sets up an incoming connection, including the TLS handshake if there are keys, and returns it with the peer's
+/// identity.
 pub(super) async fn accept(
     stream: TcpStream,
     keys: Option<Keys>,
     patience: Duration,
 ) -> io::Result<(Box<dyn Io>, Proof)> {
-    // A peer that is gone without a word must not keep its place.
+    // A peer that disappears without closing the connection must not keep occupying a connection slot.
     SockRef::from(&stream).set_tcp_keepalive(&keepalive(patience))?;
     let Some(keys) = keys else {
         return Ok((Box::new(stream), Proof::Near));
@@ -84,7 +85,7 @@ pub(super) async fn accept(
         .await?;
     let shown = stream.get_ref().1.peer_certificates();
     let certificate = shown.and_then(<[_]>::first).cloned();
-    // The handshake ends without one.
+    // The handshake fails without a client certificate, so there should always be one here.
     let certificate = certificate.ok_or(io::ErrorKind::PermissionDenied)?;
     Ok((Box::new(stream), Proof::Certificate(certificate)))
 }

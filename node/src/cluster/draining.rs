@@ -1,4 +1,5 @@
-//! How far a node is with giving its copies to the others. The replicators do that; this only counts.
+//! Reports the progress of draining a node, that is, of moving its copies to other nodes. The replicator workers move
+//! the copies. This module only counts what remains and explains what blocks it.
 
 use std::sync::Arc;
 
@@ -12,21 +13,21 @@ use crate::{
     },
 };
 
-/// Images that are read at a time.
+/// Number of image records that are read at a time.
 const PAGE: usize = 1000;
 
-/// What a node still holds on disks of its own.
+/// What a node still stores on its local disks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Left {
-    /// Images.
+    /// Number of images.
     pub(crate) images: u64,
-    /// Their bytes.
+    /// Total size of those images in bytes.
     pub(crate) bytes: u64,
-    /// Why one of them will not leave as things are.
+    /// A reason why at least one of the images cannot be moved at present.
     pub(crate) obstacle: Option<String>,
 }
 
-/// Of the node of that name.
+/// Counts what the node named `node` still stores on its local disks.
 pub(super) async fn left(app: &Arc<App>, node: &str) -> Result<Left, String> {
     count(&Holdings::of(app), node)
         .await
@@ -36,7 +37,7 @@ pub(super) async fn left(app: &Arc<App>, node: &str) -> Result<Left, String> {
 async fn count(holdings: &Holdings, node: &str) -> Result<Left, Error> {
     let view = holdings.registry.read().await?;
     let roster = holdings.roster(&view)?;
-    // What was put while a node was alone is anybody's until that one has claimed it.
+    // A copy that was written while a node ran alone could be on any node until that node has claimed it.
     let may_be_here = |copy: &Location| {
         let named = holdings.stores.get(&copy.store);
         named.is_some_and(|named| named.elsewhere.is_some())

@@ -1,8 +1,9 @@
-//! The first nodes are members before the registry knows them, since each makes itself known once it is there. One
-//! that never came can be seen, removed and replaced all the same.
+//! Handles the founding nodes of a cluster, which are listed in `cluster.bootstrap`. They are Raft members before the
+//! registry knows them, because each registers itself only once it is running. A founding node that never started can
+//! still be listed, removed and replaced.
 //!
-//! Each first node proposes a random cluster id in the mark of its data directory. The registry lists nodes in the order in
-//! which they made themselves known, so all members take the proposal of the first node in that list.
+//! Each founding node proposes a random cluster id in the marker of its data directory. The registry lists nodes in the
+//! order in which they registered, so all members adopt the proposal of the first node in that list.
 
 use glimpse_registry::{
     Error, Registry,
@@ -14,19 +15,19 @@ use super::members::{Member, Members};
 
 const PROPOSAL_PREFIX: &str = "founder-";
 
-/// Returns a mark for a new data directory that proposes a cluster id.
+/// Returns a marker for a new data directory that also proposes a cluster id.
 pub(super) fn new_mark() -> String {
     format!("{PROPOSAL_PREFIX}{}", uuid::Uuid::new_v4())
 }
 
-/// Returns the id of the cluster, or `None` while the registry knows no node. A cluster that release 8c8fe7e founded has no
-/// proposal, and keeps the id that is `derived` from `cluster.bootstrap`.
+/// Returns the cluster id, or `None` while no node has registered. A cluster founded by release 8c8fe7e has no proposal
+/// and keeps the id that is `derived` from `cluster.bootstrap`.
 pub(super) fn agreed_id(known: &Known, derived: &str) -> Option<String> {
     let proposal = known.nodes.first()?.disk.strip_prefix(PROPOSAL_PREFIX);
     Some(proposal.unwrap_or(derived).to_owned())
 }
 
-/// All nodes: those that the registry knows, and the first ones that have not come yet.
+/// Returns all nodes: those in the registry, plus founding nodes that have not registered yet.
 pub(super) fn with_absent(members: &Members, registry: &Registry) -> Result<Known, Error> {
     let mut known = registry.read_local().cluster()?;
     for peer in registry.status().members.iter() {
@@ -38,7 +39,7 @@ pub(super) fn with_absent(members: &Members, registry: &Registry) -> Result<Know
     Ok(known)
 }
 
-/// What stands for a first node that has said nothing of itself.
+/// Builds a placeholder record for a founding node that has not registered.
 fn absent(member: Member) -> Node {
     Node {
         raft_id: member.raft_id,
@@ -47,18 +48,18 @@ fn absent(member: Member) -> Node {
         disk: String::new(),
         version: String::new(),
         removed: false,
-        // Not what the cluster needs at this moment: that rises when the first node makes itself known.
+        // Do not use the level that the cluster currently requires, because that rises when the first node registers.
         features: FEATURES,
     }
 }
 
-/// Makes one that has not come yet known, as it must be before it is removed.
+/// Registers a founding node that has not registered itself. A node must be in the registry before it can be removed.
 pub(super) async fn make_known(registry: &Registry, node: &Node) -> Result<(), Error> {
     if !node.disk.is_empty() {
         return Ok(());
     }
     match registry.put_node(node.clone(), false).await {
-        // It has come meanwhile.
+        // The node has registered itself in the meantime.
         Err(Error::Rejected(Rejection::NodeHasOtherDisk)) => Ok(()),
         noted => noted,
     }

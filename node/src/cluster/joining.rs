@@ -1,5 +1,6 @@
-//! How a node becomes a member of a cluster that is there: it asks any member, whose registry then knows it;
-//! the leader's steward does the rest. Only then it has a data directory, which says whose it is.
+//! Adds a node to an existing cluster. The new node contacts any member, which records it in the registry, and the
+//! leader's membership controller then adds it to the Raft group. The new node creates its data directory, which
+//! records the cluster it belongs to, only after it has been accepted.
 
 use glimpse_registry::{
     Registry,
@@ -22,7 +23,7 @@ use crate::{
     data_dir::{DataDir, Founder, new_raft_id},
 };
 
-/// Takes a node in that asked for it.
+/// Handles a join request: validates the new node and records it in the registry.
 pub(super) async fn take_in(
     cluster: &Cluster,
     registry: &Registry,
@@ -41,7 +42,8 @@ pub(super) async fn take_in(
         cluster_id: cluster.members.cluster_id().to_owned(),
         members: cluster.members.all(),
     };
-    // A node of the database that the registry came from is a member already, and has yet to get a log.
+    // If the registry was imported from a database, that database's nodes are already members and only need a Raft
+    // log.
     let is_it = |one: &Node| {
         (one.raft_id, &one.name, Some(&one.disk)) == (node.raft_id, &node.name, node.disk.as_ref())
     };
@@ -98,7 +100,8 @@ pub(super) async fn take_in(
     Ok(joined)
 }
 
-/// Makes this node a member of the cluster of `through` (`name@host:port`), and its data directory. Says so.
+/// Joins this node to the cluster of the member `through` (`name@host:port`) and creates its data directory. Returns a
+/// message for the operator.
 pub(crate) async fn join(config: &Config, through: &str, replaces: bool) -> Result<String, String> {
     let (name, address) = parse(through).ok_or("must be name@host:port of a member")?;
     if config.registry.is_database() {
@@ -115,7 +118,8 @@ pub(crate) async fn join(config: &Config, through: &str, replaces: bool) -> Resu
     }
     let root = &config.node.data_dir;
     let there = DataDir::look(root).map_err(|error| error.to_string())?;
-    // One of a node on a database follows its registry, with its cache and all.
+    // A node that used a database backend keeps its data directory, including its cache, when the registry moves to
+    // Raft.
     if there.is_some() && !DataDir::is_database_at(root) {
         return Err(format!(
             "{} is a data directory already, and only a new node can join: if this node has joined, start it. Otherwise \

@@ -1,5 +1,5 @@
-//! The way in: connections of the other members, whose messages go to the registry, of nodes that join, and of
-//! operators.
+//! Accepts connections on the cluster port: from other members, whose Raft messages are passed to the registry, from
+//! joining nodes, and from operators.
 
 use std::{
     collections::VecDeque,
@@ -27,26 +27,28 @@ use super::{
 };
 use crate::serve::FileReads;
 
-/// Connections at once for each member beside those for requests: three that work, and those that it has given up.
+/// Concurrent connections allowed per member, in addition to those for HTTP requests: three in use, plus three that the
+/// member has abandoned.
 const FOR_EACH: usize = 6;
-/// And for those who are none.
+/// Additional concurrent connections allowed for callers that are not members.
 const FOR_OTHERS: usize = 16;
-/// How often, and after which pauses, it is looked whether a peer's process has ended.
+/// Number of connection attempts, and (below) the delay between them, when checking whether a peer's process has
+/// exited.
 const LOOKS: u32 = 5;
 const BETWEEN_LOOKS: Duration = Duration::from_millis(10);
-/// Bytes that are read at once.
+/// Size of a connection's read buffer in bytes.
 const BUFFER: usize = 64 << 10;
 
-/// The port between the nodes. Connections wait in the kernel until it runs.
+/// The listener on the cluster port. Connections wait in the kernel's backlog until it runs.
 pub(crate) struct Listener(TcpListener);
 
 impl Listener {
-    /// Takes the address.
+    /// Binds the listener to `address`.
     pub(crate) async fn bind(address: &str) -> io::Result<Self> {
         TcpListener::bind(address).await.map(Self)
     }
 
-    /// Receives for as long as it is polled.
+    /// Accepts and serves connections for as long as the future is polled.
     pub(super) async fn run(self, cluster: Arc<Cluster>, registry: Registry, served: AppSlot) {
         let for_each = FOR_EACH + Purpose::COUNT * cluster.config.requests;
         let mut connections = JoinSet::new();
@@ -63,7 +65,8 @@ impl Listener {
             while connections.try_join_next().is_some() {}
             strangers.retain(|one| one.unknown.strong_count() > 0);
             let most = cluster.members.all().len() * for_each + FOR_OTHERS;
-            // Members say it in a moment: the oldest one makes room for them, of their own address where that has many.
+            // Members identify themselves quickly, so make room by dropping the oldest unidentified connection. If the
+            // new connection's address has many unidentified connections, drop the oldest from that address.
             let mut of_one = (0..)
                 .zip(&strangers)
                 .filter(|(_, one)| one.address == address)
@@ -100,15 +103,16 @@ impl Listener {
     }
 }
 
-/// A connection whose other end has not said who it is.
+/// A connection whose peer has not identified itself yet.
 struct Stranger {
     address: IpAddr,
-    /// Of no value any more once it has.
+    /// Loses its last strong reference once the peer has identified itself.
     unknown: Weak<()>,
     connection: AbortHandle,
 }
 
-/// `stranger`: dropped once it has said who it is, and shown a certificate where there are any.
+/// Serves one incoming connection. `stranger` is dropped once the peer has sent its hello and, with TLS, presented a
+/// certificate.
 async fn receive(
     stream: TcpStream,
     stranger: Arc<()>,
@@ -126,7 +130,7 @@ async fn receive(
     };
     let (mut stream, proof, hello) = timeout(patience, greeted).await??;
     drop(stranger);
-    // A newer one knows how to speak to this node.
+    // Only older versions are rejected. A newer peer knows how to talk to this node.
     if hello.version < OLDEST {
         let cause = format!(
             "it speaks version {} of the protocol, this node {OLDEST} to {VERSION}",
@@ -143,7 +147,7 @@ async fn receive(
             let why = "it is waiting for a quorum of the nodes in cluster.bootstrap";
             return wire::say(&mut stream, &Reply::Refused(why.to_owned())).await;
         }
-        // It would wait for a log for ever.
+        // The joining node would wait forever for a Raft log.
         (Wants::Join { .. }, Some(_)) if is_database => {
             let why = "its registry is in a database: give this node the same [registry], and just start it; or, after an \
                        import, join the node that has made it";
@@ -170,7 +174,7 @@ async fn receive(
     };
     let from = greeting.from.raft_id;
     if cluster.members.get(from).is_none() {
-        // It may have joined a moment ago.
+        // The peer may have joined a moment ago, so refresh the member list.
         if is_database {
             drop(registry.confirm().await);
         }
@@ -199,7 +203,7 @@ async fn receive(
     let welcome = Reply::Welcome(cluster.greeting(from));
     wire::say(&mut stream, &welcome).await?;
     if calls {
-        // Without TLS the kernel reads the mapped bytes, and reports a failing disk as an error.
+        // Without TLS, the kernel reads the mapped bytes itself and reports a failing disk as an error.
         let mappings = match proof {
             Proof::Certificate(_) => Arc::clone(&cluster.mappings),
             Proof::Near => Arc::default(),
@@ -221,7 +225,7 @@ async fn receive(
     };
     let ended = tokio::select! {
         ended = messages => ended,
-        // It hears why when it comes again.
+        // The peer was removed. It is told why when it reconnects.
         () = cluster.members.left(from) => return Ok(()),
     };
     if let Some(peer) = cluster.members.get(from)
@@ -233,12 +237,13 @@ async fn receive(
     ended
 }
 
-/// Whether nothing listens there any more, after a connection has ended: not that alone, but the process with it.
+/// Returns true if nothing listens at `address` any more. After a connection has closed, this means that the peer's
+/// process has exited.
 async fn is_deserted(address: &str, patience: Duration) -> bool {
     for _ in 0..LOOKS {
         match timeout(patience, TcpStream::connect(address)).await {
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => return true,
-            // A process that ends may close its listener last.
+            // An exiting process may close its listener after its connections.
             Ok(Ok(_)) => tokio::time::sleep(BETWEEN_LOOKS).await,
             Ok(Err(_)) | Err(_) => return false,
         }

@@ -1,11 +1,11 @@
-//! Who belongs to the cluster, as the data directory keeps it: what a node needs to find the others before it
-//! has read the registry, and to know them again.
+//! The member list that is persisted in the data directory. A node uses it to find the other members before it has read
+//! the registry, and to recognize them when they reconnect.
 //!
-//! The first nodes know the same list (`cluster.bootstrap`), from which each makes the same raft ids. A node whose
-//! disk was lost would come back with them and with an empty log, and could undo what it has acknowledged; so
-//! could one whose disk was put back to an older state. So each data directory has a random mark, and each start
-//! a number: members keep those that they saw last of another, and take nothing from one that shows a new mark
-//! or an older start.
+//! The founding nodes share one list (`cluster.bootstrap`), from which they all derive the same Raft ids. A node that
+//! lost its disk would come back with the same id and an empty log, and could undo writes that it had acknowledged. So
+//! could a node whose disk was restored to an older state. To prevent this, each data directory has a random marker and
+//! each start has a sequence number. Members remember the last values they saw from each peer, and reject a peer that
+//! presents a different marker or an older start.
 
 use std::{
     collections::HashSet,
@@ -25,58 +25,58 @@ use crate::{
     tls::TlsError,
 };
 
-/// Why a node cannot be a member.
+/// The reason why a node cannot start as a cluster member.
 #[derive(Debug, thiserror::Error)]
 pub enum MembersError {
-    /// It has images that the others would not know.
+    /// The node started standalone and has images that the other founding nodes would not know about.
     #[error(
         "cluster.bootstrap: this node began alone, and others join it (`glimpse cluster join`): leave it empty. If it is one \
          of that list, its file MEMBERS is lost: replace the node (`glimpse cluster join --replace`)"
     )]
     BeganAlone,
-    /// The port is missing.
+    /// The node is a cluster member, but `cluster.listen` is not set.
     #[error(
         "cluster.listen: this node is a member of a cluster, and needs the address where the others reach it"
     )]
     Listen,
-    /// The list does not say who it is.
+    /// `cluster.bootstrap` does not include this node.
     #[error("cluster.bootstrap: must name this node, {name:?}, and the others (first start)")]
     Unnamed {
-        /// `node.name`
+        /// This node's `node.name`.
         name: String,
     },
-    /// It was made for another list.
+    /// The data directory was created for a different `cluster.bootstrap`.
     #[error("cluster.bootstrap: another list than at the first start of this data directory")]
     OtherList,
-    /// What is kept cannot be read or written.
+    /// The persisted member list cannot be read or written.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// The certificates.
+    /// The cluster certificates cannot be loaded.
     #[error("cluster.tls: {0}")]
     Tls(#[from] TlsError),
 }
 
-/// One member.
+/// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Member {
-    /// Its id in the group.
+    /// The member's Raft id.
     pub(super) raft_id: u64,
-    /// `node.name`
+    /// The member's `node.name`.
     pub(super) name: String,
-    /// Where it is reached, `host:port`.
+    /// The address at which the member is reached, as `host:port`.
     pub(super) address: String,
-    /// The mark of its data directory, once it was seen.
+    /// The random marker of the member's data directory, once it has been seen.
     pub(super) disk: Option<String>,
-    /// Its last start that was seen.
+    /// The most recent start of the member that has been seen.
     #[serde(default)]
     pub(super) start: Option<Start>,
-    /// The address that the registry has of it.
+    /// The member's address as recorded in the registry.
     #[serde(default)]
     pub(super) registered: Option<String>,
 }
 
 impl Member {
-    /// One that was not seen yet.
+    /// Creates a member that has not been seen yet.
     pub(super) fn new(raft_id: u64, name: &str, address: &str) -> Self {
         Self {
             raft_id,
@@ -89,46 +89,47 @@ impl Member {
     }
 }
 
-/// A start of a node.
+/// Identifies one start of a node's process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Start {
-    /// Greater than that of every start before it on the same log. 0: on a database, where it has none.
+    /// A sequence number greater than that of every earlier start on the same Raft log. It is 0 with a database
+    /// backend, where there is no log.
     pub(super) run: u64,
-    /// The last entry of its log then.
+    /// Index of the last entry in the node's log at the time of the start.
     #[serde(default)]
     pub(super) last: Option<u64>,
-    /// Tells two starts apart that came of one state of the disk.
+    /// Distinguishes two starts from the same disk state.
     pub(super) incarnation: String,
 }
 
-/// What is kept.
+/// The membership state that is persisted in the data directory.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Kept {
-    /// The group was there before this node.
+    /// True if this node joined an existing cluster instead of founding it.
     #[serde(default)]
     pub(super) joins: bool,
     pub(super) members: Vec<Member>,
 }
 
-/// All members, as this node knows them.
+/// All members of the cluster, as far as this node knows.
 pub(super) struct Members {
-    /// The id in `FORMAT` at the start.
+    /// The cluster id that was in `FORMAT` at startup.
     initial_id: String,
-    /// Empty until the first members of a new cluster have agreed on its id.
+    /// The cluster id. Unset until the founding members of a new cluster have agreed on it.
     agreed_id: OnceLock<String>,
-    /// This node's id.
+    /// This node's Raft id.
     pub(super) own: u64,
     data_dir: std::path::PathBuf,
     kept: Mutex<Kept>,
-    /// Those that were members, as far as this node knows.
+    /// Raft ids of the nodes that this node knows to have been removed.
     removed: Mutex<HashSet<u64>>,
-    /// What a program must know of the registry.
+    /// The registry feature level that every member must support.
     features: Mutex<u32>,
-    /// Says that `kept` has changed.
+    /// Signals each change to the persisted member list.
     changes: watch::Sender<()>,
 }
 
-/// Reads `name@host:port`.
+/// Parses `name@host:port` into the name and the address.
 pub(crate) fn parse(entry: &str) -> Option<(&str, &str)> {
     let (name, address) = entry.split_once('@')?;
     let (host, port) = address.rsplit_once(':')?;
@@ -136,7 +137,7 @@ pub(crate) fn parse(entry: &str) -> Option<(&str, &str)> {
     (whole && port.parse::<u16>().is_ok_and(|port| port != 0)).then_some((name, address))
 }
 
-/// What the first nodes make of their list, each the same.
+/// Derives a cluster id and the founding members from `cluster.bootstrap`. Every founding node gets the same result.
 fn founders(config: &ClusterConfig) -> (String, Vec<Member>) {
     let mut list: Vec<_> = config.bootstrap.iter().filter_map(|e| parse(e)).collect();
     list.sort_unstable();
@@ -152,14 +153,15 @@ fn founders(config: &ClusterConfig) -> (String, Vec<Member>) {
         let hash = blake3::keyed_hash(cluster.as_bytes(), name.as_bytes());
         let mut number = [0; 8];
         number.copy_from_slice(&hash.as_bytes()[..8]);
-        // Below 2^53, as those of nodes that begin alone, and not 0.
+        // Keep the id nonzero and below 2^53, like the ids of nodes that start standalone.
         let raft_id = (u64::from_le_bytes(number) >> 11).max(1);
         Member::new(raft_id, name, address)
     };
     (cluster_id, list.into_iter().map(member).collect())
 }
 
-/// Whom a data directory is to belong to, should it be made now; `None`: nobody but itself.
+/// Returns the cluster and Raft id for the data directory that is about to be created. Returns `None` if the node
+/// starts standalone or the directory already exists.
 pub(crate) fn founder(
     config: &ClusterConfig,
     node: &NodeConfig,
@@ -184,13 +186,13 @@ fn named<'m>(members: &'m mut [Member], name: &str) -> Result<&'m mut Member, Me
     })
 }
 
-/// The mark of a new data directory.
+/// Returns a random marker for a new data directory.
 pub(super) fn new_mark() -> String {
     uuid::Uuid::from_bytes(rand::random()).to_string()
 }
 
 impl Members {
-    /// The members of the cluster of a node; `None`: it is alone. Keeps them at the first start.
+    /// Loads the member list, or creates and persists it at the first start. Returns `None` if the node is standalone.
     pub(super) fn open(
         config: &ClusterConfig,
         node: &NodeConfig,
@@ -256,7 +258,7 @@ impl Members {
         Ok(Some(members))
     }
 
-    /// Returns the id of the cluster, or the one derived from `cluster.bootstrap` while there is no other.
+    /// Returns the cluster id, or the id derived from `cluster.bootstrap` until the founders have agreed on one.
     pub(super) fn cluster_id(&self) -> &str {
         self.agreed_id.get().unwrap_or(&self.initial_id)
     }
@@ -265,14 +267,14 @@ impl Members {
         self.agreed_id.get_or_init(|| id.to_owned());
     }
 
-    /// Returns whether a greeting is for this node in this cluster. A node that does not know the cluster id yet is
-    /// recognized by raft ids and by the mark of its data directory alone.
+    /// Returns true if a greeting is addressed to this node in this cluster. A node that does not know the cluster id
+    /// yet is recognized only by the Raft ids and the marker of its data directory.
     pub(super) fn is_addressed_by(&self, greeting: &Greeting) -> bool {
         let is_same = |id: &String| greeting.is_founding || greeting.cluster_id == *id;
         greeting.to == self.own && self.agreed_id.get().is_none_or(is_same)
     }
 
-    /// What a node does that has no log yet.
+    /// Returns how this node starts if it has no Raft log yet: by joining a group or by founding one.
     pub(super) fn beginning(&self) -> Beginning {
         let kept = self.kept.lock();
         match kept.joins {
@@ -281,7 +283,7 @@ impl Members {
         }
     }
 
-    /// Notes this start, on a log that has an entry `last`, as far as that is known.
+    /// Records this node's current start. `last` is the index of the last entry in its log, if known.
     pub(super) fn started(&self, run: u64, last: Option<u64>, incarnation: u128) {
         let mut kept = self.kept.lock();
         let own = kept.members.iter_mut().find(|one| one.raft_id == self.own);
@@ -294,32 +296,32 @@ impl Members {
         }
     }
 
-    /// One of them.
+    /// Returns the member with this Raft id.
     pub(super) fn get(&self, raft_id: u64) -> Option<Member> {
         let kept = self.kept.lock();
         let mut members = kept.members.iter();
         members.find(|member| member.raft_id == raft_id).cloned()
     }
 
-    /// Waits until that one is none of them any more.
+    /// Waits until the node with this Raft id is no longer a member.
     pub(super) async fn left(&self, raft_id: u64) {
         let mut changes = self.changes.subscribe();
         while self.get(raft_id).is_some() && changes.changed().await.is_ok() {}
     }
 
-    /// All, this node included.
+    /// Returns all members, including this node.
     pub(super) fn all(&self) -> Vec<Member> {
         self.kept.lock().members.clone()
     }
 
-    /// What this node says to another one.
+    /// Builds the greeting that this node sends to the node `to`.
     pub(super) fn greeting(&self, to: u64, applied: u64) -> Greeting {
         let nobody = || Member::new(self.own, "", "");
         Greeting {
-            // Read before the id, which another thread may be setting.
+            // Read this before the id, which another thread may be setting.
             is_founding: self.agreed_id.get().is_none(),
             cluster_id: self.cluster_id().to_owned(),
-            // It is among them for as long as it runs.
+            // This node is always in its own member list, so the fallback is never used.
             from: self.get(self.own).unwrap_or_else(nobody),
             to,
             applied,
@@ -327,8 +329,9 @@ impl Members {
         }
     }
 
-    /// Takes over what the registry says. Who was removed remains one of them for as long as the `group` has it, whose
-    /// majority may need it, unless another node is at its place. Blocks on the disk where that is new.
+    /// Updates the member list from the registry. A removed node stays in the list while it is still in the Raft
+    /// `group`, because the quorum may need it, unless another node has taken its address. Blocks on disk I/O if the
+    /// list changes.
     pub(super) fn update(&self, known: &Known, group: &[Peer]) -> Result<(), MembersError> {
         let remains = |node: &Node| {
             let replaced = known.live().any(|one| one.address == node.address);
@@ -352,7 +355,7 @@ impl Members {
                 };
                 member.name.clone_from(&node.name);
                 member.disk = Some(node.disk.clone());
-                // What it said itself is newer than what the registry said before.
+                // An address that the member reported itself is newer than an unchanged address in the registry.
                 if member.registered.as_ref() != Some(&node.address) {
                     member.address.clone_from(&node.address);
                     member.registered = Some(node.address.clone());
@@ -362,7 +365,7 @@ impl Members {
         })
     }
 
-    /// Whether a greeting may be that of a node that has become a member while this one was away.
+    /// Returns true if a greeting could come from a node that joined while this node was down or unreachable.
     pub(super) fn is_unheard_of(&self, greeting: &Greeting, applied: u64) -> bool {
         let id = greeting.from.raft_id;
         self.is_addressed_by(greeting)
@@ -372,8 +375,8 @@ impl Members {
             && !self.removed.lock().contains(&id)
     }
 
-    /// Whether a greeting is one of a member; why not is for people. `status`: of this node's group; `is_new`: it may have
-    /// become one of which this node has not heard.
+    /// Verifies that a greeting comes from a valid member. An error is a message for the operator. `status` is this
+    /// node's Raft status. `is_new` allows a sender that joined without this node's knowledge.
     pub(super) async fn check(
         self: &Arc<Self>,
         greeting: &Greeting,
@@ -396,7 +399,7 @@ impl Members {
         }
         let (members, proof) = (Arc::clone(self), proof.clone());
         let from = greeting.from.clone();
-        // Only the leader knows, and of its own term.
+        // Only the leader knows what a peer has acknowledged, and only for its own term.
         let peer = status
             .members
             .iter()
@@ -407,8 +410,8 @@ impl Members {
         known.await.map_err(|error| error.to_string())?
     }
 
-    /// Whether it is a member that shows the mark and the start that it must, and has what it `acknowledged`.
-    /// Blocks on the disk where something is new.
+    /// Verifies that `from` is a member, that it presents the expected data directory marker and no outdated start, and
+    /// that its log still contains what it has `acknowledged`. Blocks on disk I/O if the member's record changes.
     fn knows(
         &self,
         from: &Member,
@@ -451,7 +454,8 @@ impl Members {
             }
             member.address.clone_from(&from.address);
             member.disk.clone_from(&from.disk);
-            // A group does not forget what log a member had, whatever home that has now.
+            // A Raft member keeps the last start at which a peer had a log, even if that peer now uses a database
+            // backend.
             if has_log(from) || !is_in_group {
                 member.start.clone_from(&from.start);
             }
@@ -461,7 +465,7 @@ impl Members {
         refused
     }
 
-    /// Changes them, and keeps them where that made a difference.
+    /// Applies a change to the member list, and persists the list if it differs.
     fn change(
         &self,
         change: impl FnOnce(&mut Vec<Member>) -> Result<(), MembersError>,

@@ -1,5 +1,5 @@
-//! Answers of other nodes that may take their time: messages, each behind its length (32 bits, little endian). An empty
-//! one says that there will be more, so that who works can be told from who is dead.
+//! Message framing for slow responses between nodes. Each message is prefixed with its length (32 bits, little endian).
+//! An empty message is a keepalive, which lets the receiver tell a busy peer from a dead one.
 
 use std::{convert::Infallible, future::ready, io, time::Duration};
 
@@ -8,11 +8,11 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 use tokio::time::timeout;
 
-/// After so long without a message an empty one is sent. `cache.peer_timeout` must be several times as long, and may be
-/// another one on each node.
+/// A keepalive is sent after this long without a message. `cache.peer_timeout` must be several times longer, and may
+/// differ between nodes.
 const SIGN: Duration = Duration::from_millis(100);
 
-/// The body with these messages.
+/// Builds a response body that carries `messages`, with keepalives between them.
 pub(crate) fn body(messages: impl Stream<Item = Bytes> + Send + 'static) -> Body {
     let messages = stream::unfold(Box::pin(messages), move |mut messages| async move {
         let message = match timeout(SIGN, messages.next()).await {
@@ -29,7 +29,7 @@ pub(crate) fn body(messages: impl Stream<Item = Bytes> + Send + 'static) -> Body
     Body::from_stream(pieces.map(Ok::<_, Infallible>))
 }
 
-/// Reads such a body.
+/// Reads length-prefixed messages from a peer's response body.
 pub(crate) struct Messages {
     data: BodyDataStream,
     rest: Bytes,
@@ -37,7 +37,7 @@ pub(crate) struct Messages {
 }
 
 impl Messages {
-    /// Whoever sends nothing for `patience` is given up.
+    /// Creates a reader that fails if the peer sends nothing for `patience`.
     pub(crate) fn new(body: Body, patience: Duration) -> Self {
         Self {
             data: body.into_data_stream(),
@@ -46,7 +46,8 @@ impl Messages {
         }
     }
 
-    /// The next message, of `most` bytes at most, in pieces; `None`: that was all.
+    /// Returns the next message as a list of buffers, or `None` at the end of the body. Fails if the message is longer
+    /// than `most` bytes.
     pub(crate) async fn next(&mut self, most: usize) -> io::Result<Option<Vec<Bytes>>> {
         loop {
             let Some(length) = self.length().await? else {
@@ -61,7 +62,7 @@ impl Messages {
         }
     }
 
-    /// Hears that there are no more. Only then can the connection be used again.
+    /// Reads the end of the body, and fails if another message follows. The connection can be reused only after this.
     pub(crate) async fn end(mut self) -> io::Result<()> {
         self.next(0).await.map(drop)
     }
@@ -79,7 +80,7 @@ impl Messages {
         Ok(Some(u32::from_le_bytes(length) as usize))
     }
 
-    /// So many bytes.
+    /// Reads exactly `length` bytes.
     async fn take(&mut self, length: usize) -> io::Result<Vec<Bytes>> {
         let (mut pieces, mut left) = (Vec::new(), length);
         while left > 0 {
@@ -93,7 +94,7 @@ impl Messages {
         Ok(pieces)
     }
 
-    /// Whether there are bytes.
+    /// Waits until at least one byte is buffered. Returns false at the end of the body.
     async fn fill(&mut self) -> io::Result<bool> {
         while self.rest.is_empty() {
             match timeout(self.patience, self.data.next()).await? {

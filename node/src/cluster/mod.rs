@@ -1,12 +1,12 @@
-//! The port between the nodes of a cluster: who its members are, and how their Raft messages travel.
+//! Communication between the nodes of a cluster: membership, and the transport for Raft messages.
 //!
-//! Each node connects to each other one and sends; what it receives comes over the others' connections. A
-//! message that cannot go at once is dropped, which Raft expects of a network. The same port takes nodes in
-//! that join, answers `glimpse cluster`, and other nodes that lack something which is here (`answering`).
+//! Each node opens connections to every other node to send its messages, and receives over the connections that the
+//! others opened. A message that cannot be sent immediately is dropped, which Raft tolerates. The same port accepts
+//! joining nodes, answers `glimpse cluster`, and serves local data to nodes that lack it (`answering`).
 //!
-//! Who is to be a member stands in the registry ([`glimpse_registry::cluster`]). `members` is what this node
-//! needs of that to find the others at its start; the `steward` of the leader makes the group below what the
-//! registry says.
+//! The registry defines the intended membership ([`glimpse_registry::cluster`]). `members` persists the part that this
+//! node needs to find its peers at startup. The leader's membership controller (`steward`) changes the Raft group to
+//! match the registry.
 
 mod answering;
 mod asking;
@@ -68,32 +68,34 @@ pub(crate) use members::{founder, parse as member};
 pub(crate) use messages::Messages;
 pub(crate) use tls::{check as check_tls, doubt as doubt_tls};
 
-/// Nodes look for each other all the time; who has not for so long does not any more.
+/// How long a connection attempt from another cluster counts as recent. Nodes reconnect continually, so one that has
+/// been quiet this long has stopped trying. Also the interval at which a repeated rejection is logged again.
 const SOUGHT: Duration = Duration::from_secs(30);
 
-/// What answers the requests of other nodes. A founding node hears Raft messages before it has this.
+/// Holds the application that serves requests from other nodes, once it exists. A founding node receives Raft messages
+/// before then.
 pub(crate) type AppSlot = Arc<SetOnce<(Arc<App>, Arc<ImageApi>)>>;
 
-/// This node among others.
+/// This node's view of its cluster, and its connections to the other members.
 pub(crate) struct Cluster {
     members: Arc<Members>,
     tls: Option<Tls>,
     config: ClusterConfig,
-    /// `cache.peer_timeout`
+    /// The value of `cache.peer_timeout`.
     peer_timeout: Duration,
     silent: Silent,
     late: Late,
     peers: Peers,
     calls: Calls,
     incoming: Incoming,
-    /// When a node of another cluster has last looked for one at this address, and whether there was no image here when
-    /// that began: what has images was restored, and takes the place of those.
+    /// When a node of another cluster last tried to connect to this address, and whether this node had no images when
+    /// those attempts began. A node that had images was restored from a backup and supersedes that cluster.
     sought: Mutex<Option<(Instant, bool)>>,
-    /// Why another node was not reached last.
+    /// The most recent error from connecting to a peer.
     missed: Mutex<Option<String>>,
-    /// Why another node was not let in last, and when that was said.
+    /// The most recent reason for rejecting a peer, and when it was logged.
     turned_away: Mutex<Option<(String, Instant)>>,
-    /// Once it is open.
+    /// The registry, set once it is open.
     registry: OnceLock<Registry>,
     /// The cache's memory mappings, set when the cache is open.
     mappings: Arc<OnceLock<Mappings>>,
@@ -101,7 +103,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// What this node is in its cluster; `None`: it is alone, and nobody can join it.
+    /// Loads this node's cluster state. Returns `None` if the node is standalone and cannot be joined.
     pub(crate) fn open(config: &Config, data_dir: &DataDir) -> Result<Option<Self>, MembersError> {
         let Some(members) = Members::open(&config.cluster, &config.node, data_dir)? else {
             return Ok(None);
@@ -125,17 +127,17 @@ impl Cluster {
         }))
     }
 
-    /// What to do where there is no log yet.
+    /// Returns how this node starts if it has no Raft log yet: by joining a group or by founding one.
     pub(crate) fn beginning(&self) -> glimpse_replication::Beginning {
         self.members.beginning()
     }
 
-    /// The way to the others. Nothing goes out before [`Cluster::run`].
+    /// Returns the transport for Raft messages. Nothing is sent before [`Cluster::run`].
     pub(crate) fn transport(&self) -> Box<dyn Transport> {
         Box::new(self.peers.clone())
     }
 
-    /// Hears the others, speaks to them, and looks after the members, for as long as it is polled.
+    /// Receives from and sends to the other nodes and maintains the membership, for as long as the future is polled.
     pub(crate) async fn run(
         self: Arc<Self>,
         listener: Listener,
@@ -163,33 +165,34 @@ impl Cluster {
         drop(served.set((Arc::clone(app), Arc::clone(api))));
     }
 
-    /// Returns the id that the first members have agreed on, or `None` if they have not yet.
+    /// Returns the cluster id that the founding members have agreed on, or `None` if they have not agreed yet.
     pub(crate) fn agreed_id(&self, known: &Known) -> Option<String> {
         founders::agreed_id(known, self.members.cluster_id())
     }
 
-    /// Uses the agreed id from now on. The data directory must have it already.
+    /// Switches to the agreed cluster id. The id must already be persisted in the data directory.
     pub(crate) fn set_cluster_id(&self, id: &str) {
         self.members.set_cluster_id(id);
     }
 
-    /// Makes this node known in its database, so that none has its data before the others can find it. Where that fails
-    /// the steward goes on trying, and says so.
+    /// Registers this node in the database backend, so that the other nodes can find it before it stores any data. If
+    /// this fails, the membership controller retries and logs the error.
     pub(crate) async fn introduce(self: &Arc<Self>, registry: &Registry) {
         drop(steward::step(self, registry).await);
     }
 
-    /// Takes over what the registry says of the members now. Blocks on the disk where that is new, which is seldom.
+    /// Refreshes the member list from the local registry. Blocks on disk I/O in the rare case that the list has
+    /// changed.
     fn catch_up(&self) {
         if let Some(registry) = self.registry.get()
             && let Ok(known) = registry.read_local().cluster()
         {
-            // The steward does the same, and tells a failure.
+            // The membership controller makes the same update and logs any failure.
             drop(self.members.update(&known, &registry.status().members));
         }
     }
 
-    /// Notes that a node of another cluster takes this one for one of its own.
+    /// Records that a node of another cluster tried to reach one of its own members at this address.
     fn note_sought(&self, registry: &Registry) {
         let mut sought = self.sought.lock();
         let lately = sought.filter(|(last, _)| last.elapsed() < SOUGHT);
@@ -198,19 +201,20 @@ impl Cluster {
         *sought = Some((Instant::now(), began_empty.unwrap_or_else(is_empty)));
     }
 
-    /// Whether this node has lost its data directory and began anew, while the others of its cluster look for it: what is
-    /// written to it would be lost once it joins them again.
+    /// Returns true if this node appears to have lost its data directory and started empty, while the members of its
+    /// former cluster still try to reach it. Anything written to it would be lost when it rejoins them.
     pub(crate) fn is_stray(&self) -> bool {
         let sought = *self.sought.lock();
         sought.is_some_and(|(last, began_empty)| began_empty && last.elapsed() < SOUGHT)
     }
 
-    /// Why another node was not reached last, if one was not.
+    /// Returns the most recent error from connecting to a peer, if there was one.
     pub(crate) fn missed(&self) -> Option<String> {
         self.missed.lock().clone()
     }
 
-    /// Whether it is worth saying that a node is not let in for that cause. It comes again and again.
+    /// Returns true if a peer's rejection for `cause` should be logged. A rejected peer keeps retrying, so repeats are
+    /// throttled.
     fn is_news(&self, cause: &str) -> bool {
         let mut last = self.turned_away.lock();
         let is_known = |(told, at): &(String, Instant)| told == cause && at.elapsed() < SOUGHT;
@@ -221,25 +225,25 @@ impl Cluster {
         true
     }
 
-    /// `node.name`
+    /// Returns this node's `node.name`.
     pub(crate) fn name(&self) -> String {
         let own = self.members.get(self.members.own);
         own.map(|own| own.name).unwrap_or_default()
     }
 
-    /// What this node says of itself to another one.
+    /// Builds the greeting that this node sends to the node `to`.
     fn greeting(&self, to: u64) -> Greeting {
         self.members.greeting(to, self.status().applied)
     }
 
-    /// Of the group, once there is one.
+    /// Returns the Raft status, or the default status if the registry is not open yet.
     fn status(&self) -> Status {
         let registry = self.registry.get();
         registry.map(Registry::status).unwrap_or_default()
     }
 
-    /// Whether another member knows that node, or none can be asked. One that this node does not know may have joined
-    /// while it was away, and then has to be believed.
+    /// Returns true if another member knows the node `raft_id`, or if no member answers. A node that is unknown here
+    /// may have joined while this node was down, and must then be accepted.
     async fn is_vouched_for(&self, raft_id: u64) -> bool {
         let Some(known) = self.registry.get() else {
             return false;

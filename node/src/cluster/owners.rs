@@ -1,6 +1,7 @@
-//! Which node does something for all, as long as all know the same members: rendezvous hashing (Thaler and
-//! Ravishankar, 1998). Each node draws a number for the thing, and the highest is its owner. A node that comes or goes
-//! takes or leaves its own things, and moves no others.
+//! Chooses the node that does a task on behalf of the whole cluster, by rendezvous hashing (Thaler and Ravishankar,
+//! 1998). Each node gets a score for the task's key, and the node with the highest score is the owner. All nodes choose
+//! the same owner as long as they know the same members. A node that joins or leaves gains or loses only its own keys,
+//! and no other keys move.
 
 use std::{
     cmp::Reverse,
@@ -19,31 +20,33 @@ use super::{
     calls::{Peer, Purpose},
 };
 
-/// What a node draws for a thing, which is named by a hash or by chance. Nodes of all versions must draw alike.
+/// Returns a node's rendezvous score for the key `thing`, which must be a hash or a random id. All versions of Glimpse
+/// must compute the same score.
 pub(crate) fn draw(thing: &[u8], node: u64) -> u64 {
     let thing = thing
         .first_chunk()
         .map_or(0, |key| u64::from_le_bytes(*key));
-    // SplitMix64.
+    // The SplitMix64 mixing function.
     let mut x = thing ^ node.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     x ^ (x >> 31)
 }
 
-/// Nodes that did not answer, and when they were asked last.
+/// Peers that did not respond, and when each was last tried.
 #[derive(Default)]
 pub(super) struct Silent(Mutex<HashMap<u64, Instant>>);
 
-/// Who was late is passed over for so long: then some chunks are late again, or it has its work back.
+/// How long a slow peer is skipped. Afterwards it gets its work back, and if it is still slow, some chunks are delayed
+/// again.
 const REST: Duration = Duration::from_secs(30);
 
-/// Nodes that work but were slower than others, and when that was seen first.
+/// Peers that respond but were slower than others, and when that was first seen.
 #[derive(Default)]
 pub(super) struct Late(Mutex<HashMap<u64, Instant>>);
 
 impl Late {
-    /// Notes it; says whether that is news.
+    /// Records that a peer was slow. Returns true if it was not already marked as slow.
     fn note(&self, node: u64) -> bool {
         let mut late = self.0.lock();
         late.retain(|_, since| since.elapsed() < REST);
@@ -58,17 +61,17 @@ impl Late {
     }
 }
 
-/// Whether a node answers, as far as is known.
+/// Whether a peer is believed to be responsive.
 #[derive(Debug, PartialEq, Eq)]
 enum Answers {
     Yes,
     No,
-    /// It did not, and it is time to look again.
+    /// The peer did not respond, and it is time to probe it again.
     Look,
 }
 
 impl Silent {
-    /// Notes whether it answered; says whether that is news.
+    /// Records whether a peer responded. Returns true if its state changed.
     fn note(&self, node: u64, answered: bool) -> bool {
         let mut silent = self.0.lock();
         match answered {
@@ -77,7 +80,8 @@ impl Silent {
         }
     }
 
-    /// Of those who want to know it of one that is silent, one is to look in each `pause`.
+    /// Returns whether a peer is believed to be responsive. For an unresponsive peer, one caller in each `pause` is
+    /// told to probe it.
     fn answers(&self, node: u64, pause: Duration) -> Answers {
         match self.0.lock().get_mut(&node) {
             None => Answers::Yes,
@@ -91,8 +95,8 @@ impl Silent {
 }
 
 impl Cluster {
-    /// Who is to do something for all before this node, in this order; none: it is this one's. Those who do not
-    /// answer, or were late lately, are passed over.
+    /// Returns the peers that rank above this node for the key `thing`, best first. An empty list means that this node
+    /// is the owner. Peers that are unresponsive or were recently slow are skipped.
     pub(crate) fn owners(self: &Arc<Self>, thing: &[u8]) -> Vec<Peer> {
         let own = draw(thing, self.members.own);
         let mut before = self.others(None);
@@ -102,17 +106,18 @@ impl Cluster {
         before
     }
 
-    /// Whether a node answers, and was not late lately.
+    /// Returns true if a peer is responsive and was not recently slow.
     pub(crate) fn keeps_up(self: &Arc<Self>, peer: &Peer) -> bool {
         !self.late.has(peer.raft_id) && self.answers(peer)
     }
 
-    /// Whether a node answers, as far as is known; of one that did not, it is looked after in the background.
+    /// Returns true if a peer is believed to be responsive. Probes an unresponsive peer in the background when a probe
+    /// is due.
     pub(crate) fn answers(self: &Arc<Self>, peer: &Peer) -> bool {
         let answers = self.silent.answers(peer.raft_id, self.config.timeout);
         if answers == Answers::Look {
             let (cluster, peer) = (Arc::clone(self), peer.clone());
-            // Nobody's download waits for it.
+            // Probe in the background so that no download waits for it.
             tokio::spawn(async move {
                 let request = Request::head("/").body(Body::empty());
                 if let Ok(request) = request {
@@ -124,9 +129,9 @@ impl Cluster {
         answers == Answers::Yes
     }
 
-    /// Notes that a node was slower than one that was asked after it.
+    /// Records that a peer was slower than another node that was asked later.
     pub(crate) fn was_late(&self, peer: &Peer) {
-        // Of who is silent that is known.
+        // A peer that is already marked as unresponsive need not be reported as slow too.
         if !self.silent.0.lock().contains_key(&peer.raft_id) && self.late.note(peer.raft_id) {
             tracing::warn!(
                 peer.name = peer.name,
@@ -135,9 +140,9 @@ impl Cluster {
         }
     }
 
-    /// Notes whether a node that was to do something for all answered.
+    /// Records whether a peer responded to a request to do work on behalf of the cluster.
     pub(crate) fn heard(&self, peer: &Peer, error: Option<&io::Error>) {
-        // Who was not asked, because too many ask already, is not silent.
+        // The request was never sent because the concurrency limit was reached, so it says nothing about the peer.
         if error.is_some_and(|error| error.kind() == io::ErrorKind::ResourceBusy) {
             return;
         }
@@ -167,7 +172,7 @@ mod tests {
     fn each_node_has_its_share_and_who_comes_takes_only_its_own() {
         let nodes = [3, 7, 1 << 40, 12, u64::MAX];
         let mut shares = HashMap::new();
-        // Hashes begin with anything.
+        // Spread the keys over the whole range, like real hashes.
         let things = (0..10_000_u64).map(|number| number.wrapping_mul(0xd134_2543_de82_ef95));
         for thing in things {
             let (before, after) = (owner(thing, &nodes[..4]), owner(thing, &nodes));

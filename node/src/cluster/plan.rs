@@ -1,28 +1,30 @@
-//! What the leader does next so that the group has the members that the registry names: one change at a time,
-//! decided by what is known now. Who comes after a crash or another leader goes on from there.
+//! Decides the leader's next step towards making the Raft group match the membership in the registry. It makes one
+//! change at a time and looks only at the current state, so a restarted or newly elected leader continues where the
+//! last one stopped.
 
 use std::time::Duration;
 
 use glimpse_registry::cluster::Cluster;
 use glimpse_replication::{MemberChange, Peer, Status};
 
-/// More voters make every write slower and are hardly safer.
+/// Maximum number of voters. More voters slow down every write and add little safety.
 const MOST_VOTERS: usize = 5;
-/// A learner that lacks so many entries at most has caught up.
+/// A learner has caught up when it is at most this many entries behind.
 const CAUGHT_UP: u64 = 1000;
 
-/// The next step.
+/// The leader's next step in changing the membership.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Next {
-    /// All is as it should be, or has to wait.
+    /// The group is correct, or the next change has to wait.
     Nothing,
-    /// This.
+    /// Propose this membership change.
     Change(MemberChange),
-    /// This node is to go, and cannot while it leads.
+    /// Transfer leadership, because this node is being removed and cannot leave while it is the leader.
     HandOver,
 }
 
-/// Decides. `own`: the leader, whose `status` this is. `patience`: who is silent for longer is taken for dead.
+/// Decides the next step. `own` is the leader's Raft id and `status` its Raft status. A peer that has been silent for
+/// longer than `patience` counts as down.
 pub(super) fn next(own: u64, cluster: &Cluster, status: &Status, patience: Duration) -> Next {
     if !status.leads || status.changing {
         return Next::Nothing;
@@ -34,13 +36,14 @@ pub(super) fn next(own: u64, cluster: &Cluster, status: &Status, patience: Durat
         nodes.any(|node| node.raft_id == peer.raft_id && node.removed)
     };
     let staying = voters.iter().filter(|peer| !removed(peer)).count();
-    // Where no voter stays, somebody has to become one first.
+    // If no voter would remain, another node must be promoted first.
     let leaves = status.members.iter().find(removed);
     if let Some(peer) = leaves.filter(|peer| !peer.votes || staying > 0) {
         if peer.raft_id == own {
             return Next::HandOver;
         }
-        // Those that stay must be able to go on by themselves, and one that was heard seconds ago may not.
+        // The remaining voters must form a quorum on their own. Count only those heard very recently, because a node
+        // last heard seconds ago may be down.
         let stay = voters.iter().filter(|one| one.raft_id != peer.raft_id);
         let lately = |one: &&&Peer| one.silent.is_some_and(|silent| silent <= patience / 5);
         let (all, heard) = (stay.clone().count(), stay.filter(lately).count());
@@ -61,12 +64,13 @@ pub(super) fn next(own: u64, cluster: &Cluster, status: &Status, patience: Durat
         });
     }
     let ready = status.members.iter().filter(|peer| {
-        // Who has nothing yet has not caught up with a short log either.
+        // A learner with an empty log has not caught up, even if the leader's log is short.
         let near = peer.matched > 0 && peer.matched + CAUGHT_UP >= status.committed;
         !peer.votes && alive(peer) && !removed(peer) && near
     });
     let ready: Vec<u64> = ready.map(|peer| peer.raft_id).collect();
-    // An even number of voters bears no more failures than one less: of an odd one two follow together.
+    // An even number of voters tolerates no more failures than one voter fewer, so from an odd number, promote two at
+    // once.
     let more = 1 + staying % 2;
     match ready.get(..more) {
         Some(next) if staying + more <= MOST_VOTERS => Next::Change(MemberChange {
@@ -215,13 +219,13 @@ mod tests {
             decide(&[node(1, true), node(2, false)], members),
             Next::HandOver
         );
-        // Somebody has to vote before the only voter can go.
+        // Another node must become a voter before the only voter can leave.
         let members = vec![peer(1, true, 5000, 0), peer(2, false, 5000, 0)];
         assert_eq!(
             decide(&[node(1, true), node(2, false)], members),
             voters(&[2])
         );
-        // Whom the registry does not know yet, a founder, stays.
+        // A founding node that is not in the registry yet stays in the group.
         assert_eq!(
             decide(&[], vec![peer(1, true, 1, 0), peer(2, true, 1, 0)]),
             Next::Nothing

@@ -1,5 +1,6 @@
-//! The way out: for each other member queues with a bound, and for each a task that keeps a connection and sends.
-//! Heartbeats and votes have one to themselves, so that they never wait behind large messages.
+//! Sends Raft messages to the other members. Each member has bounded queues, and each queue has a task that maintains a
+//! connection and sends. Heartbeats and votes have their own queue and connection, so that they never wait behind large
+//! messages.
 
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
@@ -19,31 +20,31 @@ use super::{
     wire::{self, Greeting, Hello, Reply, VERSION, Wants},
 };
 
-/// Pauses between attempts to connect: from this, doubled up to that. No keys: a peer that is back is to be
-/// heard well before the next election.
+/// Initial and (below) maximum delay between connection attempts. The delay doubles after each attempt. It is not
+/// configurable, because a peer that comes back must be reached well before the next election.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const LONGEST_PAUSE: Duration = Duration::from_millis(500);
-/// Bytes that are written at once.
+/// Size of a connection's write buffer in bytes.
 const BUFFER: usize = 64 << 10;
 
-/// The queues to the other members, by raft id.
+/// The outgoing queues for the other members, by Raft id.
 #[derive(Clone, Default)]
 pub(super) struct Peers(Arc<Mutex<HashMap<u64, Queues>>>);
 
-/// What waits for one.
+/// The outgoing queues for one member.
 struct Queues {
     urgent: mpsc::Sender<Message>,
     messages: mpsc::Sender<Message>,
-    /// One at a time.
+    /// The queue for snapshots, which holds one at a time.
     snapshots: mpsc::Sender<Message>,
 }
 
 impl Peers {
-    /// Has a connection kept to each other member, and to nobody else.
+    /// Starts sender tasks for new members, and closes the queues of nodes that are no longer members.
     pub(super) fn follow(&self, cluster: &Arc<Cluster>) {
         let mut members = cluster.members.all();
         let own = cluster.config.advertised();
-        // Also not to whom this node follows at its address.
+        // Also skip a member whose address this node has taken over.
         members.retain(|member| member.raft_id != cluster.members.own && member.address != own);
         let mut queues = self.0.lock();
         queues.retain(|id, _| members.iter().any(|member| member.raft_id == *id));
@@ -83,14 +84,14 @@ impl Transport for Peers {
                     None if message.urgent => &queues.urgent,
                     None => &queues.messages,
                 };
-                // Full: it is lost, and sent again by Raft.
+                // If the queue is full, the message is dropped and Raft resends it.
                 let _ = queue.try_send(message);
             }
         }
     }
 }
 
-/// Keeps a connection to a member until the queue is closed.
+/// Sends queued messages to a member, reconnecting with backoff, until the queue is closed.
 async fn deliver(raft_id: u64, cluster: Arc<Cluster>, mut queue: mpsc::Receiver<Message>) {
     let (mut pause, mut told) = (FIRST_PAUSE, String::new());
     while !queue.is_closed()
@@ -109,7 +110,7 @@ async fn deliver(raft_id: u64, cluster: Arc<Cluster>, mut queue: mpsc::Receiver<
                     }
                 }
             }
-            // Each cause once.
+            // Log only when the error changes.
             Err(error) if error.to_string() != told => {
                 told = error.to_string();
                 tracing::warn!(peer.name, cause = told, "a peer is not reached");
@@ -119,13 +120,13 @@ async fn deliver(raft_id: u64, cluster: Arc<Cluster>, mut queue: mpsc::Receiver<
         }
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(LONGEST_PAUSE);
-        // What waited meanwhile is old, and sent again.
+        // Drop the messages that were queued in the meantime. They are stale, and Raft resends them.
         while queue.try_recv().is_ok() {}
     }
 }
 
-/// Connects, and makes sure that it is that peer: what a leader sends to one that lost its disk would make no
-/// sense to it.
+/// Connects to a peer and verifies its identity. The check matters because a node that has lost its disk could not make
+/// sense of what the leader sends it.
 pub(super) async fn open(
     peer: &Member,
     cluster: &Arc<Cluster>,
@@ -155,7 +156,7 @@ pub(super) async fn open(
             return Err(io::Error::other("an answer to another question"));
         }
     };
-    // TLS has seen to its name.
+    // The TLS handshake has already verified the peer's name.
     let status = cluster.status();
     let checked = cluster
         .members
@@ -167,15 +168,15 @@ pub(super) async fn open(
     }
 }
 
-/// Sends what comes; what waits goes out together. Ends as soon as the peer closes the connection: what went into it
-/// after that would be lost.
+/// Sends messages from the queue, batching those that are already waiting. Returns as soon as the peer closes the
+/// connection, because anything written after that would be lost.
 async fn send_all(stream: Box<dyn Io>, queue: &mut mpsc::Receiver<Message>) -> io::Result<()> {
     let (mut closes, out) = tokio::io::split(stream);
     let mut out = BufWriter::with_capacity(BUFFER, out);
     loop {
         let message = tokio::select! {
             message = queue.recv() => message,
-            // It says nothing more.
+            // The peer sends nothing after the handshake, so any read result ends the connection.
             ended = closes.read_u8() => {
                 return Err(ended.err().unwrap_or(io::ErrorKind::InvalidData.into()));
             }

@@ -1,9 +1,10 @@
-//! Snapshots of the registry for nodes that are too far behind. They do not go between Raft's messages but as
-//! requests of their own, in pieces and at a bounded rate; one that is cut goes on from where it was.
+//! Transfers registry snapshots to nodes that are too far behind to catch up from the log. A snapshot is not sent
+//! between the Raft messages but as a separate, rate-limited HTTP request. An interrupted transfer resumes where it
+//! stopped.
 //!
-//! What is sent is one row of bytes: the length of Raft's message (32 bits, little endian), that message, and the
-//! snapshot. `HEAD /snapshots/{id}` tells how many of them are there, `PUT /snapshots/{id}?{offset}` brings the rest
-//! and is answered once the snapshot is installed.
+//! The payload is one byte stream: the length of the Raft message (32 bits, little endian), that message, and the
+//! snapshot. `HEAD /snapshots/{id}` reports how many bytes the receiver already has. `PUT /snapshots/{id}?{offset}`
+//! sends the rest, and gets its response once the snapshot is installed.
 
 use std::{
     fs, io,
@@ -30,47 +31,48 @@ use tokio::{
 use super::{Cluster, Purpose};
 use crate::http::fields;
 
-/// How often one is begun or gone on with. After that Raft makes a new one.
+/// Maximum number of attempts to start or resume the transfer of one snapshot. After that, Raft creates a new snapshot.
 const ATTEMPTS: u32 = 5;
-/// Between them.
+/// Delay between attempts.
 const PAUSE: Duration = Duration::from_secs(1);
-/// A node that takes no piece for so long, or has all and does not say that it is installed, hangs. What a snapshot needs
-/// stays in the log and in the tables until then.
+/// A transfer is aborted if the receiver accepts no data for this long, or has all the data and does not confirm the
+/// installation. Until then, whatever the snapshot needs is retained in the log and in the tables.
 const LONGEST_SILENCE: Duration = Duration::from_secs(600);
-/// How often it is looked whether who sends one still leads.
+/// How often the receiver checks that the sender is still the leader.
 const LOOK_FOR_LEADER: Duration = Duration::from_millis(100);
-/// Times the patience for a piece that the first one may take: who sends reads past what is there before.
+/// Multiplier for the timeout of the first block. When resuming, the sender must first read past the bytes that the
+/// receiver already has.
 const FIRST: u32 = 10;
-/// Bytes that are read at once.
+/// Number of bytes that are read at a time.
 const PIECE: usize = 1 << 20;
-/// Bytes that are written between two syncs: all at once would keep other files from theirs.
+/// Number of bytes written between fsyncs. A single fsync of the whole snapshot would delay the fsyncs of other files.
 const SYNCED: u64 = 4 << 20;
-/// Bytes of a used one that are given back at once, and the time between: a disk that is told that much of it is free is
-/// busy with that, while the log waits.
+/// A snapshot file that is no longer needed is truncated by this many bytes at a time, with the delay below between
+/// steps. Freeing a lot of space at once keeps the disk busy and delays writes to the log.
 const FREED: u64 = 8 << 20;
 const BETWEEN_FREED: Duration = Duration::from_millis(20);
-/// Pieces that wait for the network.
+/// Maximum number of blocks queued for sending.
 const WAITING: usize = 4;
-/// In an answer: bytes that are there.
+/// Response header with the number of bytes that the receiver already has.
 const OFFSET: HeaderName = HeaderName::from_static("snapshot-offset");
 
-/// Where a node keeps what comes, one at a time.
+/// The file in which a node receives snapshots, one at a time.
 pub(super) struct Incoming {
     path: PathBuf,
     now: Mutex<Option<Partial>>,
 }
 
-/// What has come of one.
+/// The progress of a partly received snapshot.
 struct Partial {
     id: String,
     bytes: u64,
 }
 
 impl Incoming {
-    /// In a data directory.
+    /// Sets up the receive file in the data directory `root`.
     pub(super) fn new(root: &Path) -> Self {
         let path = root.join("SNAPSHOT.incoming");
-        // Of a process that was killed; there is none mostly.
+        // Remove any file left behind by a killed process. Usually there is none.
         drop(fs::remove_file(&path));
         Self {
             path,
@@ -79,7 +81,7 @@ impl Incoming {
     }
 }
 
-/// Sends what Raft has for one node, one after the other.
+/// Sends the snapshots that Raft queues for `node`, one after another.
 pub(super) async fn deliver(node: u64, cluster: Arc<Cluster>, mut queue: mpsc::Receiver<Message>) {
     while let Some(message) = queue.recv().await {
         let id = format!("{:032x}", rand::random::<u128>());
@@ -119,7 +121,7 @@ async fn send(node: u64, cluster: &Arc<Cluster>, id: &str, message: &Message) ->
     let (message, rate) = (message.clone(), cluster.config.snapshot_rate);
     tokio::task::spawn_blocking(move || {
         if let Err(error) = read(&message, offset, rate, &pieces) {
-            // The body breaks, and with it the connection.
+            // An error in the body aborts the request and closes the connection.
             drop(pieces.blocking_send(Err(error)));
         }
     });
@@ -145,7 +147,7 @@ async fn send(node: u64, cluster: &Arc<Cluster>, id: &str, message: &Message) ->
     }
 }
 
-/// Reads what is to be sent, from `offset` on, at `rate` bytes a second at most.
+/// Reads the payload from `offset` onward into `pieces`, at no more than `rate` bytes per second.
 fn read(
     message: &Message,
     offset: u64,
@@ -174,7 +176,7 @@ fn read(
 }
 
 impl Cluster {
-    /// Answers a node that has a snapshot for this one.
+    /// Handles a `HEAD` or `PUT` request from a node that sends this node a snapshot.
     pub(super) async fn take_snapshot(
         &self,
         from: u64,
@@ -187,8 +189,8 @@ impl Cluster {
             .trim_start_matches("/snapshots/")
             .to_owned();
         let mut response = Response::new(Body::empty());
-        // Whoever comes later has a newer one: what is under way is of a connection that is lost, or of who led before and
-        // is cut off below.
+        // A later request supersedes a transfer in progress. That transfer either uses a lost connection, or comes
+        // from a former leader and is aborted below.
         let mut now = self.incoming.now.lock().await;
         let there = now.as_ref().filter(|partial| partial.id == id);
         let there = there.map_or(0, |partial| partial.bytes);
@@ -222,7 +224,7 @@ impl Cluster {
             .await;
         let taken = match taken {
             Ok(()) => {
-                // Whatever it is, it begins anew after that.
+                // The transfer is complete. Whether or not the snapshot is valid, the next transfer starts from zero.
                 *now = None;
                 self.incoming.message(from, self.members.own).await
             }
@@ -231,12 +233,12 @@ impl Cluster {
         match taken {
             Ok((message, installed)) => {
                 registry.receive(message);
-                // Also where Raft has no use for it.
+                // This also completes if Raft discards the snapshot.
                 drop(installed.await);
             }
             Err(error) => {
                 if now.as_ref().is_none_or(|partial| partial.bytes == 0) {
-                    // Nothing goes on from it, and there may be no room for anything else.
+                    // The file cannot be resumed, and it may be filling the disk.
                     drop(tokio::fs::remove_file(&self.incoming.path).await);
                 }
                 tracing::warn!(peer.id = from, %error, "receiving a snapshot was cut");
@@ -248,7 +250,9 @@ impl Cluster {
 }
 
 impl Incoming {
-    /// `patience`: for the next piece; whoever sends may be gone without a word. `deposed`: ends once it is of no more use.
+    /// Writes the request body to the receive file. `patience` is the timeout for each block, because the sender may
+    /// disappear without closing the connection. `deposed` completes when the sender is no longer the leader, which
+    /// aborts the transfer.
     async fn take(
         &self,
         partial: &mut Partial,
@@ -263,13 +267,14 @@ impl Incoming {
             _ => options.append(true).open(&self.path).await?,
         };
         let mut pieces = body.into_data_stream();
-        // Until all that was written is known to be there, nothing counts.
+        // Reset the progress until the writes have been flushed, so that a failed write restarts the transfer from
+        // zero.
         let mut written = std::mem::take(&mut partial.bytes);
         let mut synced = written;
         let mut deposed = pin!(deposed);
         let mut most = patience.saturating_mul(FIRST);
         let ended = loop {
-            // Not around what is written: that goes on by itself.
+            // Only the wait for data is cancellable. A cancelled file write would continue in the background.
             let next = tokio::select! {
                 next = timeout(most, pieces.next()) => next,
                 () = &mut deposed => break Err(io::Error::other("another node leads now")),
@@ -294,7 +299,8 @@ impl Incoming {
         ended
     }
 
-    /// What came, as a message, and what ends when it is of no more use. It is proved before Raft hears of it.
+    /// Verifies the received snapshot and turns it into a Raft message. Also returns a channel that closes when Raft no
+    /// longer needs the snapshot.
     async fn message(&self, from: u64, to: u64) -> io::Result<(Message, oneshot::Receiver<()>)> {
         let path = self.path.clone();
         let made = tokio::task::spawn_blocking(move || message(&path, from, to));
@@ -303,10 +309,10 @@ impl Incoming {
 }
 
 fn message(path: &Path, from: u64, to: u64) -> io::Result<(Message, oneshot::Receiver<()>)> {
-    /// Of Raft's message, which names a few members.
+    /// Maximum size of the Raft message, which only lists a few members.
     const MOST: u32 = 1 << 20;
     let mut file = fs::File::options().read(true).write(true).open(path)?;
-    // Nobody else can change it then, and it goes with its last reader.
+    // Once unlinked, the file cannot be changed by anyone else, and it is freed when its last reader closes it.
     fs::remove_file(path)?;
     let mut length = [0; 4];
     file.read_exact(&mut length)?;
@@ -333,7 +339,7 @@ fn message(path: &Path, from: u64, to: u64) -> io::Result<(Message, oneshot::Rec
     Ok((message, installed))
 }
 
-/// A snapshot in a file that has no name.
+/// A received snapshot in an unlinked file. Dropping it frees the disk space gradually.
 struct Received {
     file: fs::File,
     begins: u64,
@@ -354,7 +360,7 @@ impl Drop for Received {
             Ok(())
         };
         let thread = std::thread::Builder::new().name("freeing".to_owned());
-        // Where it cannot, the room is free at once.
+        // If the thread cannot be started, the space is freed all at once.
         drop(thread.spawn(shrink));
     }
 }
@@ -369,7 +375,7 @@ impl Snapshot for Received {
     }
 }
 
-/// Reads a file from somewhere on, whoever else does.
+/// Reads a file sequentially from an offset, independently of other readers of the same file.
 struct At<'f> {
     file: &'f fs::File,
     next: u64,

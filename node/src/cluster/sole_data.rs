@@ -1,4 +1,4 @@
-//! What would be lost with a node: images whose data lies in its part of a store of files and nowhere else.
+//! Finds the images that would be lost with a node, because their only data is in that node's part of a file store.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -14,28 +14,28 @@ use serde::{Deserialize, Serialize};
 
 use crate::app::App;
 
-/// Images that are read at a time.
+/// Number of image records that are read at a time.
 const PAGE: usize = 1000;
 
-/// Images that are in the same stores, put there by the same nodes.
+/// A group of images whose copies are in the same stores and were written by the same nodes.
 struct Held {
     count: u64,
     first: Arc<Image>,
     last: Arc<Image>,
 }
 
-/// What can be told of a location by its metadata.
+/// Decides from a location's metadata alone which nodes may hold its data.
 struct Holders {
     node: String,
-    /// Nodes that have what they have put somewhere.
+    /// The other nodes that can be assumed to still have the data that they wrote.
     others: HashSet<String>,
-    /// Stores of which each node may have a part of its own.
+    /// The stores in which each node may have its own separate part.
     parts: HashSet<String>,
 }
 
 impl Holders {
     fn new(app: &App, known: &glimpse_registry::cluster::Cluster, node: &str) -> Self {
-        // What was on a node that was removed is lost, also where another one has its name now.
+        // Data on a removed node is lost, even if another node has taken its name since.
         let removed = known.nodes.iter().filter(|one| one.removed);
         let removed: HashSet<_> = removed.map(|one| &one.name).collect();
         let others = known.live().map(|one| &one.name);
@@ -49,7 +49,7 @@ impl Holders {
         }
     }
 
-    /// Whether the node may have it. Who was alone in the beginning put no name there.
+    /// Returns true if the node may hold this location's data. A node that started standalone recorded no holder name.
     fn may_be_here(&self, location: &Location) -> bool {
         match location.holder() {
             Some(holder) => holder == self.node,
@@ -57,10 +57,11 @@ impl Holders {
         }
     }
 
-    /// Whether there is no doubt that others reach it.
+    /// Returns true if other nodes can certainly reach this location's data.
     fn is_elsewhere(&self, location: &Location) -> bool {
         match location.holder() {
-            // One of several may be on a node whose disk is lost as well: that has to say that it has it.
+            // One of several replicas may be on a node that has also lost its disk, so that node must confirm that it
+            // has the data.
             _ if location.defect().is_some() || location.is_exact() => false,
             Some(holder) => self.others.contains(holder),
             None => !self.parts.contains(&location.store),
@@ -72,7 +73,7 @@ impl Holders {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SoleData {
     count: u64,
-    /// One of them.
+    /// The id of one of the images.
     example: String,
 }
 
@@ -80,13 +81,13 @@ impl fmt::Display for SoleData {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.count {
             1 => write!(f, "image {}", self.example),
-            // Two of each kind are asked for.
+            // The count is an upper bound, because only two images of each group are checked.
             count => write!(f, "up to {count} images, such as {}", self.example),
         }
     }
 }
 
-/// What the node of that name has alone.
+/// Finds the images whose only data is on the node named `node`. Returns `None` if there are none.
 pub(super) async fn find(app: &App, node: &str) -> std::result::Result<Option<SoleData>, String> {
     let view = app.registry.read().await;
     let view = view.map_err(|error| error.to_string())?;
@@ -96,7 +97,8 @@ pub(super) async fn find(app: &App, node: &str) -> std::result::Result<Option<So
     let held = held.map_err(|error| error.to_string())?;
     let mut found: Option<SoleData> = None;
     for held in held.map_err(|error| error.to_string())? {
-        // A node that has another's name has only what was put there since.
+        // Check both the first and the last image, because a node that took over another node's name has only the data
+        // written since then.
         for image in [&held.first, &held.last] {
             if !is_there_without(app, node, image).await? {
                 found = Some(SoleData {
@@ -110,8 +112,8 @@ pub(super) async fn find(app: &App, node: &str) -> std::result::Result<Option<So
     Ok(found)
 }
 
-/// By their stores and who put them there: images that the node may have, and of which it is not sure that others have
-/// them.
+/// Returns the images that the node may hold and that other nodes are not certain to have, grouped by store and by the
+/// node that wrote them.
 fn held(view: &View, holders: &Holders) -> Result<Vec<Held>> {
     let mut all: BTreeMap<_, Held> = BTreeMap::new();
     for images in view.pages(PAGE) {
@@ -136,7 +138,8 @@ fn held(view: &View, holders: &Holders) -> Result<Vec<Held>> {
     Ok(all.into_values().collect())
 }
 
-/// Whether others have what lies there, too, or mount the same directory.
+/// Returns true if a healthy copy of the image is available without `node`, because another node has a copy or mounts
+/// the same directory.
 async fn is_there_without(
     app: &App,
     node: &str,

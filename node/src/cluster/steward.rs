@@ -1,5 +1,5 @@
-//! Looks after the members: each node makes itself known to the registry and follows who the others are; the
-//! leader makes the group what the registry says (`plan`).
+//! The membership controller. On every node, it registers the node in the registry and keeps the local member list up
+//! to date. On the leader, it also changes the Raft group to match the registry (see `plan`).
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,13 +14,14 @@ use super::{
     plan::{self, Next},
 };
 
-/// How often. No key: it reads one row, and a node that joins waits for it.
+/// Interval between passes of the controller. It is not configurable: a pass reads only one row, and a joining node has
+/// to wait for it.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-/// How often a node asks how far the others are where none of its clients does.
+/// How often a node confirms that its registry is up to date, even if no client request makes it do so.
 pub(crate) const FRESH: Duration = Duration::from_secs(1);
 
-/// Runs for as long as it is polled.
+/// Runs the membership controller for as long as the future is polled.
 pub(super) async fn run(cluster: Arc<Cluster>, registry: Registry) {
     let mut interval = tokio::time::interval(INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -29,7 +30,7 @@ pub(super) async fn run(cluster: Arc<Cluster>, registry: Registry) {
         cluster.peers.follow(&cluster);
         interval.tick().await;
         let failed = step(&cluster, &registry).await.err();
-        // Each cause once.
+        // Log only when the error changes.
         if let Some(cause) = failed.as_ref().filter(|_| failed != told) {
             tracing::warn!(
                 cause,
@@ -40,19 +41,19 @@ pub(super) async fn run(cluster: Arc<Cluster>, registry: Registry) {
     }
 }
 
-/// Asks the group now and then how far it is, so that reads which may be old by more than that
-/// (`api/staleness.rs`) need nobody. For as long as it is polled.
+/// Periodically confirms with the Raft group that the local registry is up to date, so that reads which tolerate more
+/// staleness than this interval (`api/staleness.rs`) need no other node. Runs for as long as the future is polled.
 pub(super) async fn stay_fresh(registry: Registry) {
     let mut interval = tokio::time::interval(FRESH);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         interval.tick().await;
-        // Without a majority there is nothing newer to know.
+        // Ignore failures: without a quorum, there are no newer writes to learn about.
         let _ = registry.confirm().await;
     }
 }
 
-/// Takes over what the registry says of the members.
+/// Updates the local member list from the registry, and returns the registry's list.
 pub(super) async fn follow(cluster: &Cluster, registry: &Registry) -> Result<Known, String> {
     let known = registry.read_local().cluster();
     let known = known.map_err(|error| error.to_string())?;
@@ -64,15 +65,15 @@ pub(super) async fn follow(cluster: &Cluster, registry: &Registry) -> Result<Kno
     Ok(known)
 }
 
-/// One look.
+/// Runs one pass of the membership controller.
 pub(super) async fn step(cluster: &Arc<Cluster>, registry: &Registry) -> Result<(), String> {
     let known = follow(cluster, registry).await?;
     let myself = myself(cluster);
     tend(registry, &known, myself, cluster.config.timeout).await
 }
 
-/// What a node does for the members, once: makes itself known to the registry, and the group what the registry says
-/// if it leads. `patience`: see [`plan::next`].
+/// Registers this node if its record is missing or outdated. On the leader, also takes one step towards making the Raft
+/// group match the registry. For `patience`, see [`plan::next`].
 pub(crate) async fn tend(
     registry: &Registry,
     known: &Known,
@@ -106,7 +107,7 @@ pub(crate) async fn tend(
     }
 }
 
-/// What the registry is to know of this node.
+/// Returns the record that the registry should have for this node.
 pub(crate) fn myself(cluster: &Cluster) -> Option<Node> {
     let own = cluster.members.get(cluster.members.own)?;
     Some(Node {
@@ -120,7 +121,7 @@ pub(crate) fn myself(cluster: &Cluster) -> Option<Node> {
     })
 }
 
-/// Whether the registry does not know that of a node yet.
+/// Returns true if the registry's record of `node` is missing or outdated. A removed node is never registered again.
 fn is_news(node: &Node, known: &[Node]) -> bool {
     let before = known.iter().find(|one| one.raft_id == node.raft_id);
     !before.is_some_and(|before| before.removed || before == node)

@@ -1,5 +1,5 @@
-//! Certificates between nodes: each side shows one that the cluster's own authority has signed, for the name of
-//! its node (`node.name`).
+//! Mutual TLS between nodes. Each side presents a certificate that is signed by the cluster's own CA and issued for its
+//! `node.name`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,34 +17,35 @@ use crate::{
     tls::{TlsError, pair},
 };
 
-/// It is told so long before a certificate ends.
+/// How long before a certificate expires the warning starts.
 const SOON: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// What both directions need.
+/// The TLS configurations for incoming and outgoing connections.
 #[derive(Clone)]
 pub(crate) struct Keys {
     pub(crate) server: Arc<ServerConfig>,
     pub(crate) client: Arc<ClientConfig>,
 }
 
-/// The files, and what was last made of them.
+/// The paths of the cluster's certificate files, and the TLS configurations that were last loaded from them.
 pub(super) struct Tls {
     files: ClusterTls,
     last: Mutex<Keys>,
 }
 
-/// Says whether the files can be used; there may be none.
+/// Checks that the certificate files are usable. Succeeds if none are configured.
 pub(crate) fn check(files: &ClusterTls) -> Result<(), TlsError> {
     Tls::open(files).map(drop)
 }
 
-/// Whether the certificate of these files is for that name.
+/// Returns true if the certificate in `files` is issued for `name`.
 pub(crate) fn is_of(files: &ClusterTls, name: &str) -> bool {
     let read = pair(&files.cert, &files.key);
     read.is_ok_and(|(chain, _)| chain.first().is_some_and(|own| is_for(own, name)))
 }
 
-/// Why other nodes would not believe the certificate of the node of that name, now or soon, as far as its own files tell.
+/// Returns a warning if other nodes would reject the certificate of the node `name`, now or within 30 days. Only this
+/// node's own files are consulted.
 pub(crate) fn doubt(files: &ClusterTls, name: &str) -> Option<String> {
     let (chain, _) = pair(&files.cert, &files.key).ok()?;
     let (own, others) = chain.split_first()?;
@@ -65,7 +66,7 @@ pub(crate) fn doubt(files: &ClusterTls, name: &str) -> Option<String> {
 }
 
 impl Tls {
-    /// Reads the files; `None`: connections are plain.
+    /// Loads the certificate files. Returns `None` if none are configured, in which case connections do not use TLS.
     pub(super) fn open(files: &ClusterTls) -> Result<Option<Self>, TlsError> {
         if files.is_empty() {
             return Ok(None);
@@ -76,8 +77,8 @@ impl Tls {
         }))
     }
 
-    /// For a new connection. The files are read each time, so that new ones hold at once; while they cannot be
-    /// used, the last ones do.
+    /// Returns the TLS configurations for a new connection. The files are reloaded each time, so new certificates take
+    /// effect immediately. While the files are unusable, the last good configurations stay in use.
     pub(super) fn keys(&self) -> Keys {
         let mut last = self.last.lock();
         match read(&self.files) {
@@ -91,7 +92,7 @@ impl Tls {
     }
 }
 
-/// What the files hold now.
+/// Builds the TLS configurations from the current contents of the files.
 pub(crate) fn read(files: &ClusterTls) -> Result<Keys, TlsError> {
     let (chain, key) = pair(&files.cert, &files.key)?;
     let refused = |cause: rustls::Error| TlsError::Refused {
@@ -122,7 +123,7 @@ pub(crate) fn read(files: &ClusterTls) -> Result<Keys, TlsError> {
     })
 }
 
-/// The authority whose certificates count.
+/// Loads the certificates of the cluster's CA.
 fn signers(files: &ClusterTls) -> Result<RootCertStore, TlsError> {
     let not_pem = || TlsError::NotPem {
         path: files.ca.clone(),
@@ -142,14 +143,14 @@ fn signers(files: &ClusterTls) -> Result<RootCertStore, TlsError> {
     }
 }
 
-/// Who looks at the certificates of those who connect.
+/// Builds the verifier for the client certificates of connecting peers.
 fn judge(roots: &Arc<RootCertStore>) -> Result<Arc<dyn ClientCertVerifier>, rustls::Error> {
     let provider = Arc::new(ring::default_provider());
     let judge = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider).build();
     judge.map_err(|error| rustls::Error::General(error.to_string()))
 }
 
-/// Whether a certificate is for a node of that name.
+/// Returns true if a certificate is issued for the node `name`.
 pub(super) fn is_for(certificate: &CertificateDer<'_>, name: &str) -> bool {
     let Ok(name) = ServerName::try_from(name) else {
         return false;
@@ -164,7 +165,7 @@ mod tests {
 
     use super::*;
 
-    /// What is said of a certificate that ends in so many days.
+    /// Returns the warning, if any, for a certificate that expires in `days` days.
     fn doubt_of(days: u64) -> Option<String> {
         let folder = tempfile::tempdir().unwrap();
         let write = |name: &str, text: String| {

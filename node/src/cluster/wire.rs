@@ -1,5 +1,5 @@
-//! What goes over a connection between nodes: a line of JSON each way, and for Raft then messages one way, each
-//! behind its length (32 bits, little endian), or HTTP.
+//! The wire protocol between nodes. A connection starts with one line of JSON in each direction. It then carries either
+//! HTTP, or Raft messages in one direction, each prefixed with its length (32 bits, little endian).
 
 use std::io;
 
@@ -13,22 +13,22 @@ use super::{
     sole_data::SoleData,
 };
 
-/// Of the protocol.
+/// The current protocol version.
 pub(super) const VERSION: u32 = 2;
-/// The oldest one that this node takes, and speaks to nodes that know no newer one.
+/// The oldest protocol version that this node accepts, and uses with nodes that support nothing newer.
 pub(super) const OLDEST: u32 = 2;
 
-/// Bytes of a line at most.
+/// Maximum length of a handshake line in bytes.
 const LINE: u64 = 64 << 10;
 
-/// How a connection begins.
+/// The first line that the connecting side sends.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Hello {
     pub(super) version: u32,
     pub(super) wants: Wants,
 }
 
-/// What it is for.
+/// The purpose of a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Wants {
     /// Raft messages follow.
@@ -39,20 +39,20 @@ pub(super) enum Wants {
     Join {
         node: Member,
         version: String,
-        /// What its program knows of the registry.
+        /// The registry feature level that the node's version supports.
         features: u32,
-        /// In place of another one of its name.
+        /// True if the node replaces a member with the same name.
         replaces: bool,
     },
-    /// An operator, or a node in the name of one.
+    /// An administrative request from an operator, or from a node acting for one.
     Ask {
         question: Question,
-        /// It was asked of another node before.
+        /// True if another node forwarded the request.
         relayed: bool,
     },
 }
 
-/// The answer.
+/// The line that the accepting side sends in response to the hello.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum Reply {
     Welcome(Greeting),
@@ -69,24 +69,24 @@ pub(super) enum Reply {
     Left(Left),
 }
 
-/// Who speaks, and to whom.
+/// Identifies the sender and the intended recipient of a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Greeting {
     pub(super) cluster_id: String,
-    /// Whether the sender is a first member that does not know the agreed cluster id yet.
+    /// True if the sender is a founding member that does not know the agreed cluster id yet.
     #[serde(default)]
     pub(super) is_founding: bool,
-    /// The sender, with its data directory and start.
+    /// The sender, including its data directory marker and its current start.
     pub(super) from: Member,
     pub(super) to: u64,
-    /// How far its registry is.
+    /// Index of the last log entry that the sender's registry has applied.
     pub(super) applied: u64,
-    /// What its program knows of the registry.
+    /// The registry feature level that the sender's version supports.
     #[serde(default = "first_features")]
     pub(super) features: u32,
 }
 
-/// Of the programs that did not say so.
+/// Returns the feature level of versions that do not send one.
 fn first_features() -> u32 {
     1
 }
@@ -95,7 +95,7 @@ fn invalid(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
-/// Sends one line.
+/// Sends a value as one line of JSON.
 pub(super) async fn say(
     out: &mut (impl AsyncWrite + Unpin),
     value: &impl Serialize,
@@ -106,7 +106,7 @@ pub(super) async fn say(
     out.flush().await
 }
 
-/// Receives one line, byte by byte, so that nothing behind it is taken.
+/// Reads one line of JSON. It reads byte by byte so that it consumes nothing after the line.
 pub(super) async fn hear<T: DeserializeOwned>(
     from: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<T> {
@@ -121,14 +121,14 @@ pub(super) async fn hear<T: DeserializeOwned>(
     serde_json::from_slice(&line).map_err(|_| invalid("not a word of this protocol"))
 }
 
-/// Sends one message.
+/// Writes one length-prefixed message.
 pub(super) async fn write(out: &mut (impl AsyncWrite + Unpin), message: &[u8]) -> io::Result<()> {
     let length = u32::try_from(message.len()).map_err(|_| invalid("a message that is too long"))?;
     out.write_u32_le(length).await?;
     out.write_all(message).await
 }
 
-/// Receives one of at most `most` bytes; `None`: the connection has ended.
+/// Reads one length-prefixed message of at most `most` bytes. Returns `None` if the connection has closed.
 pub(super) async fn read(
     from: &mut (impl AsyncRead + Unpin),
     most: usize,
@@ -141,7 +141,7 @@ pub(super) async fn read(
     if length > most {
         return Err(invalid("a message that is longer than cluster.max_message"));
     }
-    // Room for what comes, not for what is announced.
+    // Allocate as data arrives instead of trusting the announced length.
     let mut message = Vec::new();
     let read = from.take(length as u64).read_to_end(&mut message).await?;
     match read == length {
@@ -174,7 +174,7 @@ mod tests {
             assert_eq!(read(&mut far, 5).await.unwrap().as_deref(), Some(message));
         }
         assert!(read(&mut far, 3).await.is_err());
-        // What is cut is no message.
+        // A truncated message is an error.
         drop(near);
         let mut rest = &[9, 0, 0, 0, 1][..];
         assert!(read(&mut rest, 9).await.is_err());

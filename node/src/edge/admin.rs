@@ -37,7 +37,7 @@ pub(super) fn router(edge: Arc<Edge>, stopping: CancellationToken) -> Router {
         .with_state(Arc::new(Admin { edge, stopping }))
 }
 
-/// An edge that is cut off is ready: that is what it is there for.
+/// Serves `/ready`. An offline edge is still ready, because serving while offline is its purpose.
 async fn ready(State(admin): State<Arc<Admin>>) -> Response {
     match admin.not_ready() {
         None => "ready\n".into_response(),
@@ -84,7 +84,8 @@ async fn learn(State(admin): State<Arc<Admin>>) -> Response {
     told(admin, move |_| json!({ "learned": learned })).await
 }
 
-/// Looking up what is held takes its time: not for the threads that serve.
+/// Builds a JSON response on a blocking thread, because looking up what is cached is too slow for the threads that
+/// serve requests.
 async fn told(admin: Arc<Admin>, tell: impl FnOnce(&Admin) -> Value + Send + 'static) -> Response {
     let json = tokio::task::spawn_blocking(move || tell(&admin))
         .await
@@ -115,7 +116,7 @@ impl Admin {
         let peers = self.edge.site.iter().flat_map(|site| site.others());
         let peers = peers.map(|(peer, up)| json!({"url": peer.endpoint.url, "up": up, "cause": peer.endpoint.why_away()}));
         let (images, sets) = (self.edge.images.all(), boots::list(&self.edge));
-        // Beside the table and this list, somebody has it.
+        // The image table and this list hold two references. Any further reference means that the image is in use.
         let transfers = images.iter().filter(|image| Arc::strong_count(image) > 2).map(|image| {
             let held = self.edge.held(image, 0..image.count()) as u64 * u64::from(glimpse_cache::CHUNK_SIZE);
             json!({"image": image.id.to_string(), "held_bytes": held.min(image.size()), "size": image.size()})

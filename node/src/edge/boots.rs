@@ -1,8 +1,10 @@
-//! Boot sets: what clients read of an image from its first byte on is noted, merged (`data/boot_set.rs`) and shared
-//! through a Glimpse upstream. When the next one begins, it is fetched before it is asked for, and it stays pinned.
+//! Learns and prefetches boot sets, which are the chunks that a machine reads while it boots from an image. The edge
+//! records what a client reads after it has read the first byte, merges that into the image's set (`data/boot_set.rs`),
+//! and shares the set through a Glimpse upstream. When the next boot starts, the set is fetched ahead of the client's
+//! reads, and it stays pinned in the cache.
 //!
-//! Every boot reads the first byte, for a partition table or a header. A machine that runs has that in its own cache, and
-//! what it reads now and then must not drive the boots out of a set.
+//! Recording starts only with a read of the first byte, which every boot needs for a partition table or a header. A
+//! running machine has that byte in its own cache, so its occasional reads cannot push real boots out of a set.
 
 use std::{
     collections::{HashMap, HashSet, hash_map::Entry},
@@ -30,22 +32,22 @@ use super::{
 };
 use crate::data::boot_set::{BootSet, MOST_CHUNKS};
 
-/// Who reads fewer chunks only looks at the image's header.
+/// Minimum number of chunks in a boot. A client that reads fewer is only inspecting the image's header.
 const LEAST_CHUNKS: usize = 3;
 
-/// Who reads fewer chunks is never taken for a copy.
+/// A client that reads fewer chunks than this is never classified as copying the image.
 const LARGE: usize = 64;
 
-/// By so many chunks the reads of a copy overtake each other at most.
+/// How many chunks the reads of a sequential copy may be out of order.
 const DISORDER: u32 = 32;
 
-/// Bytes of a set as the upstream has it, at most.
+/// Maximum size in bytes of a boot set received from the upstream.
 const SET_BYTES: usize = 1 << 20;
 
-/// So often windows are closed and pins renewed.
+/// How often recording windows are closed and pins are updated.
 const TICK: Duration = Duration::from_millis(500);
 
-/// See the module.
+/// The boots that are being recorded, and the images whose boot sets are pinned.
 #[derive(Default)]
 pub(super) struct Boots {
     watched: Mutex<HashMap<(ImageId, IpAddr, Key), Boot>>,
@@ -61,8 +63,8 @@ struct Boot {
 }
 
 impl Boot {
-    /// Whether it is rather a copy by small ranges, as `qemu-img convert` makes: it has nearly all of the data, or has gone
-    /// only forwards.
+    /// Returns true if the reads look like a copy made with small ranges, such as by `qemu-img convert`: the client has
+    /// read nearly all the data, or has only moved forwards.
     fn is_copy(&self) -> bool {
         if self.order.len() < LARGE {
             return false;
@@ -81,14 +83,15 @@ impl Boot {
 }
 
 impl Boots {
-    /// Sets, or the names in them, have changed.
+    /// Marks the pins as outdated after a boot set, or the digest of one of its chunks, has changed.
     pub(super) fn repin(&self) {
         self.pins_are_right.store(false, Ordering::Relaxed);
     }
 }
 
 impl Reader {
-    /// Notes a read of a machine that may be booting.
+    /// Records a read by a machine that may be booting. A read of the first byte starts the recording and prefetches
+    /// the boot set.
     pub(crate) fn note_boot(&self, bytes: Range<u64>) {
         let key = (self.image.id, self.caller.address, self.caller.key);
         let mut watched = self.edge.boots.watched.lock();
@@ -114,13 +117,13 @@ impl Reader {
     }
 
     async fn fetch_boot_set(self) {
-        // Also what is held: it may have to be read from the disk, and verified.
+        // Include cached chunks too, because they may have to be read from disk and verified.
         let mut run = Run::new(self.clone(), self.boot_set().await);
         while let Ok(Some(_)) = run.next_within(Duration::ZERO).await {}
         self.edge.boots.repin();
     }
 
-    /// Pins now, and says whether the image's set is within the budget.
+    /// Updates the pins immediately. Returns true if this image's boot set fits within the pinning budget.
     pub(super) async fn pin_boot_set(&self) -> bool {
         let edge = Arc::clone(&self.edge);
         let id = self.image.id;
@@ -131,14 +134,14 @@ impl Reader {
         pinned.await.unwrap_or(false)
     }
 
-    /// The chunks of the image's set: the upstream's, or else this edge's own.
+    /// Returns the chunks of the image's boot set: the upstream's set if it has one, otherwise this edge's own.
     pub(super) async fn boot_set(&self) -> Vec<u32> {
         self.exchange(None).await;
         let set = self.image.boot_set.lock();
         set.chunks()
     }
 
-    /// Tells the upstream of a boot, if there is one, and takes its set, if it has one.
+    /// Reports `boot`, if given, to the upstream, and adopts the upstream's boot set if it has one.
     async fn exchange(&self, boot: Option<Vec<u32>>) {
         if self.image.way() != Way::Chunks {
             return;
@@ -177,7 +180,7 @@ impl Reader {
     }
 }
 
-/// Closes windows and keeps the pins right, for as long as the edge runs.
+/// Periodically closes expired recording windows and updates the pins, for as long as the edge runs.
 pub(super) async fn watch(edge: Arc<Edge>) {
     loop {
         learn(&edge, false).await;
@@ -185,7 +188,8 @@ pub(super) async fn watch(edge: Arc<Edge>) {
     }
 }
 
-/// Learns from the boots whose windows are over, or from `all` that are open; says from how many.
+/// Adds to the boot sets each recorded boot whose window has expired, or every recorded boot if `all` is true. Returns
+/// the number of boots added.
 pub(super) async fn learn(edge: &Arc<Edge>, all: bool) -> usize {
     let window = edge.config.edge.boot_sets.window;
     let is_over = |_: &_, boot: &mut Boot| all || boot.began.elapsed() >= window;
@@ -214,10 +218,10 @@ pub(super) async fn learn(edge: &Arc<Edge>, all: bool) -> usize {
     learned
 }
 
-/// Pins the sets of the images that were used last, as far as `cache.pinned_size` goes.
+/// Pins the boot sets of the most recently used images, up to `cache.pinned_size`.
 fn pin(edge: &Edge) {
     let most = (edge.config.cache.most_pinned() / u64::from(CHUNK_SIZE)) as usize;
-    // Throughout: of two at once, the later look must count.
+    // Hold the lock throughout, so that of two concurrent calls, the one that saw the later state wins.
     let (mut names, mut pinned) = (HashSet::new(), edge.boots.pinned.lock());
     pinned.clear();
     for image in edge.images.all() {
@@ -235,7 +239,7 @@ fn pin(edge: &Edge) {
     edge.cache.pin(names);
 }
 
-/// Each set for an operator, and whether all of it is held.
+/// Returns a JSON description of each boot set for operators, and whether the set is fully cached.
 pub(super) fn list(edge: &Edge) -> Vec<(Value, bool)> {
     let pinned = edge.boots.pinned.lock().clone();
     let listed = edge.images.all().into_iter().filter_map(|image| {

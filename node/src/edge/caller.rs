@@ -1,7 +1,8 @@
-//! Who asks, as far as an edge knows: the headers that prove it to the upstream, and a salted hash of them.
+//! The identity of a client as an edge sees it: the headers that authenticate the client to the upstream, and a salted
+//! hash of those headers.
 //!
-//! What an edge asks in a caller's name has these headers and no other of the caller's. So two callers with one hash get
-//! the same answer, whatever else they send.
+//! A request that the edge makes on a client's behalf carries these headers and no others from the client. Two clients
+//! with the same hash therefore get the same response, whatever else they send.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -18,26 +19,28 @@ const CREDENTIALS: [&str; 4] = [
     "authorization",
 ];
 
-/// Bytes of them at most. Near a server's own bound a caller could have it refuse what the edge asks for all.
+/// Maximum total size of the credential headers. With headers close to the upstream's own limit, one client could make
+/// it reject a request that the edge makes for all clients.
 const MOST_BYTES: usize = 4 << 10;
 
-/// Edges that a request has passed which are passed on at most, so that a loop is seen.
+/// Maximum number of `Via` entries of other edges that are forwarded. They are used to detect loops.
 const MOST_HOPS: usize = 8;
 
-/// The salted hash.
+/// The salted hash of a client's credential headers.
 pub(super) type Key = [u8; 32];
 
-/// See the module. It is never written down, and has no `Debug`.
+/// A client's credential headers, their hash and its address. The credentials are secret, so this type is never
+/// persisted and does not implement `Debug`.
 pub(crate) struct Caller {
     pub(super) key: Key,
     pub(super) address: IpAddr,
-    /// Nothing is asked in its name.
+    /// True if the credential headers are too large. The edge makes no requests of its own on behalf of such a client.
     pub(super) is_outsized: bool,
     headers: Vec<(HeaderName, HeaderValue)>,
 }
 
 impl Caller {
-    /// Who sends these headers from there.
+    /// Identifies the client that sent `headers` from `address`.
     pub(crate) fn of(edge: &Edge, headers: &HeaderMap, address: IpAddr) -> Arc<Self> {
         let mut hash = blake3::Hasher::new_keyed(&edge.rights.salt);
         let mut kept = Vec::new();
@@ -46,11 +49,11 @@ impl Caller {
             if !(CREDENTIALS.contains(&text) || auth::IDENTITY_HEADERS.contains(&text)) {
                 continue;
             }
-            // Neither can have a line break.
+            // A newline is a safe separator, because neither a name nor a value can contain one.
             for part in [text.as_bytes(), b"\n", value.as_bytes(), b"\n"] {
                 hash.update(part);
             }
-            // A copy: what was sent keeps the buffer that it was read into.
+            // Copy the value, because the original keeps the whole read buffer alive.
             if let Ok(mut value) = HeaderValue::from_bytes(value.as_bytes()) {
                 value.set_sensitive(true);
                 kept.push((name.clone(), value));
@@ -67,24 +70,24 @@ impl Caller {
         })
     }
 
-    /// A request in its name.
+    /// Builds a request with the client's credentials.
     pub(super) fn request(&self, method: Method, path: &str) -> Request<Body> {
         let mut request = anonymous(method, path);
         request.headers_mut().extend(self.headers.iter().cloned());
         request
     }
 
-    /// Its headers, for whoever verifies them here.
+    /// Returns the client's headers, for verifying its credentials locally.
     pub(super) fn headers(&self) -> HeaderMap {
         self.headers.iter().cloned().collect()
     }
 }
 
-/// A request of the edge's own.
+/// Builds a request from the edge itself, without credentials.
 pub(super) fn anonymous(method: Method, path: &str) -> Request<Body> {
     let mut request = Request::new(Body::empty());
     *request.method_mut() = method;
-    // Paths are made of ids and numbers.
+    // Parsing cannot fail, because the paths consist of ids and numbers.
     *request.uri_mut() = Uri::try_from(path).unwrap_or_default();
     let agent = HeaderValue::from_static(concat!("glimpse-edge/", env!("CARGO_PKG_VERSION")));
     request.headers_mut().insert(header::USER_AGENT, agent);

@@ -1,4 +1,5 @@
-//! The documents that clients begin with, kept for when the link is cut.
+//! Caches the version list and the schemas, which clients fetch first, so that the edge can serve them while it is
+//! offline.
 
 use std::{
     collections::BTreeMap,
@@ -14,11 +15,11 @@ use super::{Edge, Failure, caller::Caller};
 
 const SCHEMAS: [&str; 2] = ["/v2/schemas/image", "/v2/schemas/images"];
 
-/// What the upstream last answered where the answer is the same for all.
+/// The upstream's latest responses for the documents that are the same for every client.
 pub(super) struct Documents {
     by_path: Mutex<BTreeMap<String, String>>,
     unsaved: AtomicBool,
-    /// Whether this process has asked for the schemas.
+    /// True if this process has requested the schemas.
     has_asked: AtomicBool,
 }
 
@@ -35,7 +36,8 @@ impl Documents {
         matches!(path, "/" | "/versions") || SCHEMAS.contains(&path)
     }
 
-    /// Asks for the schemas, once: without them glanceclient, and so Nova, reads no record.
+    /// Fetches the schemas from the upstream, unless this process has already done so. Without them, glanceclient, and
+    /// therefore Nova, cannot read any image record.
     pub(super) async fn learn_schemas(&self, edge: &Edge, caller: &Caller) {
         if self.has_asked.swap(true, Ordering::Relaxed) {
             return;
@@ -60,7 +62,7 @@ impl Documents {
     }
 
     pub(super) fn keep(&self, path: &str, document: &[u8]) {
-        // The list of versions is taken only from the edge's own question, which no client has a say in.
+        // The version list is taken only from the edge's own health check, which no client can influence.
         if path == "/versions" || serde_json::from_slice::<Map<String, Value>>(document).is_err() {
             return;
         }

@@ -1,4 +1,4 @@
-//! What an edge serves of an image to one who has the right: its data, and for an edge below, its manifest and chunks.
+//! Serves an image to an authorized client: its data, and for a downstream edge also its manifest and chunks.
 
 use std::{
     ops::Range,
@@ -35,19 +35,20 @@ use crate::{
     http::range::Wanted,
 };
 
-/// What vouches for the bytes of an answer.
+/// Response header that says what the data was verified against.
 pub(super) const VERIFIED: HeaderName = HeaderName::from_static("glimpse-verified");
 
-/// RFC 9211
+/// The `Cache-Status` header (RFC 9211).
 pub(super) const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
 
 const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
-/// Who wants no more than so many bytes reads a disk; who wants no more than that waits for them.
+/// Range sizes that determine priority. A range up to this size is treated as a disk read by a booting machine. A range
+/// up to the next size is treated as interactive.
 const BOOT_READ: u64 = 4 << 20;
 const INTERACTIVE_READ: u64 = 64 << 20;
 
-/// `GET` and `HEAD /v2/images/{id}/file`
+/// Handles `GET` and `HEAD /v2/images/{id}/file`.
 pub(super) async fn file(
     edge: &Arc<Edge>,
     caller: &Arc<Caller>,
@@ -86,7 +87,7 @@ pub(super) async fn file(
                 _ => Priority::Bulk,
             }
             .lowered(headers);
-            // An edge below that only asks for the right is no boot.
+            // A downstream edge that is only checking authorization is not a boot.
             if reader.priority == Priority::Boot && !headers.contains_key(TICKET) {
                 reader.note_boot(part.clone());
             }
@@ -114,19 +115,20 @@ pub(super) async fn file(
     Ok(response)
 }
 
-/// What of the chunk at `index` lies in `part`.
+/// Returns the bytes of the chunk at `index` that fall within the image byte range `part`.
 fn within(chunk: &Bytes, index: u32, part: &Range<u64>) -> Bytes {
     let start = u64::from(index) * u64::from(CHUNK_SIZE);
     let place = |at: u64| at.saturating_sub(start).min(chunk.len() as u64) as usize;
     chunk.slice(place(part.start)..place(part.end))
 }
 
-/// Whether these bytes may not all be sent before the proof.
+/// Returns true for a full download of an unverified image, which must not complete before the image is verified.
 fn waits_for_proof(reader: &Reader, part: &Range<u64>) -> bool {
     *part == (0..reader.image.size()) && reader.image.proof().is_none()
 }
 
-/// Bytes of one chunk that need no waiting, as most of a boot's.
+/// Returns the requested bytes if they are within one chunk that is available without waiting. Most reads of a boot
+/// take this path.
 fn at_hand(reader: &Reader, part: &Range<u64>) -> Option<Bytes> {
     let indexes = Reader::indexes(part);
     if indexes.len() != 1 || waits_for_proof(reader, part) {
@@ -138,7 +140,7 @@ fn at_hand(reader: &Reader, part: &Range<u64>) -> Option<Bytes> {
 }
 
 impl Reader {
-    /// Counts bytes for a client.
+    /// Adds bytes sent to a client to the metrics.
     pub(crate) fn count_served(&self, bytes: usize, was_held: bool) {
         let metrics = &self.edge.metrics;
         metrics.edge_served.inc_by(bytes as u64);
@@ -147,7 +149,7 @@ impl Reader {
             .inc_by(if was_held { bytes as u64 } else { 0 });
     }
 
-    /// The right to run a transfer now; each caller has a share.
+    /// Takes a download slot without waiting. Each client may use only a share of the slots.
     pub(super) fn slot(&self) -> Result<Slot, Failure> {
         let slot = self
             .edge
@@ -160,7 +162,8 @@ impl Reader {
     }
 }
 
-/// The body of any other bytes, once its first ones are there, and its `Cache-Status`.
+/// Builds a streaming body for the byte range `part`, and returns it with its `Cache-Status` value once the first bytes
+/// are available.
 async fn streamed(reader: Reader, part: Range<u64>) -> Result<(Body, &'static str), Failure> {
     let (slot, indexes) = (reader.slot()?, Reader::indexes(&part));
     let status = match reader.held(indexes.clone()) {
@@ -208,14 +211,15 @@ async fn streamed(reader: Reader, part: Range<u64>) -> Result<(Body, &'static st
 
 type Pieces = BoxStream<'static, Result<Bytes, Failure>>;
 
-/// The same once the first has come: until then a failure can be told by a status.
+/// Waits for the first item of a stream, then returns the whole stream. A failure before the first item can still be
+/// reported with an error status.
 async fn begun(mut pieces: Pieces) -> Result<Pieces, Failure> {
     let first = pieces.try_next().await?;
     let rest = pieces.inspect_err(|cause| tracing::warn!(%cause, "a download is broken off"));
     Ok(stream::iter(first.map(Ok)).chain(rest).boxed())
 }
 
-/// A body of known length.
+/// A response body of known length that holds a download slot.
 struct Transfer {
     pieces: Pieces,
     left: u64,
@@ -244,14 +248,14 @@ impl http_body::Body for Transfer {
     }
 }
 
-/// `GET .../glimpse/v1/manifest`
+/// Handles `GET .../glimpse/v1/manifest`.
 pub(super) fn manifest(right: &Right) -> Result<Response, Failure> {
     let known = right.image.proof().zip(right.image.manifest());
     let ((_, etag), body) = known.ok_or(Failure::Unfit("it has no manifest yet"))?;
     Ok(([(header::CONTENT_TYPE, OCTETS), (header::ETAG, etag)], body).into_response())
 }
 
-/// `GET .../glimpse/v1/chunks`
+/// Handles `GET .../glimpse/v1/chunks`.
 pub(super) async fn chunks(
     edge: &Arc<Edge>,
     caller: &Arc<Caller>,

@@ -1,52 +1,52 @@
-//! Why an edge has no answer of its own. `api/error.rs` makes a status of it.
+//! The errors that keep an edge from answering a request itself. `api/error.rs` maps them to HTTP statuses.
 
 use std::time::Duration;
 
 use http::StatusCode;
 
-/// See the module. No text has anything of a caller in it.
+/// The reason why an edge cannot answer a request itself. The messages never contain anything about a client.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Failure {
-    /// No address of the upstream is there. It reads the same whether an image is held or not.
+    /// No upstream address is reachable. The message is the same whether or not the image is cached.
     #[error(
         "this edge is cut off from its upstream, and holds nothing that it may answer this with"
     )]
     CutOff,
-    /// A connection failed.
+    /// A connection to the upstream failed.
     #[error("the upstream cannot be reached: {0}")]
     Unreachable(String),
-    /// `edge.answer_timeout`
+    /// The upstream did not respond within `edge.answer_timeout`.
     #[error("the upstream does not answer in time")]
     Silent,
-    /// Its answer is no yes.
+    /// The upstream responded with an unsuccessful status.
     #[error("the upstream answers {0}")]
     Refused(StatusCode),
-    /// The image is passed through, and never held.
+    /// The image cannot be cached, so requests for it are proxied.
     #[error("an edge cannot hold this image: {0}")]
     Unfit(&'static str),
-    /// Its answer cannot be right.
+    /// The upstream's response is invalid.
     #[error("the upstream's answer is wrong: {0}")]
     Wrong(&'static str),
-    /// And nothing is fetched of it for so long.
+    /// The image's data does not match its hash. None of it is fetched for the given time.
     #[error("the upstream's data of this image is not that of its hash")]
     Mismatch(Duration),
-    /// A bound of this edge.
+    /// The edge has reached one of its own limits.
     #[error("this edge has no room for it now")]
     Busy,
 }
 
 impl Failure {
-    /// Whether the upstream has said that this caller may not, or that there is no such image.
+    /// Returns true if the upstream denied this client access, or reported that the image does not exist.
     pub(super) fn is_denial(&self) -> bool {
         matches!(self, Self::Refused(status) if matches!(status.as_u16(), 401 | 403 | 404 | 410))
     }
 
-    /// Whether the request is to go to the upstream, whose own answer the client should have.
+    /// Returns true if the request should be proxied, so that the client gets the upstream's own response.
     pub(super) fn is_upstreams_to_answer(&self) -> bool {
         matches!(self, Self::Refused(_) | Self::Unfit(_))
     }
 
-    /// With all causes.
+    /// Creates a connection failure whose message includes the error's full chain of causes.
     pub(super) fn unreachable(error: &(dyn std::error::Error + 'static)) -> Self {
         Self::Unreachable(crate::outbound::causes(error))
     }

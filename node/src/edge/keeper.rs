@@ -1,4 +1,4 @@
-//! What outlives an edge's process beside the chunks, so that one that starts while it is cut off serves as before.
+//! Persists an edge's state other than its chunks, so that an edge that restarts while offline can keep serving.
 //!
 //! ```text
 //! edge/UPSTREAM      whose the rest is
@@ -7,7 +7,8 @@
 //! edge/images/{id}   the names of its chunks, and its boot set
 //! ```
 //!
-//! Each file is JSON behind a line with its BLAKE3. One that is lost or damaged costs questions to the upstream, no more.
+//! `UPSTREAM` names the upstream from which the other files were learned. Each file consists of a line with a BLAKE3
+//! hash, followed by the JSON that it covers. A lost or corrupt file only costs extra requests to the upstream.
 
 use std::{
     path::{Path, PathBuf},
@@ -28,16 +29,17 @@ pub(super) const DOCUMENTS: &str = "DOCUMENTS";
 pub(super) const IMAGES: &str = "images";
 const UPSTREAM: &str = "UPSTREAM";
 
-/// What is new is written so often; that a right has ended, at once, but not more often than that.
+/// How often changes are saved. A revoked authorization is saved immediately, subject to the minimum interval below.
 const EVERY: Duration = Duration::from_secs(2);
 const AT_MOST_EVERY: Duration = Duration::from_millis(200);
 
-/// The time of day. Nothing but windows and the age of what was saved depends on it.
+/// Returns the wall-clock time. Only time windows and the age of saved state depend on it.
 pub(super) fn now() -> Timestamp {
     Timestamp(SystemClock::default().wall().as_micros() as u64)
 }
 
-/// Makes the folder in a data directory. What another upstream has said is removed.
+/// Creates the edge's state directory inside `data_dir` and returns its path. State from a different upstream is
+/// deleted.
 pub(super) fn open(data_dir: &Path, upstream: &str) -> PathBuf {
     let folder = data_dir.join("edge");
     let made = || {
@@ -71,10 +73,10 @@ pub(super) fn write(folder: &Path, name: &str, what: &impl Serialize) -> Result<
     data_dir::replace(folder, name, &text).map_err(|cause| cause.to_string())
 }
 
-/// Writes to the folder, one at a time.
+/// Saves the edge's state to its directory. Only one save runs at a time.
 pub(super) struct Keeper {
     folder: PathBuf,
-    /// Whether the last time failed.
+    /// True if the last save failed.
     failing: Mutex<bool>,
 }
 
@@ -86,7 +88,7 @@ impl Keeper {
         })
     }
 
-    /// For as long as the edge runs.
+    /// Saves the state periodically, for as long as the edge runs.
     pub(super) async fn run(self: Arc<Self>, edge: Arc<Edge>) {
         loop {
             drop(tokio::time::timeout(EVERY, edge.rights.ended.notified()).await);
@@ -96,11 +98,12 @@ impl Keeper {
         }
     }
 
-    /// Writes what has changed. Blocks.
+    /// Writes whatever has changed. Blocks on disk I/O.
     pub(super) fn save(&self, edge: &Edge) {
         let mut failing = self.failing.lock();
         let rights = edge.rights.to_save(edge.grace()).map_or(Ok(()), |rights| {
-            // On a full disk too, a right that has ended must not come back.
+            // If the write fails, for example on a full disk, delete the old file so that a revoked authorization
+            // cannot return after a restart.
             write(&self.folder, RIGHTS, &rights)
                 .inspect_err(|_| drop(std::fs::remove_file(self.folder.join(RIGHTS))))
         });

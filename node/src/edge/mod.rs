@@ -1,17 +1,18 @@
-//! An edge: this program before another Image API, with a cache and without a registry (`ops/EDGE.md`).
+//! Edge mode, in which Glimpse runs as a caching proxy in front of another Image API, called the upstream. An edge has
+//! a chunk cache but no registry. See `ops/EDGE.md`.
 //!
-//! | module | what lives there |
+//! | Module | Contents |
 //! | --- | --- |
-//! | `run`, `service`, `admin` | the listeners, and which way a request takes |
-//! | `proxy` | all that is not answered here |
-//! | `upstream` | its addresses, whether they are there, and the link to them |
-//! | `caller`, `rights` | who may download what, as the upstream has said |
-//! | `data` | the images that are known, their chunks, and the proof of those without a manifest |
-//! | `download`, `offline`, `prefetch` | what is answered here |
-//! | `nbd` | images as block devices, for `crate::nbd` |
-//! | `site` | the other edges |
-//! | `boots` | what the first minutes of an image read |
-//! | `keeper` | what outlives the process |
+//! | `run`, `service`, `admin` | The listeners and request routing. |
+//! | `proxy` | Forwarding of every request that the edge does not answer itself. |
+//! | `upstream` | The upstream's addresses, their health, and the link to them. |
+//! | `caller`, `rights` | Client identities and cached authorizations from the upstream. |
+//! | `data` | Known images, their chunks, and verification of images without a manifest. |
+//! | `download`, `offline`, `prefetch` | The requests that the edge answers itself. |
+//! | `nbd` | Images as block devices, for `crate::nbd`. |
+//! | `site` | Cooperation with the other edges of the site. |
+//! | `boots` | The chunks that a machine reads while it boots from an image. |
+//! | `keeper` | State that is persisted across restarts. |
 
 mod admin;
 mod boots;
@@ -38,12 +39,12 @@ use glimpse_cache::Cache;
 pub(crate) use self::{failure::Failure, run::Running, upstream::trust};
 use crate::{config::Config, data::slots::Slots, metrics::Metrics, overload::Overload};
 
-/// The parts of an edge.
+/// The shared state and components of an edge.
 pub(crate) struct Edge {
     pub(crate) config: Config,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) cache: Arc<Cache>,
-    /// What it calls itself in `Via`; no other process does.
+    /// This edge's name in `Via` headers, which is unique to this process.
     pseudonym: String,
     upstream: upstream::Upstream,
     site: Option<site::Site>,
@@ -51,7 +52,7 @@ pub(crate) struct Edge {
     images: data::Images,
     boots: boots::Boots,
     documents: documents::Documents,
-    /// Who verifies tokens while the link is cut.
+    /// Verifies tokens locally while the edge is offline. Set only if `auth.mode` is `keystone`.
     doorman: Option<rights::Doorman>,
     downloads: Arc<Slots>,
     encoder: crate::data::batch::Encoder,

@@ -1,4 +1,5 @@
-//! `[[edge.nbd]]`: images from the cache as block devices. Each listener is a caller like any other, with a login of its own.
+//! Exports cached images as block devices for `[[edge.nbd]]`. Each listener logs in with its own credentials and is
+//! authorized like any other client.
 
 use std::{io, net::IpAddr, ops::Range, sync::Arc};
 
@@ -27,7 +28,7 @@ use crate::{
     serve::{self, SocketFile},
 };
 
-/// Binds one listener, and gives what serves it until it is dropped.
+/// Binds one NBD listener, and returns a future that serves it until the future is dropped.
 pub(super) async fn bind(
     edge: &Arc<Edge>,
     config: &NbdConfig,
@@ -63,15 +64,15 @@ pub(super) async fn bind(
     Ok(server.run(listener))
 }
 
-/// As whom a listener reads.
+/// The account with which a listener reads images.
 struct Account {
     edge: Arc<Edge>,
     config: NbdConfig,
-    /// When it logged in last, and what came of it.
+    /// The time and result of the latest login.
     latest: tokio::sync::Mutex<Option<(Instant, Result<HeaderMap, String>)>>,
 }
 
-/// A client with the token of one login.
+/// An NBD client paired with the token from one login.
 #[derive(Clone)]
 struct Session {
     logged_in: Instant,
@@ -79,7 +80,8 @@ struct Session {
 }
 
 impl Account {
-    /// The latest session, unless that is the `refused` one or has failed: then all who wait get one new login.
+    /// Returns a session from the latest login. If that login failed, or belongs to the `refused` session, logs in
+    /// again. Concurrent callers share the new login.
     async fn session(&self, client: IpAddr, refused: Option<&Session>) -> Result<Session, Refusal> {
         let asked = Instant::now();
         let mut latest = self.latest.lock().await;
@@ -114,7 +116,7 @@ impl Account {
         Ok(headers)
     }
 
-    /// Does the work in a session, and once more in a new one if the token has expired.
+    /// Runs `work` with the current session. If the token has expired, runs it once more with a new session.
     async fn within<T, F: Future<Output = Result<T, Failure>>>(
         &self,
         session: &Mutex<Session>,
@@ -131,17 +133,19 @@ impl Account {
     }
 }
 
-/// An image that a client has opened.
+/// An image that an NBD client has opened.
 struct Opened {
     account: Arc<Account>,
     session: Mutex<Session>,
-    /// It stays this one: who may have read data that was wrong gets nothing more.
+    /// The image's state when it was opened. It is never replaced, so a client that may have read corrupt data gets
+    /// nothing more.
     image: Arc<Image>,
 }
 
 impl Opened {
-    /// Asked for with each request, so that it ends also under a connection. An upstream that says neither yes nor no is
-    /// waited for as it is for data: a guest does not try again.
+    /// Checks authorization. This runs for every request, so that a revocation also affects open connections. If the
+    /// upstream neither grants nor denies access, retries for as long as for data, because a guest does not retry a
+    /// failed read.
     async fn right(&self, caller: &Arc<Caller>) -> Result<Right, Failure> {
         let (edge, mut since) = (&self.account.edge, None);
         loop {
@@ -183,7 +187,7 @@ impl Opened {
             let (chunk, was_held) = match reader.at_hand(index) {
                 Some(chunk) => (chunk, true),
                 None => {
-                    // It may only have to be verified first.
+                    // The chunk may be cached and only need to be verified first.
                     let was_held = reader.held(index..index + 1) == 1;
                     (Box::pin(reader.chunk(index)).await?, was_held)
                 }

@@ -1,5 +1,5 @@
-//! What an edge answers beside data while it is cut off: the documents that clients begin with, and the records of what
-//! the caller may download. All else is refused, and no write is kept for later.
+//! Answers metadata requests while the edge is offline. It serves the version list, the schemas, and the records of the
+//! images that the client may download. All other requests fail, and writes are never queued for later.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,13 +16,15 @@ use crate::{
     config::NameMatch,
 };
 
-/// Says that an answer is not the upstream's of now: for how many seconds it has been away.
+/// Response header that marks a response as served offline. Its value is the number of seconds for which the upstream
+/// has been unreachable.
 pub(super) const OFFLINE: &str = "glimpse-offline";
 
-/// A property of each image in a list: `all` or `part`.
+/// A property added to each image in a list, which says how much of it is cached: `all` or `part`.
 const HELD: &str = "glimpse_held";
 
-/// Marks an answer that rests on a word of this `age`, if the link is cut here or at an edge `above`.
+/// Adds the `Age` and `Glimpse-Offline` headers if this edge or an upstream edge is offline. `age` is the age of the
+/// authorization, and `above` is the number of seconds for which the upstream edge has been offline.
 pub(super) fn mark(edge: &Edge, headers: &mut HeaderMap, age: Duration, above: Option<u64>) {
     let here = edge
         .upstream
@@ -35,7 +37,7 @@ pub(super) fn mark(edge: &Edge, headers: &mut HeaderMap, age: Duration, above: O
     }
 }
 
-/// The answer to a request that cannot be passed on.
+/// Answers, from cached state, a request that cannot be proxied because the edge is offline.
 pub(super) async fn answer(
     edge: &Edge,
     caller: &Caller,
@@ -73,7 +75,7 @@ pub(super) async fn answer(
                 .into()
         }
         (_, Some(name)) if !name.contains('/') => {
-            // Clients try a name as an id first, and go on to the list only after a 404.
+            // Clients first try a name as an id, and fall back to listing only after a 404.
             let Ok(id) = name.parse() else {
                 return Ok(ApiError::no_image(name).render(head.headers.get(header::ACCEPT)));
             };
@@ -96,7 +98,7 @@ pub(super) async fn answer(
     Ok(response)
 }
 
-/// How much of an image's data this edge holds; none: nothing.
+/// Returns `all` or `part` depending on how much of an image's data is cached, or `None` if none of it is.
 async fn how_much(edge: &Edge, image: Arc<Image>) -> Option<&'static str> {
     let cache = Arc::clone(&edge.cache);
     let count = tokio::task::spawn_blocking(move || {
@@ -113,9 +115,11 @@ async fn how_much(edge: &Edge, image: Arc<Image>) -> Option<&'static str> {
     }
 }
 
-/// The rights to all that the caller may download, with their records; never none.
+/// Returns the authorization and record of every image that the client may download. Fails instead of returning an
+/// empty list.
 async fn records(edge: &Edge, caller: &Caller) -> Result<Vec<(Right, Bytes)>, Failure> {
-    // Once: a Keystone that is away too would be waited for with each image.
+    // Check the token once up front. If Keystone is unreachable too, each image would otherwise wait for its own
+    // timeout.
     let is_verified = match &edge.doorman {
         Some(doorman) => doorman.identify(caller, ImageId([0; 16])).await.is_some(),
         None => false,
@@ -136,7 +140,8 @@ async fn records(edge: &Edge, caller: &Caller) -> Result<Vec<(Right, Bytes)>, Fa
         .ok_or(Failure::CutOff)
 }
 
-/// Whether a record has what the filters of a query name. All is on one page, in no order.
+/// Returns true if a record matches the filters in a list query. Limits and sort parameters are ignored, so the list is
+/// a single unsorted page.
 fn is_listed(record: &Value, query: Option<&str>, name_match: NameMatch) -> bool {
     let pairs = query
         .unwrap_or_default()

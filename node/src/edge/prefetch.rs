@@ -1,5 +1,6 @@
-//! `POST /v2/images/{id}/glimpse/v1/prefetch[?only=bootset][&rate=BYTES]`: fetches an image, or its boot set, behind all
-//! other work, and tells how far it is in lines of JSON. It ends when the client leaves.
+//! Handles `POST /v2/images/{id}/glimpse/v1/prefetch[?only=bootset][&rate=BYTES]`. It fetches an image, or only its
+//! boot set, at the lowest priority, and reports progress as JSON lines. The prefetch is cancelled when the client
+//! disconnects.
 
 use std::{
     convert::Infallible,
@@ -30,10 +31,10 @@ use super::{
 };
 use crate::api::error::ApiError;
 
-/// So often there is a line, and a closed window is looked at.
+/// Interval between progress lines, and between checks of whether the prefetch window has opened.
 const TELL_EVERY: Duration = Duration::from_millis(250);
 
-/// See the module.
+/// Starts a prefetch and returns a response that streams its progress.
 pub(super) async fn answer(
     edge: &Arc<Edge>,
     caller: &Arc<Caller>,
@@ -114,7 +115,8 @@ pub(super) async fn answer(
         .into_response())
 }
 
-/// At so many bytes a second; 0: as the link gives them.
+/// Fetches the chunks at `indexes`, at no more than `rate` bytes per second. A `rate` of 0 means as fast as the link
+/// allows.
 async fn fetch(
     reader: &Reader,
     indexes: &[u32],
@@ -122,7 +124,7 @@ async fn fetch(
     done: &AtomicU64,
 ) -> Result<(), Failure> {
     let link = &reader.edge.config.edge.link;
-    // What is fetched ahead would not keep to the rate.
+    // Disable read-ahead under a rate limit, because it would exceed the rate.
     let at_once = if rate > 0 { 1 } else { usize::MAX };
     let mut free = Instant::now();
     for some in indexes.chunks(at_once) {

@@ -1,4 +1,5 @@
-//! The running edge: its parts are built, its listeners and tasks run, and what it knows is saved at the end.
+//! The lifecycle of an edge: builds its components, runs its listeners and background tasks, and saves its state at
+//! shutdown.
 
 use std::sync::Arc;
 
@@ -32,20 +33,20 @@ use crate::{
     tls::Certificate,
 };
 
-/// An edge that serves.
+/// A running edge.
 pub(crate) struct Running {
     edge: Arc<Edge>,
     keeper: Arc<Keeper>,
     stopping: CancellationToken,
-    /// Those of clients, which drain at the end.
+    /// The HTTP listeners for clients and other edges, which are drained at shutdown.
     listeners: JoinSet<Drained>,
-    /// All else, which is broken off after that.
+    /// All other tasks, which are aborted after the listeners have drained.
     tasks: JoinSet<()>,
     _data_dir: DataDir,
 }
 
 impl Running {
-    /// Starts serving, whether the upstream is there or not. The configuration must be one without problems.
+    /// Starts serving, whether or not the upstream is reachable. The configuration must already have been validated.
     pub(crate) async fn start(config: Config) -> Result<Self, StartError> {
         let data_dir = DataDir::open(&config.node.data_dir, SystemClock::default().wall())?;
         if data_dir.has_registry() || data_dir.is_of_database() {
@@ -172,7 +173,7 @@ impl Running {
         })
     }
 
-    /// Serves until `shutdown`; running transfers get `limits.drain_timeout` then.
+    /// Serves until `shutdown` completes, then gives running transfers `limits.drain_timeout` to finish.
     pub(crate) async fn run(mut self, shutdown: impl Future<Output = ()>) -> Result<(), RunError> {
         shutdown.await;
         tracing::info!("stopping: running transfers may end (limits.drain_timeout)");
@@ -202,7 +203,7 @@ async fn watch_load(edge: Arc<Edge>, stopping: CancellationToken) {
     overload::watch(&edge.overload, now, stopping).await;
 }
 
-/// Opens what blocks.
+/// Builds the edge's components. Blocks on disk I/O.
 fn build(
     config: Config,
     metrics: Arc<Metrics>,

@@ -1,4 +1,5 @@
-//! Which way a request takes through an edge: served here, passed on, or answered from memory while the link is cut.
+//! Routes requests at an edge. A request is served from the cache, proxied to the upstream, or, while the edge is
+//! offline, answered from cached metadata.
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -32,7 +33,7 @@ use crate::{
     telemetry,
 };
 
-/// What an edge may answer itself.
+/// The kinds of request that an edge may answer itself.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Local {
     File,
@@ -42,11 +43,12 @@ enum Local {
 }
 
 impl Local {
-    /// Only a request in its plainest form: any other spelling is the upstream's to understand.
+    /// Recognizes a request that the edge may answer itself. Only the canonical form matches, and any other spelling is
+    /// left to the upstream to interpret.
     fn of(head: &Parts, body: &Body) -> Option<(Self, ImageId)> {
         let (id, rest) = image_path(head)?;
         let local = match (&head.method, rest) {
-            // A query names stores; what a browser may do is the upstream's to say.
+            // A query selects stores, and an `Origin` header needs the upstream's CORS decision, so both are proxied.
             (&Method::GET | &Method::HEAD, "file") if head.uri.query().is_none() => Self::File,
             (&Method::GET, "glimpse/v1/manifest") => Self::Manifest,
             (&Method::GET, "glimpse/v1/chunks") => Self::Chunks,
@@ -75,14 +77,14 @@ fn image_path(head: &Parts) -> Option<(ImageId, &str)> {
     Some((id.parse().ok()?, rest))
 }
 
-/// The Image API of an edge.
+/// The HTTP service for an edge's Image API.
 pub(super) struct Api(pub(super) Arc<Edge>);
 
 impl Service for Api {
     async fn answer(&self, request: Request<Body>) -> Response {
         let (edge, accept) = (&self.0, request.headers().get(header::ACCEPT).cloned());
         let limit = edge.config.limits.max_request_id_length;
-        // One that is too long is the upstream's to refuse.
+        // If the client's request id is too long, generate one and leave it to the upstream to reject the request.
         let id =
             adopted(request.headers().get(REQUEST_ID), limit).or_else(|_| adopted(None, limit));
         let id = id.unwrap_or(HeaderValue::from_static("req-"));
@@ -108,7 +110,7 @@ impl Service for Api {
         });
         edge.metrics
             .request(line.route, &method, response.status(), line.elapsed());
-        // The upstream's, where it has answered, is the one in its log.
+        // Prefer the upstream's request id, because that is the one in the upstream's log.
         line.id = response
             .headers_mut()
             .entry(REQUEST_ID)
@@ -172,8 +174,8 @@ async fn answer(
     unverified(edge, &head, response)
 }
 
-/// Asks the upstream with a CORS preflight whether the request's origin may send it. Glance would carry the request out
-/// whatever its origin.
+/// Sends the upstream a CORS preflight to check whether the request's origin may send it. Glance would execute the
+/// request regardless of its origin.
 async fn upstream_allows_origin(edge: &Arc<Edge>, head: &Parts) -> bool {
     let mut origins = head.headers.get_all(header::ORIGIN).iter();
     let (Some(origin), None) = (origins.next(), origins.next()) else {
@@ -192,7 +194,7 @@ async fn upstream_allows_origin(edge: &Arc<Edge>, head: &Parts) -> bool {
     })
 }
 
-/// An image's data that is only passed on is marked so, or held back (`edge.unverified`).
+/// Marks proxied image data as unverified, or rejects it, depending on `edge.unverified`.
 fn unverified(edge: &Edge, head: &Parts, mut response: Response) -> Result<Response, ApiError> {
     let has_data = matches!(
         response.status(),
@@ -212,7 +214,8 @@ fn unverified(edge: &Edge, head: &Parts, mut response: Response) -> Result<Respo
     Ok(response)
 }
 
-/// Refuses what is no path, or could climb out of the upstream's prefix, however a server there reads it.
+/// Rejects a request target that is not a path, or that could escape the upstream's path prefix, however the upstream's
+/// server interprets it.
 fn check_target(head: &Parts) -> Result<(), ApiError> {
     let path = percent_decode_str(head.uri.path()).decode_utf8_lossy();
     let climbs = path
@@ -242,7 +245,8 @@ async fn serve(
     }
 }
 
-/// Passes a request on, and takes note of what it has changed.
+/// Proxies a request. After a successful write, invalidates the image's authorizations and keeps any uploaded data in
+/// the cache.
 async fn forward(
     edge: &Arc<Edge>,
     head: &Parts,
@@ -269,7 +273,8 @@ async fn forward(
     Ok(response)
 }
 
-/// The image that a write is to (RFC 9111 4.4). An id elsewhere in its path is anybody's to name.
+/// Returns the image that a write request modifies (RFC 9111 4.4). An id elsewhere in the path is ignored, because any
+/// client could put one there.
 fn changed_image(head: &Parts) -> Option<ImageId> {
     with_parts(head, |parts| match parts {
         ["images", _, "glimpse", _, "bootset"] => None,
@@ -278,7 +283,7 @@ fn changed_image(head: &Parts) -> Option<ImageId> {
     })
 }
 
-/// Looks at the parts of a path behind its version, in whatever spelling.
+/// Calls `look` with the path segments after the API version, percent-decoded and without empty segments.
 fn with_parts<T>(head: &Parts, look: impl FnOnce(&[&str]) -> T) -> T {
     let path = percent_decode_str(head.uri.path()).decode_utf8_lossy();
     let parts: Vec<_> = path.split('/').filter(|part| !part.is_empty()).collect();

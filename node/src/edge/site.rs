@@ -1,14 +1,17 @@
-//! The edges of a site are one cache. Each chunk has an owner among them, which all know without asking (rendezvous
-//! hashing, as in a cluster); only that one fetches it over the link, with the token of the caller who needs it.
+//! Makes the edges of a site act as one cache. Each chunk has an owner, which every edge can compute on its own by
+//! rendezvous hashing, as in a cluster. Only the owner fetches the chunk over the link, using the token of the client
+//! that needs it.
 //!
-//! Addresses only say where to look. An edge is one of the site by its certificate, and then gets what is held without
-//! a token:
+//! The configured addresses are only for discovery. An edge proves that it belongs to the site with its certificate,
+//! and can then get cached chunks without a token:
 //!
 //! ```text
 //! GET /                                             the number that this edge draws with
 //! GET /v1/chunks/{image}/{tag}/{index}/{name or -}?{length}   the bytes, or 504; `Cache-Control: only-if-cached` is honoured
 //! HEAD of the same, with that field                 whether it is held
 //! ```
+//!
+//! `GET /` returns the edge's id for rendezvous hashing. `HEAD` with `only-if-cached` checks whether a chunk is cached.
 
 use std::{cmp::Reverse, collections::HashMap, net::SocketAddr, sync::Arc};
 
@@ -36,9 +39,9 @@ use crate::{
 
 const ONLY_HELD: &str = "only-if-cached";
 
-/// See the module.
+/// This edge's view of its site: its own id and the other edges.
 pub(super) struct Site {
-    /// What this edge draws with; it stays with the data directory, and so with the chunks.
+    /// This edge's id for rendezvous hashing. It is tied to the data directory, and therefore to the cached chunks.
     number: u64,
     tls: Arc<ClientConfig>,
     peers: ArcSwap<Vec<Peer>>,
@@ -46,7 +49,7 @@ pub(super) struct Site {
 
 #[derive(Clone)]
 pub(super) struct Peer {
-    /// None: it has never answered.
+    /// The peer's id for rendezvous hashing, or `None` if it has never responded.
     number: Option<u64>,
     pub(super) endpoint: Arc<Endpoint>,
 }
@@ -60,7 +63,7 @@ impl Site {
         }
     }
 
-    /// All but this edge, and whether each is there.
+    /// Returns the other edges of the site, and whether each is up.
     pub(super) fn others(&self) -> Vec<(Peer, bool)> {
         let peers = self.peers.load();
         let others = peers.iter().filter(|peer| peer.number != Some(self.number));
@@ -69,11 +72,13 @@ impl Site {
             .collect()
     }
 
-    /// Those who come before this edge for a chunk, and those who come after it, in their order.
+    /// Returns the reachable edges that rank above this edge for a chunk, and those that rank below it, each in rank
+    /// order.
     fn line(&self, image: &Image, index: u32) -> (Vec<Peer>, Vec<Peer>) {
         let thing = match (image.way(), image.name(index)) {
             (Way::Whole, _) => image.tag,
-            // As fills are shared: else two edges could each join the one that waits for the other.
+            // Use the same key by which fills are shared. Otherwise two edges could each join a fill that waits for
+            // the other edge.
             (Way::Chunks | Way::Ranges, Some(name)) => name.0,
             (Way::Chunks | Way::Ranges, None) => {
                 blake3::keyed_hash(&image.tag, &index.to_le_bytes()).into()
@@ -90,23 +95,24 @@ impl Site {
             .partition(|peer| drawn(peer) > draw(&thing, self.number))
     }
 
-    /// Whether this edge owns a chunk.
+    /// Returns true if this edge owns the chunk at `index`.
     pub(super) fn is_ours(&self, image: &Image, index: u32) -> bool {
         self.line(image, index).0.is_empty()
     }
 
-    /// A chunk from another edge; none: it is for this one to use the link.
+    /// Fetches a chunk from another edge. Returns `None` if this edge has to fetch it over the link itself.
     pub(super) async fn fetch(&self, reader: &Reader, index: u32) -> Option<Bytes> {
         let (before, after) = self.line(&reader.image, index);
         let (is_cut, mut came) = (reader.edge.upstream.is_cut(), None);
-        // Work only ever goes up the line, so no two edges wait for each other.
+        // Fetches are only ever delegated to higher-ranked edges, so two edges never wait for each other.
         for owner in before.iter().filter(|_| !(reader.for_peer || is_cut)) {
             came = get(&owner.endpoint, reader, index, false).await;
             if came.is_some() {
                 break;
             }
         }
-        // It may have been uploaded at another, or fetched by an owner that is gone.
+        // Any other edge may still have the chunk, if the image was uploaded through it or it fetched the chunk as a
+        // former owner.
         if came.is_none()
             && let Some(holder) = holder(before.iter().chain(&after), reader, index).await
         {
@@ -147,7 +153,7 @@ fn request(method: Method, reader: &Reader, index: u32, only_held: bool) -> Requ
     request
 }
 
-/// The first of these to say that it holds a chunk, within `cache.peer_timeout`.
+/// Returns the first of `peers` to report that it has the chunk cached, waiting at most `cache.peer_timeout`.
 async fn holder<'p>(
     peers: impl Iterator<Item = &'p Peer>,
     reader: &Reader,
@@ -187,7 +193,8 @@ async fn get(peer: &Arc<Endpoint>, reader: &Reader, index: u32, only_held: bool)
                 break response.into_body().whole(len).await;
             }
             Ok(_) => return None,
-            // Its one download may be far from there yet, and another edge's would be no nearer.
+            // Keep waiting. The owner's full download may not have reached this chunk yet, and another edge's download
+            // would be no faster.
             Err(failed) if failed.cause == Failure::Silent && reader.image.way() == Way::Whole => {}
             Err(failed) => break Err(failed.cause),
         }
@@ -198,7 +205,7 @@ async fn get(peer: &Arc<Endpoint>, reader: &Reader, index: u32, only_held: bool)
     came.ok().filter(|bytes| bytes.len() == len)
 }
 
-/// Keeps knowing who is there, for as long as the edge runs.
+/// Periodically resolves the site's addresses and checks the health of each peer, for as long as the edge runs.
 pub(super) async fn watch(edge: Arc<Edge>) {
     let (Some(site), config) = (&edge.site, &edge.config.edge) else {
         return;
@@ -206,7 +213,7 @@ pub(super) async fn watch(edge: Arc<Edge>) {
     let mut addresses: HashMap<&str, Vec<SocketAddr>> = HashMap::new();
     loop {
         for name in &config.site.peers {
-            // While names cannot be resolved, as when the link is cut, the last addresses hold.
+            // If a name cannot be resolved, as when the link is down, keep its last addresses.
             let found =
                 tokio::time::timeout(config.health_timeout, tokio::net::lookup_host(name)).await;
             if let Ok(Ok(found)) = found {
@@ -236,7 +243,7 @@ pub(super) async fn watch(edge: Arc<Edge>) {
         });
         site.peers.store(Arc::new(peers.collect()));
         let peers = site.peers.load_full();
-        // Each counts as soon as it answers: one that is away takes its time.
+        // Update each peer as soon as it responds, because a peer that is down takes a long time to fail.
         join_all(peers.iter().enumerate().map(|(at, peer)| async move {
             let said = peer.endpoint.look(None).await;
             let number = said.and_then(|said| std::str::from_utf8(said.body()).ok()?.parse().ok());
@@ -251,7 +258,7 @@ pub(super) async fn watch(edge: Arc<Edge>) {
     }
 }
 
-/// What the other edges are answered by.
+/// The HTTP service that answers the other edges of the site.
 pub(super) struct Peers(pub(super) Arc<Edge>);
 
 impl Service for Peers {
@@ -340,7 +347,7 @@ async fn give(edge: &Arc<Edge>, head: &http::request::Parts) -> Option<Bytes> {
     .ok()
 }
 
-/// For a chunk that is to be verified where it lies, and not fetched.
+/// A chunk source that always fails. It is used to read and verify a cached chunk without ever fetching it.
 struct Nowhere;
 
 impl Source for Nowhere {

@@ -1,10 +1,10 @@
-//! The parts of a stream that the formats keep. How much is kept is bounded by constants of this
-//! program, never by a length field of the image.
+//! Buffers for the parts of a stream that the format detectors need. Their size is limited by constants in the code, so
+//! no length field in an image can raise the limit.
 
-/// Bytes of one region at most: a VMDK descriptor of just below 1 MiB.
+/// Maximum size of one region in bytes. The largest region is a VMDK descriptor of just under 1 MiB.
 pub(super) const MAX_REGION: usize = (1 << 20) - 1;
 
-/// Bytes `start..start + length` of the stream.
+/// Captures bytes `start..start + length` of the stream.
 #[derive(Debug)]
 pub(super) struct Region {
     start: u64,
@@ -13,7 +13,7 @@ pub(super) struct Region {
 }
 
 impl Region {
-    /// A region to come. Longer ones than [`MAX_REGION`] are cut to it.
+    /// Creates an empty region. A length above [`MAX_REGION`] is reduced to that.
     pub(super) fn new(start: u64, length: usize) -> Self {
         Self {
             start,
@@ -22,7 +22,8 @@ impl Region {
         }
     }
 
-    /// Keeps what belongs to it of a piece that starts at `at`. Pieces come in order.
+    /// Copies the part of `piece` that falls within this region. `at` is the piece's offset in the stream, and pieces
+    /// must arrive in order.
     pub(super) fn take(&mut self, at: u64, piece: &[u8]) {
         let missing = self.length - self.data.len();
         if missing == 0 {
@@ -39,18 +40,18 @@ impl Region {
             .extend_from_slice(new.get(..missing).unwrap_or(new));
     }
 
-    /// All of it is there.
+    /// Returns true once the whole region has been captured.
     pub(super) fn is_complete(&self) -> bool {
         self.data.len() == self.length
     }
 
-    /// What is there.
+    /// Returns the bytes captured so far.
     pub(super) fn data(&self) -> &[u8] {
         &self.data
     }
 }
 
-/// The last bytes of the stream.
+/// Captures the last bytes of the stream.
 #[derive(Debug)]
 pub(super) struct Tail {
     length: usize,
@@ -76,18 +77,18 @@ impl Tail {
         self.data.extend_from_slice(new);
     }
 
-    /// All of them, once the stream was that long.
+    /// Returns the captured bytes, or `None` if the stream is still shorter than the tail.
     pub(super) fn data(&self) -> Option<&[u8]> {
         (self.data.len() == self.length).then_some(&*self.data)
     }
 
-    /// Bytes held.
+    /// Returns the number of buffered bytes.
     pub(super) fn held(&self) -> usize {
         self.data.len()
     }
 }
 
-/// The `N` bytes at `offset`.
+/// Returns the `N` bytes at `offset`, or `None` if `data` is too short.
 pub(super) fn bytes<const N: usize>(data: &[u8], offset: usize) -> Option<[u8; N]> {
     data.get(offset..)?.first_chunk().copied()
 }

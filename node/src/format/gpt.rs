@@ -1,5 +1,5 @@
-//! Disks with a partition table: the boot sector that MBR and GPT share. File systems and x86 kernels begin
-//! with a sector of the same signature, but have code or text where the table would be.
+//! Detects disks with a partition table, from the boot sector that MBR and GPT share. File systems and x86 kernels
+//! start with a sector that has the same signature, but they have code or text where the table would be.
 
 use super::{
     Format, Found, Step, Violation,
@@ -13,10 +13,10 @@ const FIXED_DISK: u8 = 0xf8;
 const PARTITIONS: usize = 446;
 const GPT_PROTECTIVE: u8 = 0xee;
 
-/// Name of the one check, for `gpt_safety_checks_nonfatal`.
+/// The name of this format's only safety check, as used in `gpt_safety_checks_nonfatal`.
 pub(super) const MBR: &str = "mbr";
 
-/// Offset and signature of NTFS, exFAT, FAT12 or FAT16, and FAT32.
+/// The offsets and signatures of NTFS, exFAT, FAT12 or FAT16, and FAT32.
 const FILE_SYSTEMS: [(usize, &[u8]); 4] = [
     (3, b"NTFS    "),
     (3, b"EXFAT   "),
@@ -26,7 +26,7 @@ const FILE_SYSTEMS: [(usize, &[u8]); 4] = [
 /// Offset of `HdrS` in a kernel that follows the Linux boot protocol.
 const KERNEL_MAGIC: usize = 514;
 
-/// The first sector, and the place of a kernel's magic number after it.
+/// Captures the first sector, and the bytes after it where a kernel has its magic number.
 struct BootSector(Region);
 
 pub(super) fn format() -> Box<dyn Format> {

@@ -1,8 +1,8 @@
-//! A format that is told by one region of fixed place and length.
+//! A generic detector for formats that can be recognized from one region with a fixed offset and length.
 
 use super::{Format, Found, Step, capture::Region};
 
-/// Most formats are this.
+/// A detector that parses one fixed region of the stream. Most formats use it.
 pub(super) struct Header {
     name: &'static str,
     magic: &'static [u8],
@@ -10,13 +10,14 @@ pub(super) struct Header {
     parse: Parse,
 }
 
-/// Reads the complete region: `None` if it is not of the format.
+/// Parses a complete region. Returns `None` if the data is not in this format.
 type Parse = fn(&[u8]) -> Option<Found>;
 
 impl Header {
-    /// A format whose region, at `start`, begins with `magic`. A stream that ends within the region
-    /// is still of the format, and refused: QEMU opens such files, as if zeros followed.
-    /// An empty `magic` leaves it all to `parse`, and a stream that ends within is not of it.
+    /// Creates a detector for a format whose region starts at offset `start` with `magic`. A stream that has the magic
+    /// but ends within the region still counts as this format and is rejected, because QEMU opens such files as if
+    /// zeros followed. If `magic` is empty, only `parse` decides, and a stream that ends within the region is not in
+    /// this format.
     pub(super) fn boxed(
         name: &'static str,
         start: u64,

@@ -1,9 +1,9 @@
-//! ISO 9660 and UDF: the first volume descriptor, behind 32 KiB for boot loaders. An ISO that
-//! boots as a disk also has a partition table, and so is [`super::gpt`] as well.
+//! Detects ISO 9660 and UDF from the first volume descriptor, which follows 32 KiB reserved for boot loaders. A hybrid
+//! ISO that can boot as a disk also has a partition table, so [`super::gpt`] detects it as well.
 
 use super::{Format, Found, capture::bytes, header::Header};
 
-/// Where the first volume descriptor starts.
+/// Offset of the first volume descriptor.
 const DESCRIPTOR: u64 = 32 * 1024;
 const PRIMARY: u8 = 1;
 const VOLUME_BLOCKS: usize = 80;
@@ -18,7 +18,7 @@ pub(super) fn format() -> Box<dyn Format> {
         if kind != PRIMARY {
             return Some(Found::of_unknown_size());
         }
-        // Both are there in either byte order; the little-endian half comes first.
+        // Both fields are stored in both byte orders, little endian first.
         let blocks = u64::from(u32::from_le_bytes(bytes(descriptor, VOLUME_BLOCKS)?));
         let block_size = u64::from(u16::from_le_bytes(bytes(descriptor, BLOCK_SIZE)?));
         Some(Found::of_size(blocks * block_size))

@@ -1,10 +1,10 @@
-//! LUKS: a big-endian header and an encrypted disk behind it. Version 2 is refused: what it
-//! points to is not known here, nor to QEMU.
+//! Detects LUKS, which is a big-endian header followed by an encrypted disk. Version 2 is rejected, because neither
+//! this code nor QEMU understands what its header refers to.
 
 use super::{Format, Found, Violation, capture::bytes, header::Header};
 
 const MAGIC: &[u8] = b"LUKS\xba\xbe";
-/// With its eight key slots.
+/// Length of the header, including its eight key slots.
 const LENGTH: usize = 592;
 const PAYLOAD_OFFSET: usize = 104;
 

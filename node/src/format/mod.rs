@@ -1,13 +1,13 @@
-//! The format inspector: looks at image data as it streams by and says what it is and whether it
-//! is safe (image-api 10.4), in bounded memory whatever the headers claim.
+//! The format inspector. It examines image data as it streams past, and determines the disk format and whether the data
+//! is safe. Its memory use is bounded, whatever the headers claim.
 //!
-//! Every format looks at the stream for itself, until it knows whether it is its own; then it is
-//! dropped, so that the bulk of an image costs nothing. More than one may find its own: data that
-//! is two things at once is refused, but for an ISO that boots as a disk.
+//! Each format has a detector that watches the stream independently until it knows whether the data is in its format.
+//! The detector is then dropped, so the bulk of an image costs nothing to inspect. Several detectors may match. Data
+//! that is in two formats at once is rejected, except for a hybrid ISO that can boot as a disk.
 //!
-//! The safety checks run on whatever is found, whatever is declared: what a later reader takes it
-//! for is not in the hand of this service. Wanted over the reference: refusal as soon as it is
-//! certain, and files that end within the header of a format are refused instead of being raw.
+//! The safety checks run on every detected format, regardless of the declared one, because this service cannot control
+//! how a later reader interprets the data. There are two deliberate differences from Glance: data is rejected as soon
+//! as the result is certain, and a file that ends within a format's header is rejected instead of being treated as raw.
 
 mod capture;
 mod gpt;
@@ -21,93 +21,95 @@ mod vhd;
 mod vhdx;
 mod vmdk;
 
-/// How strict the verdict is: `[image_format]` and what the image declares.
+/// The rules for one inspection: the `[image_format]` settings and the formats that the image declares.
 #[derive(Debug, Clone)]
 pub struct Rules {
-    /// Declared `disk_format`.
+    /// The image's declared `disk_format`.
     pub disk_format: String,
-    /// Declared `container_format`; only `bare` is inspected.
+    /// The image's declared `container_format`. Only `bare` images are inspected.
     pub container_format: String,
-    /// `vmdk_allowed_types`
+    /// The value of `image_format.vmdk_allowed_types`.
     pub vmdk_allowed_types: Vec<String>,
-    /// `require_image_format_match`
+    /// The value of `image_format.require_image_format_match`.
     pub require_match: bool,
-    /// `gpt_safety_checks_nonfatal`
+    /// The value of `image_format.gpt_safety_checks_nonfatal`.
     pub gpt_nonfatal: Vec<String>,
 }
 
-/// The data may be stored.
+/// The result for data that passed the inspection and may be stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verdict {
-    /// What it is (`raw` when nothing else, or not inspected).
+    /// The detected format. It is `raw` if no other format matched or the data was not inspected.
     pub format: &'static str,
-    /// Bytes of the disk within, where the format says it and it is the declared one. Of data
-    /// declared raw, its length.
+    /// Size of the virtual disk in bytes, if the detected format records it and matches the declared format. For data
+    /// declared as raw, it is the length of the data.
     pub virtual_size: Option<u64>,
 }
 
-/// The data must not be stored: 415.
+/// The error for data that must not be stored. The API responds with 415.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Refused(pub String);
 
-/// What `vmdk_allowed_types` may hold: all others name further files as their data.
+/// The values allowed in `vmdk_allowed_types`. All other VMDK types refer to separate files for their data.
 pub const VMDK_TYPES: [&str; 2] = ["streamOptimized", "monolithicSparse"];
-/// What `gpt_safety_checks_nonfatal` may hold.
+/// The values allowed in `gpt_safety_checks_nonfatal`.
 pub const GPT_CHECKS: [&str; 1] = [gpt::MBR];
 
-/// The setting that lifts the refusal of data that is not of the declared format.
+/// The setting that can allow data which does not match its declared format. Error messages name it.
 const MATCH_SETTING: &str = "image_format.require_image_format_match";
-/// The name of data that is nothing else.
+/// The format of data that no detector matches.
 const RAW: &str = "raw";
-/// What can be told apart. Other disk formats (ami, aki, ari, ploop) are not inspectable.
+/// The formats that can be detected. The other disk formats (ami, aki, ari, ploop) cannot be inspected.
 const INSPECTABLE: [&str; 10] = [
     RAW, "qcow2", "qed", "vhd", "vhdx", "vmdk", "vdi", "iso", "gpt", "luks",
 ];
 /// Formats that describe the content of a raw disk.
 const RAW_LAYOUTS: [&str; 3] = ["gpt", "iso", "luks"];
-/// Kernels and ramdisks: a kernel begins with what looks like a boot sector.
+/// The disk formats of kernels and ramdisks. A kernel starts with what looks like a boot sector.
 const BOOT_FILES: [&str; 2] = ["aki", "ari"];
 
-/// One format looking at the stream.
+/// A streaming detector for one format.
 trait Format: Send {
-    /// As in `disk_format`.
+    /// Returns the format's name as used in `disk_format`.
     fn name(&self) -> &'static str;
-    /// Looks at the piece that starts at `at`. Not called again after anything but [`Step::More`].
+    /// Examines the next piece of the stream, which starts at offset `at`. It is called again only if it returned
+    /// [`Step::More`].
     fn update(&mut self, at: u64, piece: &[u8]) -> Step;
-    /// The stream ended while the format wanted more.
+    /// Called if the stream ends while the detector still needs more data. Returns the result if the data is in this
+    /// format.
     fn finish(&mut self) -> Option<Found>;
-    /// Bytes that it keeps.
+    /// Returns the number of bytes that the detector has buffered.
     fn held(&self) -> usize;
 }
 
-/// What a format makes of the stream so far.
+/// A detector's conclusion about the stream so far.
 enum Step {
-    /// It cannot say yet.
+    /// The detector needs more data.
     More,
-    /// It is not of this format.
+    /// The data is not in this format.
     NotThis,
-    /// It is, and all that matters is known.
+    /// The data is in this format, and the detector has seen everything it needs.
     This(Found),
 }
 
-/// What a format found.
+/// What a detector found in data that is in its format.
 #[derive(Debug)]
 struct Found {
     size: Size,
     violation: Option<Violation>,
 }
 
-/// The size of the disk within.
+/// The size of the virtual disk.
 #[derive(Debug, Clone, Copy)]
 enum Size {
     Unknown,
     Bytes(u64),
-    /// All of the stream but so many bytes.
+    /// The length of the stream minus this many bytes.
     StreamBut(u64),
 }
 
-/// Why the data is not safe.
+/// A failed safety check.
 #[derive(Debug)]
 struct Violation {
     check: &'static str,
@@ -142,7 +144,7 @@ impl Found {
         }
     }
 
-    /// The stream ended where the format must go on.
+    /// Returns the result for a stream that ends before the format's structures do.
     const fn cut_short() -> Self {
         Self {
             size: Size::Unknown,
@@ -159,16 +161,16 @@ impl Found {
 /// Inspects one stream.
 pub struct Inspector {
     rules: Rules,
-    /// Bytes seen.
+    /// Number of bytes seen so far.
     position: u64,
-    /// Formats that cannot say yet.
+    /// The detectors that have not decided yet.
     open: Vec<Box<dyn Format>>,
     found: Vec<(&'static str, Found)>,
     refused: Option<Refused>,
 }
 
 impl Inspector {
-    /// Starts.
+    /// Creates an inspector that applies `rules`.
     pub fn new(rules: Rules) -> Self {
         let mut open = match &*rules.container_format {
             "bare" => vec![
@@ -197,7 +199,7 @@ impl Inspector {
         }
     }
 
-    /// Looks at nothing and refuses nothing: for data that is judged elsewhere.
+    /// Creates an inspector that examines nothing and rejects nothing, for data that is validated elsewhere.
     pub fn idle() -> Self {
         Self::new(Rules {
             disk_format: String::new(),
@@ -208,8 +210,8 @@ impl Inspector {
         })
     }
 
-    /// Takes the next bytes. An early refusal comes as soon as it is certain, and again for every
-    /// further call. Once all formats have decided, a call costs nothing.
+    /// Feeds the next bytes of the stream. Fails as soon as rejection is certain, and then fails on every later call.
+    /// Once all detectors have decided, a call costs almost nothing.
     pub fn update(&mut self, data: &[u8]) -> Result<(), Refused> {
         let at = self.position;
         self.position = at.saturating_add(data.len() as u64);
@@ -236,7 +238,7 @@ impl Inspector {
         }
     }
 
-    /// The data has ended.
+    /// Ends the stream and returns the final result.
     pub fn finish(mut self) -> Result<Verdict, Refused> {
         if let Some(refused) = self.refused {
             return Err(refused);
@@ -265,7 +267,7 @@ impl Inspector {
         if let Some(refused) = self.violation() {
             return Err(refused);
         }
-        // A partition table or an ISO at the start of a fixed VHD is its content, not a second format.
+        // A partition table or an ISO at the start of a fixed VHD is the disk's content, not a second format.
         if let Some((name, _)) = self
             .found
             .iter_mut()
@@ -278,19 +280,19 @@ impl Inspector {
         Ok(self.verdict())
     }
 
-    /// Bytes of the stream that are kept. Bounded, whatever the stream.
+    /// Returns the number of buffered bytes, which is bounded for any stream.
     pub fn held(&self) -> usize {
         self.open.iter().map(|format| format.held()).sum()
     }
 
-    /// Refuses what is certain by now. Never revoked by what follows in the stream.
+    /// Fails if the data seen so far must be rejected. Later data never reverses such a rejection.
     fn judge(&mut self) -> Result<(), Refused> {
         let refused = self.violation().or_else(|| self.mismatch());
         self.refused.clone_from(&refused);
         refused.map_or(Ok(()), Err)
     }
 
-    /// A failed safety check.
+    /// Returns the error for the first failed safety check that is not tolerated.
     fn violation(&self) -> Option<Refused> {
         let boot_sector_of_iso = self.is_bootable_iso() || self.may_become_bootable_iso();
         self.found.iter().find_map(|(name, found)| {
@@ -316,7 +318,7 @@ impl Inspector {
         })
     }
 
-    /// Not what is declared.
+    /// Returns an error if the data is certain not to match the declared format.
     fn mismatch(&self) -> Option<Refused> {
         if !self.rules.require_match {
             return None;
@@ -341,7 +343,8 @@ impl Inspector {
             Some(Refused(text))
         };
         match &*self.found {
-            // Only before the end: what is declared is out.
+            // Nothing is detected yet, which happens only before the end of the stream. Reject if the declared format
+            // has been ruled out.
             [] => {
                 let inspectable = declared != RAW && INSPECTABLE.contains(&declared);
                 let possible = self.open.iter().any(|format| format.name() == declared);
@@ -375,7 +378,7 @@ impl Inspector {
         }
     }
 
-    /// An ISO with a partition table, and nothing else.
+    /// Returns true if exactly an ISO and a partition table were detected.
     fn is_bootable_iso(&self) -> bool {
         match &*self.found {
             [(a, _), (b, _)] => matches!((*a, *b), ("iso", "gpt") | ("gpt", "iso")),
@@ -383,13 +386,13 @@ impl Inspector {
         }
     }
 
-    /// A partition table, and it is not known yet whether an ISO follows.
+    /// Returns true if only a partition table was detected, and the ISO detector has not decided yet.
     fn may_become_bootable_iso(&self) -> bool {
         matches!(&*self.found, [("gpt", _)])
             && self.open.iter().any(|format| format.name() == "iso")
     }
 
-    /// Of data that has ended and is not refused.
+    /// Builds the result for a stream that has ended without being rejected.
     fn verdict(&self) -> Verdict {
         let declared = &*self.rules.disk_format;
         let main = match self.is_bootable_iso() {
@@ -409,7 +412,7 @@ impl Inspector {
         };
         Verdict {
             format,
-            // The column of the reference, and what clients read it into, is signed.
+            // Glance's database column is a signed integer, and so are the types that clients read it into.
             virtual_size: virtual_size.filter(|bytes| i64::try_from(*bytes).is_ok()),
         }
     }

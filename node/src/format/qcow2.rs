@@ -1,8 +1,8 @@
-//! QEMU's qcow2 (<https://www.qemu.org/docs/master/interop/qcow2.html>): a big-endian header.
+//! Detects QEMU's qcow2 (<https://www.qemu.org/docs/master/interop/qcow2.html>) from its big-endian header.
 //!
-//! Refused: a backing file or an external data file, which name files of the host, versions but
-//! 2 and 3, and every incompatible feature that is not known here to be harmless. A valid header of version 1 is
-//! reported as the separate format `qcow`.
+//! An image is rejected if it has a backing file or an external data file, because those refer to files on the host.
+//! Versions other than 2 and 3 are rejected too, as is every incompatible feature that is not known to be harmless. A
+//! valid version 1 header is reported as the separate format `qcow`.
 
 use super::{Format, Found, Violation, capture::bytes, header::Header};
 
@@ -11,7 +11,7 @@ const BACKING_FILE_OFFSET: usize = 8;
 const SIZE: usize = 24;
 const V1_CLUSTER_BITS: usize = 32;
 const INCOMPATIBLE_FEATURES: usize = 72;
-/// Dirty, corrupt, compression type, extended L2 entries.
+/// The incompatible feature bits that are safe: dirty, corrupt, compression type and extended L2 entries.
 const HARMLESS_FEATURES: u64 = 0b1_1011;
 const DATA_FILE_FEATURE: u64 = 0b0100;
 
@@ -23,7 +23,8 @@ pub(super) fn version_1_format() -> Box<dyn Format> {
     Header::boxed("qcow", 0, 512, b"", parse_version_1)
 }
 
-/// Version 1 has its backing file and its size where version 2 has them, and no other way to name a file.
+/// Parses a version 1 header. It has the backing file and the size at the same offsets as version 2, and no other way
+/// to refer to a file.
 fn parse_version_1(header: &[u8]) -> Option<Found> {
     let [cluster_bits, l2_bits] = bytes(header, V1_CLUSTER_BITS)?;
     let is_valid = header.starts_with(b"QFI\xfb\0\0\0\x01")
@@ -51,7 +52,7 @@ fn check(header: &[u8]) -> Option<Result<(), Violation>> {
     let version = u32::from_be_bytes(bytes(header, MAGIC.len())?);
     let backing_file = u64::from_be_bytes(bytes(header, BACKING_FILE_OFFSET)?);
     let features = match version {
-        // The field came with version 3; other things lie there in version 2.
+        // The field was added in version 3. Version 2 has other data at that offset.
         2 => 0,
         _ => u64::from_be_bytes(bytes(header, INCOMPATIBLE_FEATURES)?),
     };

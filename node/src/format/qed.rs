@@ -1,4 +1,4 @@
-//! QEMU's QED: known only to be refused; it can have a backing file and nobody supports it.
+//! Detects QEMU's QED only in order to reject it. It can have a backing file, and nothing supports it.
 
 use super::{Format, Found, Violation, header::Header};
 

@@ -1,4 +1,4 @@
-//! VirtualBox's VDI: a little-endian header behind 64 bytes of text.
+//! Detects VirtualBox's VDI, which has a little-endian header after 64 bytes of text.
 
 use super::{Format, Found, capture::bytes, header::Header};
 

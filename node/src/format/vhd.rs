@@ -1,9 +1,9 @@
-//! Microsoft's VHD (QEMU's vpc), dynamic form: a copy of the big-endian footer comes first. The
-//! fixed form is a raw disk followed by the footer. It is recognised only in data that is declared `vhd`.
+//! Detects Microsoft's VHD, which QEMU calls vpc. A dynamic VHD starts with a copy of its big-endian footer. A fixed
+//! VHD is a raw disk followed by the footer, and is recognized only in data that is declared as `vhd`.
 //!
-//! Refused: every type but fixed and dynamic, such as a differencing disk, which names a parent file
-//! of the host. Some readers believe the copy at the start, others the footer at the end, so both
-//! are looked at.
+//! Every disk type other than fixed and dynamic is rejected. An example is a differencing disk, which refers to a
+//! parent file on the host. Some readers use the copy at the start and others the footer at the end, so both are
+//! checked.
 
 use super::{
     Format, Found, Step, Violation,
@@ -12,8 +12,8 @@ use super::{
 
 const MAGIC: &[u8] = b"conectix";
 const FOOTER: usize = 512;
-/// What a reader sees as the disk; eight bytes before it stands what it was when it was made, which
-/// the reference reports (Virtual Hard Disk Image Format Specification, "Hard Disk Footer Format").
+/// Offset of the current size, which is the disk size that a reader sees. Glance reports the original size instead,
+/// which is stored eight bytes earlier (Virtual Hard Disk Image Format Specification, "Hard Disk Footer Format").
 const CURRENT_SIZE: usize = 48;
 const DISK_TYPE: usize = 60;
 const FIXED: u32 = 2;
@@ -25,10 +25,10 @@ struct Vhd {
     footer: Tail,
 }
 
-/// Name of the fixed form among the formats that were found.
+/// The internal name under which a fixed VHD is listed among the detected formats.
 pub(super) const FIXED_NAME: &str = "fixed vhd";
 
-/// The last sector of data that does not begin with a copy of the footer.
+/// Detects a fixed VHD from the last sector of data that does not start with a copy of the footer.
 struct FixedVhd {
     start: Region,
     footer: Tail,
@@ -98,7 +98,8 @@ impl Format for Vhd {
             return Step::NotThis;
         }
         self.footer.take(piece);
-        // Unsafe at once; safe only at the end.
+        // An unsafe copy is rejected immediately, but the image is known to be safe only once the footer has been
+        // seen.
         match !had && self.copy.is_complete() {
             true => match check(copy) {
                 Ok(()) => Step::More,
@@ -119,7 +120,7 @@ impl Format for Vhd {
         let footer = self.footer.data().unwrap_or_default();
         Some(found(copy).checked(match footer.starts_with(MAGIC) {
             true => check(footer),
-            // No reader takes it for one.
+            // No reader would treat this sector as a footer.
             false => Ok(()),
         }))
     }

@@ -1,9 +1,9 @@
-//! Microsoft's VHDX: a region table at 192 KiB names the metadata region, whose table names the
-//! items that say how large the disk is and whether it has a parent.
+//! Detects Microsoft's VHDX. A region table at 192 KiB locates the metadata region. That region's table locates the
+//! items that give the disk's size and say whether it has a parent.
 //!
-//! Refused: a parent, which is a file of the host; and tables that make no sense, since they hide
-//! whether there is one. A second copy of the region table follows the first, and a reader may
-//! prefer it: it must name the same metadata, unless it is no table at all.
+//! An image with a parent is rejected, because the parent is a file on the host. An image with invalid tables is
+//! rejected too, because they could hide a parent. A second copy of the region table follows the first, and a reader
+//! may prefer it, so it must locate the same metadata unless it lacks the table signature.
 
 use super::{
     Format, Found, Step, Violation,
@@ -13,34 +13,34 @@ use super::{
 const MAGIC: &[u8] = b"vhdxfile";
 const REGION_MAGIC: &[u8] = b"regi";
 const REGION_TABLE: u64 = 192 * 1024;
-/// The other copy.
+/// Offset of the second copy of the region table.
 const REGION_TABLE_2: u64 = 256 * 1024;
-/// Each of the tables.
+/// Length of each region table and of the metadata table.
 const TABLE_LENGTH: usize = 64 * 1024;
 const REGION_ENTRIES: usize = 16;
 const METADATA_ENTRIES: usize = 32;
 const ENTRY: usize = 32;
 const MAX_ENTRIES: usize = 2047;
-/// 8B7CA206-4790-4B9A-B8FE-575F050F886E
+/// GUID 8B7CA206-4790-4B9A-B8FE-575F050F886E.
 const METADATA_REGION: [u8; 16] = [
     0x06, 0xa2, 0x7c, 0x8b, 0x90, 0x47, 0x9a, 0x4b, 0xb8, 0xfe, 0x57, 0x5f, 0x05, 0x0f, 0x88, 0x6e,
 ];
-/// 2FA54224-CD1B-4876-B211-5DBED83BF4B8
+/// GUID 2FA54224-CD1B-4876-B211-5DBED83BF4B8.
 const VIRTUAL_DISK_SIZE: [u8; 16] = [
     0x24, 0x42, 0xa5, 0x2f, 0x1b, 0xcd, 0x76, 0x48, 0xb2, 0x11, 0x5d, 0xbe, 0xd8, 0x3b, 0xf4, 0xb8,
 ];
-/// CAA16737-FA36-4D43-B3B6-33F0AA44E76B
+/// GUID CAA16737-FA36-4D43-B3B6-33F0AA44E76B.
 const FILE_PARAMETERS: [u8; 16] = [
     0x37, 0x67, 0xa1, 0xca, 0x36, 0xfa, 0x43, 0x4d, 0xb3, 0xb6, 0x33, 0xf0, 0xaa, 0x44, 0xe7, 0x6b,
 ];
-/// A8D35F2D-B30B-454D-ABF7-D3D84834AB0C
+/// GUID A8D35F2D-B30B-454D-ABF7-D3D84834AB0C.
 const PARENT_LOCATOR: [u8; 16] = [
     0x2d, 0x5f, 0xd3, 0xa8, 0x0b, 0xb3, 0x4d, 0x45, 0xab, 0xf7, 0xd3, 0xd8, 0x48, 0x34, 0xab, 0x0c,
 ];
-/// In the second word of the file parameters.
+/// A flag in the second 32-bit word of the file parameters.
 const HAS_PARENT: u32 = 0b10;
 
-/// The tables are followed one by one.
+/// The detector's state, which is the structure that it is currently capturing. Each structure leads to the next.
 enum Vhdx {
     Magic(Region),
     RegionTable(Region),
@@ -100,7 +100,7 @@ impl Format for Vhdx {
 }
 
 impl Vhdx {
-    /// Whether all is there that the state waits for.
+    /// Feeds a piece to the current state. Returns true once the state has all the bytes that it needs.
     fn take(&mut self, at: u64, piece: &[u8]) -> bool {
         match self {
             Self::Magic(region)
@@ -127,7 +127,8 @@ fn has_parent() -> Found {
     Found::of_unknown_size().checked(Err(Violation::new("backing_file", "it has a parent disk")))
 }
 
-/// `Err`: there is nothing to look for.
+/// Parses the first region table and returns the state that captures the second. `Err` holds the final result if the
+/// table is invalid.
 fn second_table(first: &[u8]) -> Result<Vhdx, Found> {
     let start = metadata_region(first).ok_or_else(unreadable)?;
     Ok(Vhdx::SecondTable {
@@ -146,7 +147,7 @@ fn metadata(start: u64, second: &[u8]) -> Result<Vhdx, Found> {
     })
 }
 
-/// Where the metadata region is; `None` where the table is not sound.
+/// Returns the offset of the metadata region, or `None` if the region table is invalid.
 fn metadata_region(table: &[u8]) -> Option<u64> {
     if !table.starts_with(REGION_MAGIC) {
         return None;
@@ -159,7 +160,7 @@ fn metadata_region(table: &[u8]) -> Option<u64> {
         METADATA_REGION,
     )?;
     let start = u64::from_le_bytes(bytes(entry?, 16)?);
-    // What has passed cannot be read again.
+    // The region must come after the tables, because the stream cannot be rewound.
     (start >= REGION_TABLE_2 + TABLE_LENGTH as u64).then_some(start)
 }
 
@@ -174,7 +175,8 @@ fn items(start: u64, table: &[u8]) -> Result<Vhdx, Found> {
     }
 }
 
-/// Eight bytes of an item; `None` where the table is not sound, `Some(None)` where it has none.
+/// Returns a region for the first eight bytes of a metadata item. Returns `None` if the table is invalid, and
+/// `Some(None)` if it has no such item.
 fn item(start: u64, table: &[u8], guid: [u8; 16]) -> Option<Option<Region>> {
     if !table.starts_with(b"metadata") {
         return None;
@@ -184,7 +186,7 @@ fn item(start: u64, table: &[u8], guid: [u8; 16]) -> Option<Option<Region>> {
         return Some(None);
     };
     let offset = u32::from_le_bytes(bytes(entry, 16)?);
-    // Items lie behind the table.
+    // Items must be stored after the table.
     let start = start
         .checked_add(offset.into())
         .filter(|_| offset as usize >= TABLE_LENGTH)?;
@@ -200,8 +202,8 @@ fn verdict(parameters: &[u8], size: &[u8]) -> Found {
     }
 }
 
-/// The first entry of that name, `Some(None)` where there is none; `None` where there are two, of
-/// which a reader may take either, or more entries than a table has.
+/// Finds the table entry with this GUID, or returns `Some(None)` if there is none. Returns `None` if the entry count is
+/// too large, or if the GUID occurs twice, because a reader might use either entry.
 fn entry(table: &[u8], first: usize, count: usize, guid: [u8; 16]) -> Option<Option<&[u8]>> {
     if count > MAX_ENTRIES {
         return None;

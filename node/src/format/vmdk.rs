@@ -1,12 +1,14 @@
-//! VMware's VMDK with a sparse header: monolithicSparse and streamOptimized. A little-endian
-//! header names a descriptor of text, which QEMU obeys, so every line of it is checked. Files of a
-//! descriptor alone, which name other files as their data, are recognised and refused ([`text`]).
+//! Detects VMware's VMDK with a sparse header, in the types monolithicSparse and streamOptimized. A little-endian
+//! header points to a text descriptor. QEMU acts on the descriptor, so every line of it is checked. Standalone
+//! descriptor files, which refer to other files for their data, are recognized and rejected ([`text`]).
 //!
-//! Beyond the reference, what QEMU would read differently than this check is refused: a descriptor
-//! that names a parent, or a second createType, even in a comment, as QEMU looks for the words
-//! anywhere; one that QEMU would read on behind; a capacity of 0, upon which QEMU follows the
-//! descriptor instead of the header; a footer that is not where QEMU looks; and the older header
-//! of ESX, behind which QEMU looks for a parent as well.
+//! Unlike Glance, this detector also rejects anything that QEMU would interpret differently from these checks:
+//! - A descriptor that names a parent or has a second createType, even in a comment, because QEMU searches for those
+//!   words anywhere.
+//! - A descriptor whose end QEMU would read past.
+//! - A capacity of 0, which makes QEMU follow the descriptor instead of the header.
+//! - A footer that is not where QEMU looks for it.
+//! - The older ESX header, after which QEMU also searches for a parent.
 
 mod text;
 
@@ -17,25 +19,26 @@ use super::{
 use text::{Look, Word};
 
 const MAGIC: &[u8] = b"KDMV";
-/// Of the sparse files of ESX.
+/// The magic number of ESX sparse files.
 const MAGIC_ESX: &[u8] = b"COWD";
 const HEADER_LENGTH: usize = 512;
 const SECTOR: u64 = 512;
-/// Behind the header QEMU looks for a parent in so much, up to a NUL, whatever the header says.
+/// Number of bytes after the header in which QEMU searches for a parent, up to the first NUL, regardless of the
+/// descriptor size in the header.
 const QEMU_DESCRIPTOR: usize = 20 * 512;
-/// Of the grain directory: it is in a footer.
+/// The grain directory offset that means that the real offset is in a footer.
 const AT_END: u64 = u64::MAX;
-/// Marker, footer, end of stream.
+/// Length of the last three sectors: the footer marker, the footer and the end-of-stream marker.
 const FOOTER_LENGTH: usize = 3 * 512;
 const MARKER_FOOTER: u32 = 3;
 const MARKER_END: u32 = 0;
 
 enum Vmdk {
-    /// The first sector decides.
+    /// Capturing the first sector, which decides the next state.
     Start { header: Region, types: Vec<String> },
-    /// Some other file: maybe a descriptor.
+    /// The file has no sparse header, but may be a standalone descriptor.
     Text(Word),
-    /// A sparse header.
+    /// The file has a sparse header.
     Sparse(Sparse),
 }
 
@@ -44,12 +47,12 @@ struct Sparse {
     descriptor: Region,
     descriptor_is_safe: bool,
     tail: Option<Tail>,
-    /// Bytes of the file so far; counted for the tail.
+    /// Number of bytes seen so far. It is counted only if a footer is expected.
     length: u64,
     types: Vec<String>,
 }
 
-/// The fields of interest of the header and the footer.
+/// The fields of the header, or of the footer, that the checks need.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Header {
     magic: [u8; 4],
@@ -60,7 +63,8 @@ struct Header {
     grain_directory: u64,
 }
 
-/// `types`: allowed createTypes; what is not one of the two sparse ones is refused in any case.
+/// Creates a VMDK detector. `types` lists the allowed createType values. Any type other than the two sparse ones is
+/// rejected even if it is listed.
 pub(super) fn format(types: &[String]) -> Box<dyn Format> {
     Box::new(Vmdk::Start {
         header: Region::new(0, HEADER_LENGTH),
@@ -154,7 +158,7 @@ fn footer(reason: &'static str) -> Violation {
     Violation::new("footer", reason)
 }
 
-/// A descriptor ends at its first NUL.
+/// Returns the bytes before the first NUL, which is where a descriptor ends.
 fn before_nul(data: &[u8]) -> &[u8] {
     data.split(|byte| *byte == 0).next().unwrap_or_default()
 }
@@ -232,14 +236,14 @@ impl Sparse {
         match self.tail.as_ref().map(Tail::data) {
             None => self.found(),
             Some(None) => Found::cut_short(),
-            // QEMU would look for it in whole sectors.
+            // QEMU looks for the footer in whole sectors, so it would read different bytes.
             Some(Some(_)) if !self.length.is_multiple_of(SECTOR) => Found::cut_short(),
             Some(Some(tail)) => self.found().checked(check_footer(&self.header, tail)),
         }
     }
 }
 
-/// The footer takes the place of the header once the file is complete, so it must say the same.
+/// Validates the footer. It replaces the header in a complete file, so the two must agree.
 fn check_footer(header: &Header, tail: &[u8]) -> Result<(), Violation> {
     let invalid = || footer("it is invalid");
     let (marker, rest) = tail.split_at_checked(512).ok_or_else(invalid)?;
@@ -258,28 +262,29 @@ fn check_footer(header: &Header, tail: &[u8]) -> Result<(), Violation> {
     if !is_marker(marker, MARKER_FOOTER) {
         return Err(footer("its marker is invalid"));
     }
-    // Here the marker's value, its first field, is 0 as well.
+    // In the end-of-stream marker, the first field (the value) must also be 0.
     if !is_marker(end, MARKER_END) || bytes(end, 0) != Some([0; 8]) {
         return Err(footer("the marker of the end of the stream is invalid"));
     }
     Ok(())
 }
 
-/// Size 0, the kind, and nothing behind.
+/// Returns true if `sector` is a marker of type `kind`, with a size of 0 and only zeros after the type.
 fn is_marker(sector: &[u8], kind: u32) -> bool {
     bytes(sector, 8) == Some([0; 4])
         && bytes(sector, 12) == Some(kind.to_le_bytes())
         && sector.iter().skip(16).all(|byte| *byte == 0)
 }
 
-/// White space of any kind in it would make it an extent to QEMU.
+/// Returns true if `text` is a plain descriptor key. Any whitespace in it could make QEMU parse the line as an extent.
 fn is_key(text: &str) -> bool {
     text.bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-'))
 }
 
-/// Returns the text in lower case. Bytes beyond ASCII are allowed only between quotes, where the file's own name and
-/// comments of its maker stand. They mean nothing to QEMU there, and become `?`.
+/// Converts the descriptor to lower case. Non-ASCII bytes are allowed only inside quotes, where the file's own name and
+/// its creator's comments appear. QEMU gives them no meaning there, and they are replaced by `?`. Returns `None` if one
+/// occurs elsewhere.
 fn ascii_lowercase(text: &[u8]) -> Option<String> {
     let mut is_quoted = false;
     let mut lower = String::with_capacity(text.len());
@@ -296,7 +301,7 @@ fn ascii_lowercase(text: &[u8]) -> Option<String> {
     Some(lower)
 }
 
-/// Every line must be known to be harmless.
+/// Validates a descriptor. Every line must be of a kind that is known to be harmless.
 fn check_descriptor(data: &[u8], types: &[String]) -> Result<(), Violation> {
     let text = before_nul(data);
     if text.len() == data.len() && data.len() < QEMU_DESCRIPTOR {

@@ -1,22 +1,22 @@
-//! Whether a request's conditions hold: `If-Match`, `If-None-Match`, `If-Range` with entity tags, in
-//! the order of RFC 9110 13.2.2. The service sends no `Last-Modified`, so conditions on dates are
-//! not judged, and a date in `If-Range` never matches.
+//! Evaluates the conditional request headers `If-Match`, `If-None-Match` and `If-Range` against entity tags, in the
+//! order given by RFC 9110 13.2.2. The service sends no `Last-Modified`, so date conditions are ignored, and a date in
+//! `If-Range` never matches.
 
 use http::{HeaderMap, Method, header};
 
-/// What the conditions of a request come to.
+/// The result of evaluating a request's preconditions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
-    /// Go on.
+    /// Handle the request normally.
     Proceed,
-    /// 304: a read of what the client has.
+    /// Respond with 304, because the client already has the current version.
     NotModified,
-    /// 412
+    /// Respond with 412, because a precondition failed.
     Failed,
 }
 
-/// Judges `If-Match` and `If-None-Match`. `current` is the strong tag, quotes included, of what the
-/// request is about; `None`: there is nothing at present.
+/// Evaluates `If-Match` and `If-None-Match`. `current` is the resource's strong entity tag, including the quotes, or
+/// `None` if the resource does not exist.
 pub fn evaluate(method: &Method, headers: &HeaderMap, current: Option<&str>) -> Condition {
     if !if_match_holds(headers, current) {
         return Condition::Failed;
@@ -31,7 +31,8 @@ pub fn evaluate(method: &Method, headers: &HeaderMap, current: Option<&str>) -> 
     Condition::Proceed
 }
 
-/// Whether all of the data is asked for, whatever its tag is.
+/// Returns true if the request has no `Range` or conditional header, and so asks for all the data regardless of its
+/// entity tag.
 pub fn is_plain(headers: &HeaderMap) -> bool {
     let conditions = [
         header::RANGE,
@@ -42,13 +43,13 @@ pub fn is_plain(headers: &HeaderMap) -> bool {
     !conditions.iter().any(|name| headers.contains_key(name))
 }
 
-/// `If-Match` alone.
+/// Evaluates only `If-Match`. Returns true if the header is absent or matches.
 pub fn if_match_holds(headers: &HeaderMap, current: Option<&str>) -> bool {
     !headers.contains_key(header::IF_MATCH) || listed(headers, header::IF_MATCH, current, true)
 }
 
-/// Whether `Range` counts: without `If-Range` it does, with one only when that is the strong tag of
-/// what would be sent (RFC 9110 13.1.5).
+/// Returns true if `Range` should be honored: either there is no `If-Range`, or it equals the current strong entity tag
+/// (RFC 9110 13.1.5).
 pub fn if_range_holds(headers: &HeaderMap, current: &str) -> bool {
     let mut values = headers.get_all(header::IF_RANGE).iter();
     match (values.next(), values.next()) {
@@ -58,8 +59,8 @@ pub fn if_range_holds(headers: &HeaderMap, current: &str) -> bool {
     }
 }
 
-/// Whether the list of tags in `name` has `current`, or is `*` and there is something. A weak tag
-/// never matches strongly. A list that cannot be read matches nothing from there on.
+/// Returns true if the tag list in the header `name` contains `current`, or is `*` and the resource exists. A weak tag
+/// never matches in a strong comparison. A malformed list is ignored from the first error onward.
 fn listed(
     headers: &HeaderMap,
     name: header::HeaderName,
@@ -84,7 +85,8 @@ fn listed(
     })
 }
 
-/// Splits the next entity tag (quotes kept, `W/` taken off) from a list.
+/// Splits the next entity tag off a list. Returns the tag with its quotes but without `W/`, whether it is weak, and the
+/// rest of the list.
 fn next_tag(list: &[u8]) -> Option<(&[u8], bool, &[u8])> {
     let mut list = list.trim_ascii_start();
     while let [b',', rest @ ..] = list {
@@ -133,7 +135,7 @@ mod tests {
             Condition,
         );
         let table: &[Row<'_>] = &[
-            // headers, current tag, answer to GET, answer to PATCH
+            // Each row has the headers, the current tag, the result for GET and the result for PATCH.
             (&[], current, Proceed, Proceed),
             (&[(im.clone(), "\"a\"")], current, Proceed, Proceed),
             (&[(im.clone(), "\"b\"")], current, Failed, Failed),
@@ -160,7 +162,7 @@ mod tests {
                 NotModified,
                 Failed,
             ),
-            // If-Match is judged first.
+            // If-Match is evaluated first.
             (
                 &[(im.clone(), "\"b\""), (inm.clone(), "\"a\"")],
                 current,

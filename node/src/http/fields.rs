@@ -1,9 +1,9 @@
-//! Items of structured fields (RFC 9651), as far as a request here has any: a boolean or a number from 0
-//! on. Parameters say nothing that is asked for. What is no such item counts as not sent.
+//! Parses the structured field items (RFC 9651) that this service uses: booleans and non-negative integers. Parameters
+//! are ignored. A header that is not a valid item of the expected type is treated as absent.
 
 use http::{HeaderMap, HeaderName};
 
-/// `?0` or `?1`
+/// Parses a header as a boolean, `?0` or `?1`.
 pub fn boolean(headers: &HeaderMap, name: &HeaderName) -> Option<bool> {
     match item(headers, name)? {
         "?0" => Some(false),
@@ -12,7 +12,7 @@ pub fn boolean(headers: &HeaderMap, name: &HeaderName) -> Option<bool> {
     }
 }
 
-/// Up to 15 digits.
+/// Parses a header as a non-negative integer of up to 15 digits.
 pub fn integer(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
     let digits = item(headers, name)?;
     let plain = digits.len() <= 15 && digits.bytes().all(|byte| byte.is_ascii_digit());
@@ -22,7 +22,7 @@ pub fn integer(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
 fn item<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<&'h str> {
     let mut values = headers.get_all(name).iter();
     let value = values.next()?.to_str().ok()?;
-    // Two lines are a list.
+    // A repeated header is a list, not an item.
     let alone = values.next().is_none();
     value.split(';').next().filter(|_| alone).map(str::trim)
 }

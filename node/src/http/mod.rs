@@ -1,4 +1,4 @@
-//! Pure functions from HTTP headers to decisions.
+//! Pure functions that interpret HTTP headers: preconditions, structured fields and ranges.
 
 pub mod conditional;
 pub mod fields;

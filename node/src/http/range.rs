@@ -1,21 +1,21 @@
-//! Which bytes a request asks for: `Range` (RFC 9110 14.2) and the legacy request form of
-//! `Content-Range` (image-api 1.4). Pure; the caller has judged `If-Range` before.
+//! Determines which bytes a request asks for, from `Range` (RFC 9110 14.2) or from `Content-Range`, which the Image API
+//! also accepts as a legacy request header. The functions are pure, and the caller must evaluate `If-Range` first.
 
 use std::ops::Range;
 
 use http::{HeaderMap, HeaderValue, header};
 
-/// What of a representation of known length is wanted.
+/// The part of a representation of known length that a request asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Wanted {
-    /// All of it: 200.
+    /// The whole representation, sent with status 200.
     Whole,
-    /// These bytes, never empty and always within the length: 206.
+    /// A byte range, sent with status 206. It is never empty and never extends past the end.
     Part(Range<u64>),
 }
 
 impl Wanted {
-    /// Which of so many bytes that is.
+    /// Returns the requested byte range for a representation of `length` bytes.
     pub fn bytes(&self, length: u64) -> Range<u64> {
         match self {
             Self::Whole => 0..length,
@@ -24,18 +24,19 @@ impl Wanted {
     }
 }
 
-/// Why no answer can be given.
+/// The reason why a range request cannot be served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RangeError {
-    /// More than one range: 400 (image-api 1.4).
+    /// The request has more than one range. The response is 400.
     #[error("requests with several ranges are not supported; ask for one range at a time")]
     Several,
-    /// Malformed, of another unit, backwards, or beyond the end: 416.
+    /// The range is malformed, uses another unit, is reversed, or starts past the end. The response is 416.
     #[error("the requested range cannot be satisfied")]
     Unsatisfiable,
 }
 
-/// Reads the range headers of a request for `length` bytes. `Range` goes before the legacy form.
+/// Parses the range headers of a request for a representation of `length` bytes. `Range` takes precedence over the
+/// legacy `Content-Range`.
 pub fn wanted(headers: &HeaderMap, length: u64) -> Result<Wanted, RangeError> {
     if let Some(value) = single(headers, header::RANGE)? {
         return parse_range(value)
@@ -51,26 +52,27 @@ pub fn wanted(headers: &HeaderMap, length: u64) -> Result<Wanted, RangeError> {
     Ok(Wanted::Whole)
 }
 
-/// `Content-Range` of a 206: the end is inclusive.
+/// Formats the `Content-Range` header of a 206 response, in which the end is inclusive.
 pub fn content_range(range: &Range<u64>, length: u64) -> HeaderValue {
     let mut text = Vec::with_capacity(64);
     let numbers = [range.start, range.end.saturating_sub(1), length];
     for (before, number) in ["bytes ", "-", "/"].into_iter().zip(numbers) {
         text.extend_from_slice(before.as_bytes());
-        // Without the machinery of formatting, which costs a small range as much as the lookup of its image. Writing to
-        // a vector does not fail.
+        // Avoid `std::fmt`, which for a small range costs as much as looking up the image. Writing to a vector cannot
+        // fail.
         let _ = serde_json::to_writer(&mut text, &number);
     }
     HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("bytes */*"))
 }
 
-/// `Content-Range` of a 416.
+/// Formats the `Content-Range` header of a 416 response.
 pub fn unsatisfied_range(length: u64) -> HeaderValue {
     HeaderValue::try_from(format!("bytes */{length}"))
         .unwrap_or(HeaderValue::from_static("bytes */*"))
 }
 
-/// The one value of a header. Several, in one line or in many, are several ranges.
+/// Returns the single value of a range header. Several values, on one line or on many, are an error because they are
+/// several ranges.
 fn single(headers: &HeaderMap, name: header::HeaderName) -> Result<Option<&str>, RangeError> {
     let mut values = headers.get_all(name).iter();
     let Some(first) = values.next() else {
@@ -85,12 +87,12 @@ fn single(headers: &HeaderMap, name: header::HeaderName) -> Result<Option<&str>,
         .map_err(|_| RangeError::Unsatisfiable)
 }
 
-/// A range as written, both ends inclusive.
+/// A range as the client wrote it, with both ends inclusive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Written {
-    /// `a-b` and `a-`
+    /// The forms `a-b` and `a-`.
     From(u64, Option<u64>),
-    /// `-n`
+    /// The form `-n`, which means the last `n` bytes.
     Suffix(u64),
 }
 
@@ -123,8 +125,7 @@ fn parse_range(value: &str) -> Option<Written> {
     }
 }
 
-/// `bytes a-b/*` or `bytes a-b/length`; unlike `Range`, an end beyond the image is refused
-/// (image-api 1.4).
+/// Parses `bytes a-b/*` or `bytes a-b/length`. Unlike with `Range`, an end beyond the image is rejected.
 fn parse_content_range(value: &str, length: u64) -> Option<Range<u64>> {
     let value = value.trim();
     let (unit, rest) = value.split_at_checked(5)?;
@@ -145,7 +146,8 @@ fn parse_content_range(value: &str, length: u64) -> Option<Range<u64>> {
     (first <= last && last < length).then_some(first..last.saturating_add(1))
 }
 
-/// Decimal digits only. What does not fit is larger than any image, so it saturates.
+/// Parses a number that consists only of decimal digits. A value that overflows is larger than any image, so it
+/// saturates.
 fn number(text: &str) -> Option<u64> {
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;

@@ -1,4 +1,5 @@
-//! The reply to one request, as pieces for the socket. Those of image data are the disk's own, and are not looked at.
+//! Builds the reply to one NBD request as a list of buffers for the socket. Image data stays in the disk's own buffers,
+//! and is neither copied nor inspected.
 
 use std::ops::Range;
 
@@ -13,7 +14,7 @@ use super::{
 const SIMPLE_MAGIC: u32 = 0x6744_6698;
 const STRUCTURED_MAGIC: u32 = 0x668e_33ef;
 
-// Flags of requests.
+// Request flags.
 const DONT_FRAGMENT: u16 = 1 << 2;
 const ONE_EXTENT: u16 = 1 << 3;
 
@@ -26,20 +27,20 @@ const EPERM: u32 = 1;
 const EIO: u32 = 5;
 const EINVAL: u32 = 22;
 
-/// What stands for `base:allocation` in replies.
+/// The metadata context id that identifies `base:allocation` in replies.
 pub(super) const ALLOCATION_ID: u32 = 1;
 const HOLE_OF_ZEROS: u32 = 0b11;
 
-/// A disk, and what was agreed for it.
+/// An opened disk, with the options that were negotiated for it.
 pub(super) struct Export<D> {
     pub(super) disk: D,
-    /// Replies are structured ones.
+    /// True if the client negotiated structured replies.
     pub(super) structured: bool,
-    /// The client may ask where the holes are.
+    /// True if the client negotiated `base:allocation`, and so may ask where the holes are.
     pub(super) allocation: bool,
 }
 
-/// Why a request fails.
+/// The reason why an NBD request fails.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
     #[error("the export is read-only")]
@@ -51,7 +52,7 @@ pub(super) enum Error {
 }
 
 impl Request {
-    /// The chunks that are held for its answer; one at least.
+    /// Returns the number of chunks that stay in memory for this request's reply. It is at least 1.
     pub(super) fn weight(&self) -> usize {
         match matches!(self.command, Command::Read | Command::Cache) {
             true => {
@@ -64,7 +65,7 @@ impl Request {
 }
 
 impl<D: Disk> Export<D> {
-    /// The reply of success.
+    /// Executes a request and returns its success reply.
     pub(super) async fn answer(&self, request: Request) -> Result<Vec<Bytes>, Error> {
         match request.command {
             Command::Read => {
@@ -91,7 +92,7 @@ impl<D: Disk> Export<D> {
         }
     }
 
-    /// The reply of failure.
+    /// Builds the error reply for a failed request.
     pub(super) fn error(&self, request: Request, error: &Error) -> Bytes {
         let number = match error {
             Error::ReadOnly | Error::Refused(Refusal::Denied(_)) => EPERM,
@@ -109,7 +110,8 @@ impl<D: Disk> Export<D> {
         reply.into()
     }
 
-    /// What a request means, which may have these flags and this length.
+    /// Validates a request and returns its byte range. The request may use only the given `flags` and may be at most
+    /// `most` bytes long.
     fn range(&self, request: Request, flags: u16, most: u32) -> Result<Range<u64>, Error> {
         let end = request.offset.checked_add(request.length.into());
         match end.filter(|end| *end <= self.disk.size()) {
@@ -180,9 +182,10 @@ fn simple(request: Request, error: u32) -> Bytes {
     reply.into()
 }
 
-/// Of one part of a structured reply, with so many bytes behind it.
+/// Builds the header of one part of a structured reply, whose payload is `length` bytes long.
 fn head(request: Request, kind: u16, is_last: bool, length: usize) -> Vec<u8> {
-    // With the offset of data it is full, and becomes `Bytes` without another allocation.
+    // A data header with its offset fills this capacity exactly, so converting it to `Bytes` needs no further
+    // allocation.
     let mut head = Vec::with_capacity(28);
     head.put_u32(STRUCTURED_MAGIC);
     head.put_u16(is_last.into());

@@ -1,4 +1,4 @@
-//! The beginning of a connection: options, until the client has chosen an export.
+//! The NBD handshake, which negotiates options until the client has chosen an export.
 
 use std::{
     io::{self, ErrorKind},
@@ -20,11 +20,11 @@ use crate::serve::Counted;
 const OPTION_MAGIC: u64 = u64::from_be_bytes(*b"IHAVEOPT");
 const REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
 
-// Flags of the handshake.
+// Handshake flags.
 const FIXED_NEWSTYLE: u16 = 1;
 const NO_ZEROES: u16 = 1 << 1;
 
-// Flags of an export.
+// Transmission flags of an export.
 const HAS_FLAGS: u16 = 1;
 const READ_ONLY: u16 = 1 << 1;
 const SEND_DF: u16 = 1 << 7;
@@ -51,29 +51,31 @@ const REP_ERR_UNKNOWN: u32 = (1 << 31) + 6;
 const INFO_EXPORT: u16 = 0;
 const INFO_BLOCK_SIZE: u16 = 3;
 
-/// The least, the best and the greatest length of a read. Images have any size, and longer reads pin much of the cache.
+/// The minimum, preferred and maximum length of a read. The minimum is 1 because an image can have any size. Longer
+/// reads than the maximum would pin too much of the cache.
 const BLOCK_SIZES: [u32; 3] = [1, 4096, 4 << 20];
 
 const ALLOCATION: &[u8] = b"base:allocation";
 
-/// Options of one connection at most, and the bytes of one: several times what any client sends.
+/// Maximum number of options per connection, and (below) the maximum size of one option. Both are several times what
+/// any client sends.
 const MAX_OPTIONS: usize = 64;
 const MAX_OPTION_BYTES: u32 = 16 << 10;
 
-/// What has been agreed so far.
+/// The state of the option negotiation on one connection.
 pub(super) struct Handshake<'a, D: Disk> {
     source: &'a Arc<D::Source>,
-    /// The only image that is offered, also by the empty name.
+    /// If set, the only image that is exported. The empty export name also selects it.
     image: Option<ImageId>,
     client: IpAddr,
     structured: bool,
-    /// The export for which `base:allocation` was chosen.
+    /// The export for which the client selected `base:allocation`.
     allocation_of: Option<ImageId>,
     option: u32,
     replies: Vec<u8>,
 }
 
-/// Why an option is refused.
+/// The reason why an option is rejected.
 enum Refused {
     Unsupported,
     Invalid,
@@ -93,7 +95,7 @@ impl<'a, D: Disk> Handshake<'a, D> {
         }
     }
 
-    /// Goes through it. `None`: the client wants no export.
+    /// Performs the handshake and returns the chosen export, or `None` if the client aborts.
     pub(super) async fn run(mut self, stream: &mut Counted) -> io::Result<Option<Export<D>>> {
         let offered = FIXED_NEWSTYLE | NO_ZEROES;
         let greeting = [b"NBDMAGICIHAVEOPT".as_slice(), &offered.to_be_bytes()];
@@ -106,7 +108,7 @@ impl<'a, D: Disk> Handshake<'a, D> {
             let (option, data) = read_option(stream).await?;
             self.option = option;
             if option == OPT_EXPORT_NAME {
-                // It has no reply by which to refuse.
+                // This option has no error reply, so a failure closes the connection.
                 let export = self.open(&data).await.map_err(io::Error::other)?;
                 let mut told = size_and_flags(&export);
                 if flags & u32::from(NO_ZEROES) == 0 {
@@ -136,7 +138,8 @@ impl<'a, D: Disk> Handshake<'a, D> {
         Err(broken("too many options"))
     }
 
-    /// Notes all replies to an option but the last, and gives the export if one is chosen by it.
+    /// Handles one option and queues all its replies except the final one. Returns the export if the option selects
+    /// one.
     async fn answer(&mut self, data: &[u8]) -> Result<Option<Export<D>>, Refused> {
         match self.option {
             OPT_ABORT => {}
@@ -246,7 +249,7 @@ async fn read_option(stream: &mut Counted) -> io::Result<(u32, Vec<u8>)> {
     Ok((option, data))
 }
 
-/// Takes a string, behind its length, from the front.
+/// Takes a length-prefixed string from the front of `data`.
 fn string<'d>(data: &mut &'d [u8]) -> Result<&'d [u8], Refused> {
     let length = data.try_get_u32().map_err(|_| Refused::Invalid)?;
     data.split_off(..length as usize).ok_or(Refused::Invalid)
@@ -259,7 +262,7 @@ fn size_and_flags(export: &Export<impl Disk>) -> Vec<u8> {
     told
 }
 
-/// Of a client that does not keep to the protocol.
+/// Creates the error for a client that violates the protocol.
 pub(super) fn broken(what: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, format!("the client sent {what}"))
 }

@@ -1,4 +1,4 @@
-//! Where NBD clients connect: a bounded number of them, each in a task of its own.
+//! Accepts NBD connections up to a limit, and serves each in its own task.
 
 use std::{
     io::{self, ErrorKind},
@@ -28,7 +28,7 @@ pub(crate) enum Listener {
     Unix(Box<SocketFile>),
 }
 
-/// What NBD listeners count.
+/// The metrics of NBD listeners.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Counters {
     pub(crate) connections: serve::Counters,
@@ -37,15 +37,15 @@ pub(crate) struct Counters {
     pub(crate) errors: Counter,
 }
 
-/// What a listener serves, and within which bounds.
+/// An NBD server: the images that one listener exports, and its limits.
 pub(crate) struct Server<D: Disk> {
     pub(crate) source: Arc<D::Source>,
-    /// The only image that is offered; `None`: any, by its id.
+    /// The only image that is exported, or `None` if clients may open any image by its id.
     pub(crate) image: Option<ImageId>,
     pub(crate) limits: NbdLimits,
-    /// A client that takes nothing for so long is cut.
+    /// A client that accepts no data for this long is disconnected.
     pub(crate) slow_client_timeout: Duration,
-    /// What lies in these is sent from their files.
+    /// The cache's memory mappings. Data within them is sent directly from the underlying files.
     pub(crate) mappings: Mappings,
     pub(crate) counters: Counters,
 }
@@ -60,8 +60,8 @@ impl Listener {
 }
 
 impl<D: Disk> Server<D> {
-    /// Serves until it is dropped, which closes all connections. What was in flight gets no error, which a guest would see: a
-    /// client that reconnects asks for it again.
+    /// Serves until the future is dropped, which closes all connections. Requests in flight get no error reply, because
+    /// the guest would see the error. A client that reconnects resends them instead.
     pub(crate) async fn run(self, listener: Listener) {
         let server = Arc::new(self);
         let counters = &server.counters.connections;
@@ -100,7 +100,8 @@ impl<D: Disk> Server<D> {
         let patience = self.slow_client_timeout;
         serve::set_options(&stream, peer, patience)?;
         if peer != LOCAL {
-            // A guest may be silent for months; the place of one whose host is gone must come free.
+            // A guest may be idle for months, so use TCP keepalive to free the slot of a client whose host has
+            // disappeared.
             let probes =
                 socket2::TcpKeepalive::new().with_time(patience.max(Duration::from_secs(1)));
             socket2::SockRef::from(&stream).set_tcp_keepalive(&probes)?;

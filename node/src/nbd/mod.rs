@@ -1,7 +1,8 @@
-//! Images as read-only block devices, by the NBD protocol (`doc/proto.md` of the Network Block Device project): fixed
-//! newstyle, structured replies, `base:allocation`. An export's name is its image's id.
+//! Exports images as read-only block devices over the NBD protocol (`doc/proto.md` of the Network Block Device
+//! project). The fixed newstyle handshake, structured replies and `base:allocation` are supported. An export's name is
+//! its image's id.
 //!
-//! NBD says nothing of who asks: whoever can connect reads as the identity that the listener was given.
+//! NBD carries no client identity, so anyone who can connect reads with the credentials that the listener was given.
 
 mod answer;
 mod handshake;
@@ -19,47 +20,47 @@ use glimpse_registry::image::ImageId;
 pub(crate) use listener::{Counters, Listener, Server};
 pub(crate) use remote::Remote;
 
-/// The size of a chunk, to reckon with offsets.
+/// The chunk size as a `u64`, for offset arithmetic.
 const CHUNK: u64 = CHUNK_SIZE as u64;
 
-/// An image that a client has opened.
+/// An image that an NBD client has opened.
 pub(crate) trait Disk: Sized + Send + Sync + 'static {
-    /// Where the images of a listener come from.
+    /// The source from which a listener opens images.
     type Source: Send + Sync + 'static;
 
-    /// Opens one, if it may be read.
+    /// Opens the image `id`, if it may be read.
     fn open(
         source: &Arc<Self::Source>,
         id: ImageId,
         client: IpAddr,
     ) -> impl Future<Output = Result<Self, Refusal>> + Send;
 
-    /// Its bytes.
+    /// Returns the image's size in bytes.
     fn size(&self) -> u64;
 
-    /// Whether it may still be read.
+    /// Checks that the image may still be read.
     fn check(&self) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// Whether that chunk is known to be all zeros.
+    /// Returns true if the chunk at `index` is known to be all zeros.
     fn is_zero(&self, index: u32) -> bool;
 
-    /// The bytes of a range that lies within it and is not empty, if it may still be read: a piece for each of
-    /// [`spans`].
+    /// Reads a non-empty range that is within the image, if the image may still be read. Returns one buffer for each
+    /// item of [`spans`].
     fn read(&self, range: Range<u64>) -> impl Future<Output = Result<Vec<Bytes>, Refusal>> + Send;
 }
 
-/// Why an image is not read, in words for the client.
+/// The reason why an image cannot be read, as a message for the client.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Refusal {
-    /// It is not there, or not for this identity.
+    /// The image does not exist, or the listener's credentials do not allow reading it.
     #[error("{0}")]
     Denied(String),
-    /// It cannot be had now.
+    /// The image is currently unavailable.
     #[error("{0}")]
     Failed(String),
 }
 
-/// The chunks that a range touches, each with what of it is meant.
+/// Returns the index of each chunk that `range` overlaps, with the overlapping byte range within that chunk.
 pub(crate) fn spans(range: Range<u64>) -> impl Iterator<Item = (u32, Range<usize>)> {
     (range.start / CHUNK..range.end.div_ceil(CHUNK)).map(move |index| {
         let start = index * CHUNK;
@@ -68,7 +69,7 @@ pub(crate) fn spans(range: Range<u64>) -> impl Iterator<Item = (u32, Range<usize
     })
 }
 
-/// The beginning of a message for the client, as long as strings of the protocol should be.
+/// Makes a message fit for a protocol string by removing NULs and truncating it to 256 characters.
 fn shortened(message: &str) -> Vec<u8> {
     let letters = message.chars().filter(|letter| *letter != '\0');
     letters.take(256).collect::<String>().into_bytes()

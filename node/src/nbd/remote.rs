@@ -1,4 +1,4 @@
-//! An image that is read by ranges from an Image API: that of an edge, or any other.
+//! An NBD disk that reads an image with range requests from an Image API, whether that is an edge or any other server.
 
 use std::{net::IpAddr, ops::Range, sync::Arc, time::Duration};
 
@@ -16,21 +16,21 @@ use crate::{
     replicate::endpoint::Endpoint,
 };
 
-/// One image there.
+/// One image on a remote Image API.
 pub(crate) struct Remote {
     endpoint: Endpoint,
     path: String,
     size: u64,
-    /// Says where the zeros are.
+    /// The image's manifest, if available, which shows which chunks are all zeros.
     manifest: Option<Manifest>,
-    /// A read that is cut is tried again for so long.
+    /// How long a failed read is retried.
     patience: Duration,
 }
 
 impl Remote {
     pub(crate) async fn new(client: Client, id: ImageId, size: u64, patience: Duration) -> Self {
         let endpoint = Endpoint(client);
-        // Without one all of it counts as data.
+        // Without a manifest, every chunk is reported as data.
         let manifest = endpoint.manifest_of(id).await.ok().flatten();
         Self {
             manifest: manifest.filter(|manifest| manifest.length() == size),

@@ -1,4 +1,4 @@
-//! Requests as they come from a client: many with one read of the socket.
+//! Parses the requests that an NBD client sends. One read from the socket can yield many requests.
 
 use std::{
     io,
@@ -15,14 +15,14 @@ use super::handshake::broken;
 const MAGIC: u32 = 0x2560_9513;
 const REQUEST_BYTES: usize = 28;
 
-/// What the protocol lets a client read or write at once if it has not asked for block sizes.
+/// The largest read or write that the protocol allows a client that has not negotiated block sizes.
 pub(super) const MAX_PAYLOAD: u32 = 32 << 20;
 
-/// What a request asks for.
+/// The type of an NBD request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Command {
     Read,
-    /// Writing, trimming or zeroing.
+    /// A write, trim or write-zeroes command.
     Change,
     Disconnect,
     Cache,
@@ -39,11 +39,11 @@ pub(super) struct Request {
     pub(super) length: u32,
 }
 
-/// What has come and is not taken yet.
+/// A request parser, with the bytes that have been received but not parsed yet.
 pub(super) struct Requests {
     buffer: Box<[u8]>,
     unread: Range<usize>,
-    /// A request that is given once so many bytes have been passed over: the data of a write.
+    /// A parsed request, and the number of payload bytes to skip before it is returned. Only writes have a payload.
     next: Option<(Request, usize)>,
 }
 
@@ -56,7 +56,7 @@ impl Requests {
         }
     }
 
-    /// The next one; `None`: the client has left.
+    /// Polls for the next request. Returns `None` if the client has closed the connection.
     pub(super) fn poll_next(
         &mut self,
         context: &mut Context<'_>,
@@ -87,7 +87,7 @@ impl Requests {
     }
 }
 
-/// A request, and how many bytes of data follow it.
+/// Parses a request header. Also returns the number of payload bytes that follow it.
 fn parse(mut bytes: &[u8]) -> io::Result<(Request, usize)> {
     if bytes.get_u32() != MAGIC {
         return Err(broken("no request"));

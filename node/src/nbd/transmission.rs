@@ -1,5 +1,6 @@
-//! A connection after its handshake, in one task: it takes all requests that have come, answers at once those whose data
-//! is at hand, and writes the replies together. A request that has to wait keeps no other waiting.
+//! Serves an NBD connection after its handshake, in a single task. The task reads all requests that have arrived,
+//! immediately answers those whose data is available, and writes the replies in batches. A request that has to wait
+//! does not delay the others.
 
 use std::{
     collections::VecDeque,
@@ -21,10 +22,11 @@ use super::{
 };
 use crate::serve::Counted;
 
-/// Pieces of one write at most.
+/// Maximum number of buffers in one vectored write.
 const PIECES: usize = 64;
 
-/// Serves until the client leaves. No request is taken while those before it hold `in_flight` chunks.
+/// Serves requests until the client disconnects. No further request is read while the pending ones hold `in_flight`
+/// chunks or more.
 pub(super) async fn serve(
     stream: &mut Counted,
     export: &Export<impl Disk>,
@@ -52,7 +54,7 @@ pub(super) async fn serve(
             {
                 match request {
                     None => return Poll::Ready(Ok(())),
-                    // What it has asked before is still answered.
+                    // Earlier requests are still answered before the connection closes.
                     Some(request) if request.command == Command::Disconnect => leaving = true,
                     Some(request) => {
                         held += request.weight();
@@ -73,7 +75,8 @@ pub(super) async fn serve(
     .await
 }
 
-/// Pieces of replies in their order; the last one of each with the weight of its request.
+/// The queue of reply buffers to write. The last buffer of each reply carries its request's weight, which is the number
+/// of chunks that it holds.
 #[derive(Default)]
 struct Outbox(VecDeque<(Bytes, usize)>);
 
@@ -85,7 +88,7 @@ impl Outbox {
         }
     }
 
-    /// Writes once, and gives the weight of the replies that have ended by it.
+    /// Performs one write, and returns the total weight of the replies that it completed.
     fn poll_write(
         &mut self,
         context: &mut Context<'_>,

@@ -1,4 +1,5 @@
-//! The client: every hop goes through the filter, connections go to addresses that it let through.
+//! The HTTP client for external sources. Every URL, including each redirect target, is checked by the URI filter, and
+//! direct connections go only to addresses that the filter allows.
 
 use std::{
     borrow::Cow,
@@ -22,54 +23,54 @@ use super::{
 };
 use crate::config::{Config, OutboundConfig, values::Secret};
 
-/// Idle connections kept to one source.
+/// Maximum number of idle connections that are kept per host.
 const IDLE_PER_HOST: usize = 4;
 
 /// Which redirects are followed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Follow {
-    /// 301, 302, 303, 307 and 308.
+    /// Follow 301, 302, 303, 307 and 308.
     All,
-    /// 301 and 302 (the `http` store, image-api 7.3).
+    /// Follow only 301 and 302, as the `http` store does.
     Found,
-    /// None.
+    /// Follow no redirects.
     Never,
 }
 
-/// How a source's certificate is judged.
+/// How a source's TLS certificate is verified.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Tls {
-    /// Taken whatever it is.
+    /// If true, any certificate is accepted.
     pub insecure: bool,
-    /// Who must have signed it, PEM; `None`: whom the system trusts.
+    /// A PEM file with the trusted CAs, or `None` to use the system's trust store.
     pub ca_file: Option<PathBuf>,
 }
 
-/// Fetches from outside (image-api 3.6). Cheap to share; nothing is read from the system before the
-/// first fetch.
+/// Fetches data from external URLs, subject to the URI filter. It is cheap to share, and reads nothing from the system
+/// before the first fetch.
 pub struct Outbound {
     filter: Arc<Filter>,
     dns: Arc<dyn Dns>,
     bounds: OutboundConfig,
     tls: Tls,
-    /// For `http` and for `https`.
+    /// The lazily built clients for `http` and for `https`.
     clients: [OnceLock<Result<Client, String>>; 2],
     pauses: Pauses,
-    /// `import.max_retry_after`
+    /// The value of `import.max_retry_after`.
     max_import_wait: Duration,
 }
 
-/// What a source said of its data.
+/// What a source's response headers say about its data.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Head {
-    /// Bytes of the whole; `None`: not said.
+    /// Total size in bytes, or `None` if the source did not give it.
     pub size: Option<u64>,
-    /// By which it can be told that it is still the same data.
+    /// The strong `ETag` or the `Last-Modified` value, which shows whether the data has changed.
     pub(super) validator: Option<HeaderValue>,
 }
 
 impl Head {
-    /// Whether it is of the data that [`Outbound::stat`] told so.
+    /// Returns true if this response has the validator `data`, as returned by [`Outbound::stat`].
     pub fn is_of(&self, data: &str) -> bool {
         let validator = self.validator.as_ref();
         validator.is_some_and(|validator| validator.as_bytes() == data.as_bytes())
@@ -77,12 +78,12 @@ impl Head {
 }
 
 impl Outbound {
-    /// With the filter and the bounds of a configuration.
+    /// Creates a client with the URI filter and the limits from `config`.
     pub fn new(config: &Config, tls: Tls) -> Self {
         Self::with_dns(config, tls, Arc::new(SystemDns))
     }
 
-    /// The same with another way to look names up.
+    /// Creates a client that resolves host names with `dns`.
     pub fn with_dns(config: &Config, tls: Tls, dns: Arc<dyn Dns>) -> Self {
         Self {
             filter: Arc::new(Filter::new(&config.import.uri_filter)),
@@ -95,11 +96,12 @@ impl Outbound {
         }
     }
 
-    /// Whether a URL may be fetched now. A fetch asks again.
+    /// Checks whether the filter currently allows a URL. A later fetch repeats the check.
     pub async fn check(&self, url: &str) -> Result<(), Refused> {
         let url = self.filter.url(url)?;
         let host = url.host_str().unwrap_or_default();
-        // An address, which `url` has judged, or a name that a proxy looks up.
+        // No lookup is needed for an IP address, which the filter has already checked, or for a name that a proxy
+        // resolves.
         if !self.proxy(url.scheme()).is_empty()
             || host.starts_with('[')
             || host.parse::<std::net::Ipv4Addr>().is_ok()
@@ -116,7 +118,8 @@ impl Outbound {
         self.filter.addresses(host, &found).map(drop)
     }
 
-    /// Bytes of what a source has. Where it gives parts of it as well, by what it can be told that it is still the same.
+    /// Returns the size of a source in bytes. If the source supports ranges, also returns its validator, which shows
+    /// whether the data has changed.
     pub async fn stat(
         &self,
         url: &str,
@@ -125,7 +128,7 @@ impl Outbound {
         let deadline = Instant::now() + self.bounds.connect_timeout + self.bounds.idle_timeout;
         let open = |method| self.open(method, url, HeaderMap::new(), follow, deadline);
         let mut response = open(Method::HEAD).await?;
-        // Some servers know no HEAD; the data is left where it is.
+        // Some servers do not support HEAD. Use GET and leave the body unread.
         if matches!(response.status().as_u16(), 405 | 501) {
             response = open(Method::GET).await?;
         }
@@ -139,8 +142,8 @@ impl Outbound {
         Ok((size, validator.and_then(text)))
     }
 
-    /// Opens a source: its data from `range` on, all of it without. At most `cap` bytes of the whole
-    /// are taken.
+    /// Starts fetching `range` of a source, or all of it if `range` is `None`. `cap` limits the source's total size in
+    /// bytes.
     pub async fn get(
         self: &Arc<Self>,
         url: &str,
@@ -155,8 +158,8 @@ impl Outbound {
         Fetch::open(source, range, cap).await
     }
 
-    /// Opens the source of an import. No client waits for an import, so the fetch tries harder than that of
-    /// [`Self::get`]: it waits for `Retry-After`, resumes for as long as it makes progress, and can start over.
+    /// Starts fetching the source of an import. No client waits for an import, so this retries more persistently than
+    /// [`Self::get`]: it honors `Retry-After`, resumes for as long as it makes progress, and can start over.
     pub(crate) async fn download(
         self: &Arc<Self>,
         url: &str,
@@ -170,7 +173,8 @@ impl Outbound {
         .await
     }
 
-    /// Opens a source that wants a token. A redirect would take that elsewhere, and is not followed.
+    /// Starts fetching a source that requires a token. Redirects are not followed, because they could send the token to
+    /// another server.
     pub async fn get_with_token(
         self: &Arc<Self>,
         url: &str,
@@ -201,7 +205,8 @@ impl Outbound {
         &self.bounds
     }
 
-    /// One request with its redirects; each hop is checked as the first one was.
+    /// Sends one request and follows its redirects. Each redirect target is checked in the same way as the original
+    /// URL.
     pub(super) async fn open(
         &self,
         method: Method,
@@ -250,7 +255,8 @@ impl Outbound {
         let Some(to) = to.filter(|_| followed) else {
             return Err(FetchError::Redirects);
         };
-        // As spelled if it is whole, so that the spelling is judged; else it stays on the host.
+        // Pass an absolute target to the filter exactly as written, so that its spelling is checked. A relative target
+        // must stay on the same host.
         let first = to.split(['/', '?', '#']).next().unwrap_or_default();
         if first.ends_with(':') || to.starts_with("//") {
             let whole = if to.starts_with("//") {
@@ -267,8 +273,8 @@ impl Outbound {
         Ok(self.filter.url(joined.as_str())?)
     }
 
-    /// What a proxy fetches is judged by its URL alone: where its name leads is the proxy's to find out, and
-    /// to refuse.
+    /// Returns the proxy for a scheme, which is empty if there is none. A proxied request is filtered only by its URL.
+    /// Resolving the host name and rejecting its addresses is the proxy's job.
     fn proxy(&self, scheme: &str) -> &Secret {
         match scheme {
             "https" => &self.bounds.https_proxy,
@@ -288,7 +294,7 @@ impl Outbound {
     fn build(&self, proxy: &Secret) -> Result<Client, String> {
         let trust = Trust::new(self.tls.ca_file.as_deref(), self.tls.insecure);
         let tls = match glimpse_tls::client_config(trust, None) {
-            // No certificates on this system: all that is plain goes on.
+            // The system has no CA certificates. Plain HTTP should still work.
             Err(error) if matches!(trust, Trust::System) => {
                 tracing::warn!(
                     %error,
@@ -300,7 +306,7 @@ impl Outbound {
         };
         let tls = tls.map_err(|error| error.to_string())?;
         let builder = Client::builder().no_proxy();
-        // A client with a proxy connects to nothing else.
+        // A client with a proxy connects only to the proxy, so it needs no filtering resolver.
         let builder = match proxy.reveal() {
             "" => builder.dns_resolver(Filtered {
                 filter: Arc::clone(&self.filter),
@@ -312,7 +318,7 @@ impl Outbound {
             .redirect(Policy::none())
             .retry(reqwest::retry::never())
             .referer(false)
-            // The data as it is stored.
+            // Request the data exactly as it is stored, without compression.
             .default_headers(HeaderMap::from_iter([(
                 header::ACCEPT_ENCODING,
                 HeaderValue::from_static("identity"),
@@ -327,7 +333,8 @@ impl Outbound {
     }
 }
 
-/// Copies user and password to the target of a redirect, if it has the same scheme, host and port and none of its own.
+/// Copies the user name and password to a redirect target that has the same scheme, host and port and no credentials of
+/// its own.
 fn carry_credentials(from: &Url, to: &mut Url) {
     if from.origin() == to.origin() && to.username().is_empty() && to.password().is_none() {
         // These fail only for a URL without a host.
@@ -336,20 +343,20 @@ fn carry_credentials(from: &Url, to: &mut Url) {
     }
 }
 
-/// The URL without what may be secret in it: user, password, query and fragment. For the log.
+/// Returns the URL for logging, without the parts that may be secret: user name, password, query and fragment.
 pub fn shown(url: &str) -> String {
     let Ok(mut url) = Url::parse(&without_credentials(url)) else {
         return "(no URL)".to_owned();
     };
-    // Fails where there cannot be any.
+    // These fail only for a URL that cannot have credentials.
     let _none = (url.set_username(""), url.set_password(None));
     url.set_query(None);
     url.set_fragment(None);
     url.into()
 }
 
-/// A location without user and password. Those that other services wrote into the URLs of S3, Swift and VMware may have any
-/// character, slashes too.
+/// Removes the user name and password from a location URL. The credentials that other services wrote into S3, Swift and
+/// VMware URLs may contain any character, including slashes.
 pub fn without_credentials(url: &str) -> Cow<'_, str> {
     let clean = || {
         let (scheme, rest) = url.split_once("://")?;
@@ -363,7 +370,7 @@ pub fn without_credentials(url: &str) -> Cow<'_, str> {
     clean().unwrap_or(url.into())
 }
 
-/// Refuses an answer without success.
+/// Returns an error if the response's status is not a success.
 pub(super) fn succeeded(response: &Response) -> Result<(), FetchError> {
     let status = response.status();
     if status.is_success() {
@@ -373,7 +380,7 @@ pub(super) fn succeeded(response: &Response) -> Result<(), FetchError> {
     }
 }
 
-/// `Content-Length`.
+/// Returns the value of `Content-Length`.
 pub(super) fn length(headers: &HeaderMap) -> Option<u64> {
     number(headers, &header::CONTENT_LENGTH)
 }
@@ -382,7 +389,7 @@ fn number(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
     headers.get(name)?.to_str().ok()?.trim().parse().ok()
 }
 
-/// A strong tag, or the time of the last change.
+/// Returns the `ETag` if it is strong, otherwise `Last-Modified`.
 pub(super) fn validator(headers: &HeaderMap) -> Option<HeaderValue> {
     let strong = |tag: &&HeaderValue| tag.as_bytes().starts_with(b"\"");
     headers

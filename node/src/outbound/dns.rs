@@ -1,5 +1,5 @@
-//! Names to addresses, through the filter. The connection goes to what was let through here: there
-//! is no second look-up between the check and the connect.
+//! Resolves host names and filters the resulting addresses. The connection uses exactly the addresses that passed the
+//! filter, so there is no second lookup between the check and the connect.
 
 use std::{
     io,
@@ -13,18 +13,18 @@ use tokio::sync::Semaphore;
 
 use super::filter::Filter;
 
-/// Looks names up. A seam: tests answer what a hostile name server would.
+/// A DNS resolver. It is a trait so that tests can simulate a hostile name server.
 #[async_trait]
 pub trait Dns: Send + Sync {
-    /// The addresses of a name.
+    /// Returns the addresses of a host name.
     async fn lookup(&self, name: &str) -> io::Result<Vec<IpAddr>>;
 }
 
-/// As the system does. It keeps a thread until it has an answer, whoever waits for it: threads that stores and
-/// hashes need as well.
+/// The system's resolver. A lookup occupies a blocking thread until it completes, even if the caller has stopped
+/// waiting. Stores and hashing need those threads too.
 pub struct SystemDns;
 
-/// Look-ups of the process at once; others wait.
+/// Limits concurrent lookups across the process. Further lookups wait.
 static LOOKUPS: Semaphore = Semaphore::const_new(32);
 
 #[async_trait]
@@ -32,7 +32,8 @@ impl Dns for SystemDns {
     async fn lookup(&self, name: &str) -> io::Result<Vec<IpAddr>> {
         let name = name.to_owned();
         let place = LOOKUPS.acquire().await.map_err(io::Error::other)?;
-        // A task of its own, so that the place is taken for as long as the thread is.
+        // Use a separate task so that the permit is held for as long as the thread is busy, even if the caller is
+        // cancelled.
         let lookup = tokio::spawn(async move {
             let _place = place;
             let found = tokio::net::lookup_host((name, 0)).await?;
@@ -42,7 +43,7 @@ impl Dns for SystemDns {
     }
 }
 
-/// What `reqwest` asks for addresses.
+/// The resolver for `reqwest`. It returns only addresses that the filter allows.
 pub(super) struct Filtered {
     pub(super) filter: Arc<Filter>,
     pub(super) dns: Arc<dyn Dns>,
@@ -54,7 +55,7 @@ impl Resolve for Filtered {
         Box::pin(async move {
             let found = dns.lookup(name.as_str()).await?;
             let passed = filter.addresses(name.as_str(), &found)?;
-            // Port 0: that of the URL.
+            // With port 0, `reqwest` uses the URL's port.
             let addresses = passed.into_iter().map(|ip| SocketAddr::new(ip, 0));
             Ok(Box::new(addresses) as Addrs)
         })

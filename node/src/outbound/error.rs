@@ -1,42 +1,43 @@
-//! Why a fetch failed: a text that a client may see, and the cause for the log.
+//! Errors of outbound fetches. Each has a message that is safe to show to a client, and a detailed cause for the log.
 
 use std::error::Error as _;
 
 use super::filter::Refused;
 
-/// Why nothing, or not all, was fetched. Shown, it is what a client may be told: a source that
-/// refuses, is closed, is filtered away or speaks no HTTP looks alike (OSSN-0078), and no URL,
-/// address or answer of a source is in it. [`FetchError::cause`] is for the log.
+/// The reason why a fetch failed or was incomplete. Its `Display` text is safe to show to a client. It contains no URL,
+/// address or response content, and it is the same whether the source refuses the connection, is closed, is blocked by
+/// the filter or does not speak HTTP (OSSN-0078). Use [`FetchError::cause`] for the log.
 #[derive(Debug, thiserror::Error)]
 pub enum FetchError {
-    /// By the filter, at first or after a redirect.
+    /// The filter rejected the URL or a redirect target.
     #[error("The source cannot be reached.")]
     Refused(#[from] Refused),
-    /// No answer: no address, no connection, no certificate that holds, no HTTP, not in time.
+    /// There was no response, because of a failed lookup, a failed connection, an invalid certificate, a protocol other
+    /// than HTTP, or a timeout.
     #[error("The source cannot be reached.")]
     Unreachable(String),
-    /// The source answered with another status than success.
+    /// The source responded with an unsuccessful status.
     #[error("The source answered with status {0}.")]
     Status(u16),
-    /// It sent us on more often than is followed, or in a way that is not.
+    /// The source redirected too many times, or in a way that is not followed.
     #[error("The source redirects in a way that is not followed.")]
     Redirects,
-    /// It has more bytes than may be taken.
+    /// The source is larger than the given limit in bytes.
     #[error("The source has more than {0} bytes.")]
     TooLarge(u64),
-    /// It ended or stalled before its end and could not be resumed.
+    /// The body ended early or stalled, and could not be resumed.
     #[error("The source broke off.")]
     Cut(String),
-    /// It took longer than a fetch may.
+    /// The fetch exceeded its overall timeout.
     #[error("The source took too long.")]
     Slow,
-    /// Its headers contradict each other or what was asked for, in words of ours.
+    /// The response headers contradict each other or the request. The text is Glimpse's own, not the source's.
     #[error("The source's answer cannot be used: {0}.")]
     BadAnswer(&'static str),
 }
 
 impl FetchError {
-    /// What happened, for the log. Without the URL, which may hold secrets.
+    /// Returns the details for the log. They never include the URL, which may contain secrets.
     pub fn cause(&self) -> String {
         match self {
             Self::Refused(Refused(rule)) => format!("not allowed: {rule}"),
@@ -50,7 +51,7 @@ impl FetchError {
         }
     }
 
-    /// Of a request that brought no answer.
+    /// Creates the error for a request that got no response.
     pub(super) fn no_answer(error: reqwest::Error) -> Self {
         if let Some(refused) = find_refused(&error) {
             return Self::Refused(refused);
@@ -59,7 +60,7 @@ impl FetchError {
     }
 }
 
-/// The filter's word, where the name's addresses were refused.
+/// Finds the filter's rejection among an error's causes. It is there if the filter rejected the host's addresses.
 fn find_refused(error: &reqwest::Error) -> Option<Refused> {
     let mut source = error.source();
     while let Some(error) = source {
@@ -71,12 +72,12 @@ fn find_refused(error: &reqwest::Error) -> Option<Refused> {
     None
 }
 
-/// An error with its causes, without the URL.
+/// Formats a request error and its causes, without the URL.
 pub(crate) fn chain(error: reqwest::Error) -> String {
     causes(&error.without_url())
 }
 
-/// An error and all that led to it, on one line.
+/// Formats an error and its chain of causes on one line.
 pub(crate) fn causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();

@@ -1,4 +1,5 @@
-//! One fetch: a body as it comes, bounded in bytes and time, resumed where it was cut.
+//! Streams the body of one outbound fetch, with limits on its size and duration. An interrupted transfer is resumed
+//! where it stopped.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -14,17 +15,17 @@ use super::{
 };
 use crate::pace::Pace;
 
-/// Before the first resumption; doubled for each further one.
+/// Delay before the first attempt to resume. It doubles with each further attempt.
 const RESUME_PAUSE: Duration = Duration::from_millis(200);
 
-/// Where a fetch gets its data, and how it asks.
+/// The URL that a fetch reads, and the options for its requests.
 pub(super) struct Source {
     pub(super) outbound: Arc<Outbound>,
     pub(super) url: String,
-    /// Sent with each request.
+    /// Headers that are sent with every request.
     pub(super) headers: HeaderMap,
     pub(super) follow: Follow,
-    /// True for the behaviour that `Outbound::download` describes.
+    /// True to enable the more persistent retries of an import, which `Outbound::download` describes.
     pub(super) is_import: bool,
 }
 
@@ -35,7 +36,8 @@ impl Source {
             .await
     }
 
-    /// Sends the first request of a fetch. An import repeats it while the server answers with `Retry-After`.
+    /// Sends the first request of a fetch. An import retries it a limited number of times while the server responds
+    /// with `Retry-After`.
     async fn begin(&self, headers: HeaderMap, deadline: Instant) -> Result<Response, FetchError> {
         let mut retries = 0;
         loop {
@@ -50,7 +52,8 @@ impl Source {
         }
     }
 
-    /// Returns how long an import waits because of `Retry-After`.
+    /// Returns how long an import should wait because of `Retry-After`, or `None` if the header is absent or this is
+    /// not an import.
     fn requested_wait(&self, response: &Response) -> Option<Duration> {
         let asked = retry_after(response).filter(|_| self.is_import)?;
         Some(if asked <= self.outbound.max_import_wait() {
@@ -61,27 +64,27 @@ impl Source {
     }
 }
 
-/// Data on its way in. It ends well only after the last byte that was promised.
+/// A fetch in progress. It succeeds only after the last expected byte has arrived.
 pub struct Fetch {
     source: Source,
-    /// `Content-Encoding` of the first response, in lower case.
+    /// The `Content-Encoding` of the first response, in lower case.
     content_encoding: String,
     head: Head,
     response: Response,
-    /// Where the next byte is.
+    /// Offset of the next byte to return.
     at: u64,
-    /// Where to end; `None`: where the source says, or where it ends by itself.
+    /// Offset at which to stop, or `None` to read until the response body ends.
     end: Option<u64>,
-    /// Bytes before `at` that still come, from a source that cannot begin there.
+    /// Number of bytes to discard before `at`, because the source ignored the range and started earlier.
     skip: u64,
-    /// What came past `end`, from a source that sends all.
+    /// Bytes that were received beyond `end` from a source that sends all its data.
     past: Bytes,
     cap: u64,
     resumes: u32,
-    /// New bytes and time spent waiting since `resumes` was last reset.
+    /// New bytes received, and time spent waiting, since `resumes` was last reset.
     progress: Pace,
     restarts: u32,
-    /// True if the fetch was cut and the source cannot continue the same data.
+    /// True if the fetch was interrupted and cannot be resumed with the same data.
     needs_restart: bool,
     pace: Pace,
     deadline: Instant,
@@ -124,23 +127,23 @@ impl Fetch {
         })
     }
 
-    /// What the source said.
+    /// Returns the size and validator from the source's response headers.
     pub fn head(&self) -> &Head {
         &self.head
     }
 
-    /// Returns `Content-Encoding` in lower case. [`Self::next`] does not decode.
+    /// Returns the `Content-Encoding` in lower case. [`Self::next`] does not decode the data.
     pub(crate) fn content_encoding(&self) -> &str {
         &self.content_encoding
     }
 
-    /// Returns true if [`Self::next`] failed for a reason that [`Self::restart`] may mend, as when a resume reached
-    /// another mirror, and restarts are left.
+    /// Returns true if [`Self::next`] failed for a reason that [`Self::restart`] may fix, such as a resume that reached
+    /// another mirror, and the restart limit has not been reached.
     pub(crate) fn can_restart(&self) -> bool {
         self.needs_restart && self.restarts < self.source.outbound.bounds().resumes
     }
 
-    /// Starts over at the first byte, within the same deadline. The caller must discard all that it has received.
+    /// Starts over at the first byte, within the original deadline. The caller must discard everything it has received.
     pub(crate) async fn restart(&mut self) -> Result<(), FetchError> {
         pause(backoff(self.restarts), self.deadline).await;
         self.restarts += 1;
@@ -160,8 +163,8 @@ impl Fetch {
         Ok(())
     }
 
-    /// Goes on with `range`, if this answer will still come to it: that of a source which sends all of its
-    /// data, whatever part is asked for. Says whether it does.
+    /// Reuses the current response to read `range`, and returns true if that is possible. It is possible if the source
+    /// ignores ranges and sends all its data, and the response has not passed the start of `range`.
     pub fn go_on(&mut self, range: &Range<u64>) -> bool {
         if !self.comes_to(range) {
             return false;
@@ -173,13 +176,14 @@ impl Fetch {
         true
     }
 
-    /// Where it can go on; `None`: nowhere.
+    /// Returns the offset from which the current response can be reused for another range, or `None` if it cannot be
+    /// reused.
     pub fn rest(&self) -> Option<u64> {
         let next = self.at..self.at.saturating_add(1);
         self.comes_to(&next).then_some(self.at)
     }
 
-    /// The next bytes; `None`: all were there.
+    /// Returns the next bytes, or `None` once all of them have been returned.
     pub async fn next(&mut self) -> Result<Option<Bytes>, FetchError> {
         loop {
             if self.end.is_some_and(|end| self.at >= end) {
@@ -206,7 +210,7 @@ impl Fetch {
                         None => continue,
                     },
                 },
-                // Its framing says that this was all.
+                // No length was given, and the body's framing shows that it is complete.
                 Ok(Ok(None)) if self.end.is_none() => return Ok(None),
                 Ok(Ok(None)) => "it ended too early".to_owned(),
                 Ok(Err(error)) => chain(error),
@@ -223,7 +227,7 @@ impl Fetch {
         sends_all && holds && self.skip == 0 && self.at <= range.start
     }
 
-    /// Of what came the part that was asked for, if any.
+    /// Returns the part of the received bytes that is within the requested range, if any.
     fn taken(&mut self, mut bytes: Bytes) -> Result<Option<Bytes>, FetchError> {
         if Instant::now() >= self.deadline {
             return Err(FetchError::Slow);
@@ -242,7 +246,7 @@ impl Fetch {
         Ok((!bytes.is_empty()).then_some(bytes))
     }
 
-    /// Goes on where it was cut, if it is the same data still.
+    /// Resumes an interrupted transfer at the current offset, provided that the source's data has not changed.
     async fn resume(&mut self, mut cut: String) -> Result<(), FetchError> {
         let Some(validator) = self.head.validator.clone() else {
             self.needs_restart = true;
@@ -250,7 +254,8 @@ impl Fetch {
         };
         let bounds = self.source.outbound.bounds();
         let max_resumes = bounds.resumes;
-        // Bytes that came more slowly than `min_rate` do not count, or a source could hold a job by sending a few.
+        // Progress slower than `min_rate` does not reset the resume count. Otherwise a source could keep a job busy by
+        // sending a few bytes at a time.
         let least = bounds.min_rate.saturating_mul(self.progress.time.as_secs());
         if self.source.is_import && self.progress.bytes >= least.max(1) {
             (self.resumes, self.progress) = (0, Pace::default());
@@ -281,7 +286,7 @@ impl Fetch {
             };
             let range = self.at..self.end.unwrap_or(u64::MAX);
             let understood = understand(&response, self.at, Some(&range));
-            // Another mirror may have a shorter file.
+            // The request may have reached another mirror with a shorter file.
             self.needs_restart = matches!(
                 understood,
                 Err(FetchError::Status(416) | FetchError::BadAnswer(_))
@@ -289,7 +294,7 @@ impl Fetch {
             let (head, skip) = understood?;
             let before = self.head.size;
             let same_size = before.is_none() || head.size.is_none() || head.size == before;
-            // Not every server heeds `If-Range`.
+            // Not every server honors `If-Range`.
             let same = head.validator.map_or(skip == 0, |now| now == validator);
             let same_coding =
                 !self.source.is_import || content_encoding(&response) == self.content_encoding;
@@ -325,17 +330,18 @@ fn within(bytes: u64, len: usize) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX).min(len)
 }
 
-/// `Range` from `start` to before `end`, or to the end of the data.
+/// Formats a `Range` header from `start` up to but not including `end`, or to the end of the data.
 fn range_header(start: u64, end: Option<u64>) -> HeaderValue {
     let text = match end {
-        // An empty range has no form: one byte, of which none is taken.
+        // HTTP cannot express an empty range, so request one byte and discard it.
         Some(end) => format!("bytes={start}-{}", end.saturating_sub(1).max(start)),
         None => format!("bytes={start}-"),
     };
     HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("bytes=0-"))
 }
 
-/// What an answer says, and how many bytes come before `at`.
+/// Validates a response against the requested range. Returns its size and validator, and the number of body bytes to
+/// skip to reach `at`.
 fn understand(
     response: &Response,
     at: u64,
@@ -370,7 +376,7 @@ fn understand(
         (StatusCode::OK, _) => {
             let chunked = headers.contains_key(header::TRANSFER_ENCODING);
             if length.is_none() && !chunked {
-                // Its end could not be told from a cut.
+                // The end of such a body could not be distinguished from a broken connection.
                 return Err(FetchError::BadAnswer("neither a length nor chunks"));
             }
             let end = range.map_or(0, |range| range.end);
@@ -384,7 +390,7 @@ fn understand(
     }
 }
 
-/// First and last byte and the size of the whole, if it is said.
+/// Parses `Content-Range` into the first byte, the last byte and the total size, if given.
 fn content_range(value: &str) -> Option<(u64, u64, Option<u64>)> {
     let (range, total) = value.strip_prefix("bytes ")?.split_once('/')?;
     let (first, last) = range.split_once('-')?;

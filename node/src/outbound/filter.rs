@@ -1,9 +1,9 @@
-//! Which URLs may be fetched (image-api 3.6): pure functions of a URL and of the addresses that its
-//! host has.
+//! Decides which URLs may be fetched. The checks are pure functions of a URL and of the addresses that its host
+//! resolves to.
 //!
-//! The URL is read twice: by the `url` crate, whose reading is the one that is connected to, and as
-//! it is spelled. A host that the crate takes for an address must be spelled as one, in the plain
-//! form: `2130706433`, `0x7f.1` or full-width digits are addresses to it, and names to no list.
+//! Each URL is parsed twice: by the `url` crate, whose result is used to connect, and literally as it is written. A
+//! host that the crate interprets as an IP address must be written in the standard form. The crate also treats
+//! `2130706433`, `0x7f.1` and full-width digits as addresses, but a host list would not match those spellings.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -12,11 +12,11 @@ use url_host::Host;
 
 use crate::config::UriFilter;
 
-/// A URL may not be fetched. Why is for the log: a client is told the text only.
+/// The error for a URL that may not be fetched. A client sees only the generic message, and the reason is for the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("The URL is not allowed.")]
 pub struct Refused(
-    /// Which rule.
+    /// The rule that rejected the URL.
     pub &'static str,
 );
 
@@ -25,7 +25,7 @@ pub struct Refused(
 pub struct Filter(UriFilter);
 
 impl Filter {
-    /// From the configuration; hosts are compared without case and final dot.
+    /// Builds the filter from its configuration. Host names are compared ignoring case and a trailing dot.
     pub fn new(config: &UriFilter) -> Self {
         let mut config = config.clone();
         for hosts in [&mut config.allowed_hosts, &mut config.disallowed_hosts] {
@@ -41,7 +41,7 @@ impl Filter {
         Self(config)
     }
 
-    /// Everything but the addresses that a name has.
+    /// Parses a URL and applies every check that needs no DNS lookup.
     pub fn url(&self, text: &str) -> Result<Url, Refused> {
         let url = Url::parse(text).map_err(|_| Refused("it is no URL"))?;
         let spelled = Spelled::of(text).ok_or(Refused("it is no URL of a host"))?;
@@ -95,7 +95,7 @@ impl Filter {
         Ok(url)
     }
 
-    /// Of the addresses of a host those that may be connected to; never none.
+    /// Returns the addresses of `host` that may be connected to. Fails if there are none.
     pub fn addresses(&self, host: &str, resolved: &[IpAddr]) -> Result<Vec<IpAddr>, Refused> {
         let host = plain_name(host);
         if self.0.allowed_hosts.contains(&host) {
@@ -122,7 +122,7 @@ impl Filter {
     }
 }
 
-/// A level of the filter: a non-empty list of what is allowed wins.
+/// Applies one pair of lists. If the allow list is not empty, it alone decides. Otherwise the deny list does.
 fn passes<T: PartialEq<U>, U: ?Sized>(allowed: &[T], disallowed: &[T], what: &U) -> bool {
     if allowed.is_empty() {
         !disallowed.iter().any(|denied| denied == what)
@@ -135,8 +135,8 @@ fn plain_name(host: &str) -> String {
     host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase()
 }
 
-/// Whether an address leads to this machine, to its link or to nobody in particular, also by way of
-/// a translation of IPv4 into IPv6.
+/// Returns true for a loopback, link-local, unspecified, broadcast or multicast address, including such an IPv4 address
+/// embedded in an IPv6 address.
 fn is_near(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => is_near_v4(address),
@@ -158,13 +158,13 @@ fn is_near_v4(address: Ipv4Addr) -> bool {
         || address.octets()[0] == 0
 }
 
-/// The IPv4 address in a mapped, compatible, NAT64 or 6to4 one.
+/// Extracts the IPv4 address from an IPv4-mapped, IPv4-compatible, NAT64 or 6to4 address.
 fn embedded(address: Ipv6Addr) -> Option<Ipv4Addr> {
     let v4 = |high: u16, low: u16| Ipv4Addr::from(u32::from(high) << 16 | u32::from(low));
     match address.segments() {
         [0, 0, 0, 0, 0, 0 | 0xffff, high, low] => Some(v4(high, low)),
         [0x64, 0xff9b, 0, 0, 0, 0, high, low] => Some(v4(high, low)),
-        // RFC 8215 and RFC 2765.
+        // Prefixes from RFC 8215 (local-use NAT64) and RFC 2765 (IPv4-translated addresses).
         [0x64, 0xff9b, 1, .., high, low] | [0, 0, 0, 0, 0xffff, 0, high, low] => {
             Some(v4(high, low))
         }
@@ -173,15 +173,15 @@ fn embedded(address: Ipv6Addr) -> Option<Ipv4Addr> {
     }
 }
 
-/// Host and port as they are spelled.
+/// The host and port of a URL exactly as they are written.
 struct Spelled<'a> {
     host: &'a str,
     port: Option<&'a str>,
 }
 
 impl<'a> Spelled<'a> {
-    /// None where the spelling leaves room for two readings: spaces, control characters and
-    /// backslashes are dropped or turned by some.
+    /// Extracts the host and port. Returns `None` if the URL is ambiguous, for example because it contains whitespace,
+    /// control characters or backslashes, which some parsers drop or convert.
     fn of(text: &'a str) -> Option<Self> {
         if text.contains(|c: char| c.is_control() || c.is_whitespace() || c == '\\') {
             return None;
@@ -208,7 +208,7 @@ impl<'a> Spelled<'a> {
     }
 }
 
-/// The host of a URL by kind: `url::Host` has no name in `reqwest`.
+/// A URL's host, classified by kind. This is needed because `reqwest` does not re-export `url::Host`.
 mod url_host {
     use std::{
         fmt,
@@ -227,7 +227,7 @@ mod url_host {
     impl<'a> Host<'a> {
         pub(super) fn of(url: &'a Url) -> Option<Self> {
             let text = url.host_str()?;
-            // Normalized: an address is in its plain form here.
+            // The URL has been normalized, so an address is in its standard form.
             if let Some(inner) = text.strip_prefix('[') {
                 return inner.strip_suffix(']')?.parse().ok().map(Self::V6);
             }
@@ -366,7 +366,7 @@ mod tests {
                 assert!(any_port().url(&url).is_err(), "{url}");
             }
         }
-        // Public addresses in such forms are refused as well.
+        // Public addresses in these forms are rejected too.
         for host in [
             "3221225991",
             "0xc0000207",

@@ -1,10 +1,10 @@
-//! Fetches from outside (image-api 3.6): by URLs that users name, so that none may lead where the user
-//! could not go: to this machine, its link, or a host, port or scheme that the operator excludes.
+//! Fetches data from external URLs that users supply. Such a URL must not reach anything that the user could not reach:
+//! this machine, its link-local network, or a host, port or scheme that the operator excludes.
 //!
-//! One [`Outbound`] serves what is fetched under one way to judge certificates: imports, `http(s)`
-//! locations, the `http` store. Its filter sees each URL as it is spelled ([`Filter::url`]) and each
-//! name's addresses as they are connected to ([`Filter::addresses`]), at first and after every redirect.
-//! Proxies resolve names themselves: only the configured ones are used, not the environment's.
+//! Each [`Outbound`] has one policy for verifying certificates, and is used for imports, `http(s)` locations or the
+//! `http` store. Its filter checks each URL as it is written ([`Filter::url`]) and the addresses that are actually
+//! connected to ([`Filter::addresses`]), for the first request and after every redirect. A proxy resolves names itself,
+//! so only explicitly configured proxies are used, never those from the environment.
 
 mod client;
 mod dns;

@@ -1,4 +1,4 @@
-//! Sources that have asked to be left alone for a while (`Retry-After`, RFC 9110 10.2.3).
+//! Remembers the sources that have asked for a delay before the next request (`Retry-After`, RFC 9110 10.2.3).
 
 use std::{
     collections::VecDeque,
@@ -12,15 +12,17 @@ use tokio::time::Instant;
 
 use crate::http::fields;
 
-/// Pauses that are kept. No key: one that is forgotten costs a request that comes too soon.
+/// Maximum number of delays that are remembered. It is not configurable, because a forgotten delay only causes one
+/// early request.
 const MOST: usize = 64;
 
-/// By URL, the oldest first. Not by host: what one user's object answers must not hold up those of others.
+/// The requested delays by URL, oldest first. They are not keyed by host, because the response for one user's object
+/// must not delay other users' objects.
 #[derive(Default)]
 pub(super) struct Pauses(Mutex<VecDeque<(Url, Instant)>>);
 
 impl Pauses {
-    /// Takes note of what an answer asks for, up to `longest`.
+    /// Records the delay that a response asks for with `Retry-After`, capped at `longest`.
     pub(super) fn heed(&self, url: &Url, answer: &Response, longest: Duration) {
         let Some(asked) = retry_after(answer) else {
             return;
@@ -33,7 +35,7 @@ impl Pauses {
         pauses.push_back((url.clone(), now + asked.min(longest)));
     }
 
-    /// When it may be asked again; `None`: now.
+    /// Returns the time at which `url` may be requested again, or `None` if it may be requested now.
     pub(super) fn end(&self, url: &Url) -> Option<Instant> {
         let pauses = self.0.lock();
         let (_, end) = pauses.iter().find(|(of, _)| of == url)?;
@@ -41,7 +43,7 @@ impl Pauses {
     }
 }
 
-/// Returns the wait that a 429 or 503 asks for, in seconds or by a date.
+/// Returns the delay that a 429 or 503 response asks for. `Retry-After` may be a number of seconds or a date.
 pub(super) fn retry_after(response: &Response) -> Option<Duration> {
     if !matches!(response.status().as_u16(), 429 | 503) {
         return None;
@@ -53,7 +55,7 @@ pub(super) fn retry_after(response: &Response) -> Option<Duration> {
     let date = |name: header::HeaderName| {
         httpdate::parse_http_date(headers.get(name)?.to_str().ok()?).ok()
     };
-    // The server's own clock is used where it is known.
+    // Compare with the server's own clock if the response has a `Date`.
     let now = date(header::DATE).unwrap_or_else(SystemTime::now);
     Some(
         date(header::RETRY_AFTER)?

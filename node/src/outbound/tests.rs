@@ -1,4 +1,4 @@
-//! The client against servers of this process.
+//! Tests of the outbound client against servers that run in the test process.
 
 use std::{
     collections::VecDeque,
@@ -19,7 +19,8 @@ use crate::config::Config;
 
 const CAP: u64 = 1 << 20;
 
-/// Answers each request with the next of some texts and closes; remembers the heads it saw.
+/// A server that answers each request with the next canned response and closes the connection. It records the request
+/// headers.
 struct Server {
     port: u16,
     seen: Arc<Mutex<Vec<String>>>,
@@ -164,7 +165,7 @@ async fn redirects_are_counted_and_of_some_kinds_only() {
     }
 }
 
-/// Gives one answer after the other; the last one stays.
+/// A resolver that returns the next address on each lookup, and nothing once they run out.
 struct Rebinding(Mutex<VecDeque<IpAddr>>);
 
 #[async_trait]
@@ -196,7 +197,7 @@ async fn the_connection_goes_to_the_address_that_was_let_through() {
     let dns = Arc::new(Rebinding(Mutex::new(["127.0.0.1".parse().unwrap()].into())));
     let outbound = Outbound::with_dns(&config(&["origin.example"]), Tls::default(), dns);
     let url = format!("http://origin.example:{}/", server.port);
-    // A second look-up would find nothing.
+    // A second lookup would return no address.
     assert_eq!(all(&Arc::new(outbound), &url).await.unwrap(), "ok");
     assert!(
         server.seen()[0].contains("host: origin.example:"),
@@ -225,7 +226,7 @@ async fn a_cut_body_is_never_taken_for_whole() {
     let tag = "ETag: \"a\"\r\nContent-Length: 10\r\n";
     let whole = ok("Content-Length: 10\r\n", "9876543210");
     for answers in [
-        // Nothing says that it is the same data still.
+        // There is no strong validator to show that the data is unchanged.
         vec![
             ok("Content-Length: 10\r\n", "0123"),
             part("4-9/10", "456789"),
@@ -234,14 +235,14 @@ async fn a_cut_body_is_never_taken_for_whole() {
             ok("ETag: W/\"a\"\r\nContent-Length: 10\r\n", "0123"),
             part("4-9/10", "456789"),
         ],
-        // Other data, another part, another size.
+        // The resumed response has different data, a different range, or a different size.
         vec![ok(tag, "0123"), whole],
         vec![ok(tag, "0123"), part("3-8/10", "345678")],
         vec![ok(tag, "0123"), part("4-9/11", "456789")],
-        // Cut each time.
+        // Every attempt is interrupted.
         vec![ok(tag, "0123"); 9],
         vec![ok("Transfer-Encoding: chunked\r\n", "4\r\n0123\r\n")],
-        // No end to be seen.
+        // The body has no framing, so its end cannot be detected.
         vec![ok("", "0123456789")],
     ] {
         let server = Server::start(answers.clone()).await;
@@ -269,7 +270,7 @@ async fn a_range_is_what_was_asked_for_or_nothing() {
                 "Content-Encoding: gzip\r\nContent-Length: 10\r\n",
                 "0123456789",
             ),
-            // A stored file that is compressed: it is taken as it is.
+            // A file that is stored compressed is returned without decoding.
             Some("2345"),
         ),
     ] {
@@ -309,7 +310,7 @@ async fn a_closed_port_a_silent_one_and_no_http_look_alike() {
     let closed = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let closed_url = format!("http://127.0.0.1:{}/", closed.local_addr().unwrap().port());
     drop(closed);
-    // It accepts in the backlog and never answers.
+    // The kernel completes the connection in the backlog, but the server never responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let silent_url = format!("http://127.0.0.1:{}/", silent.local_addr().unwrap().port());
     let ssh = Server::start(["SSH-2.0-OpenSSH_9.9\r\n".to_owned()]).await;

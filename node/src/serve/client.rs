@@ -1,5 +1,5 @@
-//! Who is at the other end of a connection, and why the connection was lost: what a request's line in
-//! the log says of both. Every request carries it as an extension.
+//! Per-connection information for the access log: the client's address, and why the connection was lost. Every request
+//! carries it as an extension. It also lets a handler send interim (1xx) responses.
 
 use std::{
     io,
@@ -15,32 +15,32 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
 
-/// The client of one connection; cheap to clone.
+/// The client of one connection. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Client(Arc<Connection>);
 
 #[derive(Debug)]
 struct Connection {
     address: IpAddr,
-    /// The same for the log, which has it with each request.
+    /// The address as text, formatted once because every request logs it.
     shown: String,
-    /// The kernel gave up on the peer.
+    /// True if the connection timed out because the client accepted no data.
     slow: AtomicBool,
-    /// What was to be sent could not be read.
+    /// True if data to be sent could not be read from disk.
     unreadable: AtomicBool,
-    /// The listener's time to drain is over: it cuts what still runs.
+    /// True once the listener's drain timeout has expired and it aborts the remaining connections.
     cut: Arc<AtomicBool>,
     interim: Mutex<Option<Interim>>,
-    /// Whether there is one: looked at for every write.
+    /// True if an interim response is pending. It is an atomic because it is checked for every write.
     has_interim: AtomicBool,
 }
 
-/// An interim answer (1xx) that is to be sent.
+/// An interim (1xx) response that is waiting to be sent.
 #[derive(Debug)]
 pub(super) struct Interim {
-    /// What is left of it.
+    /// The bytes that have not been written yet.
     pub(super) head: Bytes,
-    /// Dropped when it was sent.
+    /// Dropped once the response has been sent, which wakes the handler.
     _sent: oneshot::Sender<()>,
 }
 
@@ -58,44 +58,47 @@ impl Client {
         }))
     }
 
-    /// Sends an interim answer, which hyper cannot: its status and headers, with the empty line. Whoever
-    /// answers the request must wait for this before, so that nothing else is being written.
+    /// Sends an interim response, which hyper does not support. `head` is the status line and the headers, including
+    /// the final empty line. The handler must await this before it returns its response, so that nothing else is being
+    /// written at the same time.
     pub async fn interim(&self, head: String) {
         let (_sent, sent) = oneshot::channel();
         let head = head.into();
         *self.0.interim.lock() = Some(Interim { head, _sent });
         self.0.has_interim.store(true, Ordering::Release);
-        // hyper flushes whenever it is polled, but not always after the answer's future was.
+        // hyper flushes whenever it is polled, but not always after it has polled the handler, so force another poll.
         tokio::task::yield_now().await;
-        // Nothing is ever said: the sender goes.
+        // No value is ever sent. Dropping the sender signals completion.
         drop(sent.await);
     }
 
-    /// The interim answer that is to be sent now.
+    /// Takes the pending interim response, if there is one.
     pub(super) fn take_interim(&self) -> Option<Interim> {
         let has_one = self.0.has_interim.load(Ordering::Acquire);
         has_one.then(|| self.0.interim.lock().take()).flatten()
     }
 
-    /// Puts back what is left of it; `None`: it was sent.
+    /// Puts back the unsent rest of an interim response. `None` means that it was sent completely.
     pub(super) fn leave_interim(&self, left: Option<Interim>) {
         self.0.has_interim.store(left.is_some(), Ordering::Release);
         *self.0.interim.lock() = left;
     }
 
-    /// Where it calls from: its own address, or that of the proxy before this node.
+    /// Returns the peer's address, which is the client's own or that of a proxy in front of this node.
     pub fn address(&self) -> IpAddr {
         self.0.address
     }
 
-    /// The same as text.
+    /// Returns the peer's address as text.
     pub fn shown(&self) -> &str {
         &self.0.shown
     }
 
-    /// Why an answer did not reach its end: `broken` (the disk failed while the kernel sent from it),
-    /// `slow` (the client took no byte for `limits.slow_client_timeout`, or is cut off from the
-    /// network), `drained` (this node stopped), or else `left`.
+    /// Returns the reason why a response was not completed:
+    /// - `broken`: the disk failed while data was being sent from it.
+    /// - `slow`: the client accepted no data for `limits.slow_client_timeout`, or became unreachable.
+    /// - `drained`: this node shut down.
+    /// - `left`: any other case, in which the client is assumed to have disconnected.
     pub fn lost(&self) -> &'static str {
         if self.0.unreadable.load(Ordering::Relaxed) {
             "broken"
@@ -108,13 +111,13 @@ impl Client {
         }
     }
 
-    /// Remembers what an error of the socket says of the client.
+    /// Records what a socket error reveals about why the connection was lost.
     pub(super) fn note(&self, error: &io::Error) {
-        // What TCP_USER_TIMEOUT ends with.
+        // `TCP_USER_TIMEOUT` produces this error.
         if error.kind() == io::ErrorKind::TimedOut {
             self.0.slow.store(true, Ordering::Relaxed);
         }
-        // No socket says that of itself.
+        // A socket never produces these errors itself, so they come from reading the file.
         let of_disk = Errno::from_io_error(error) == Some(Errno::IO);
         if of_disk || error.kind() == io::ErrorKind::UnexpectedEof {
             self.0.unreadable.store(true, Ordering::Relaxed);
@@ -123,7 +126,7 @@ impl Client {
     }
 }
 
-/// One at this address that is still there.
+/// Returns a client at `address` whose connection has not been lost.
 #[cfg(test)]
 pub(crate) fn client(address: &str) -> Client {
     Client::new(address.parse().unwrap(), Arc::default())

@@ -1,4 +1,4 @@
-//! One connection: hyper over the socket, told to finish when the listener drains.
+//! Serves one connection with hyper, and shuts it down gracefully when the listener drains.
 
 use std::{
     convert::Infallible,
@@ -27,32 +27,32 @@ use super::{
     socket::{Counted, Stream},
 };
 
-/// Bytes that a connection reads at once at most. It keeps a buffer of that size once its client has
-/// sent so much at once, and nothing counts it but `limits.connections`; of a larger one (hyper's is
-/// 408 KiB) uploads have nothing.
+/// Maximum number of bytes that a connection reads at once. A connection keeps a buffer of this size once its client
+/// has filled it, and only `limits.connections` limits that memory. Uploads gain nothing from a larger buffer (hyper's
+/// default is 408 KiB).
 const READ_BUFFER: usize = 128 << 10;
 
-/// A connection that did not end well.
+/// A connection that ended with an error.
 pub(super) struct Failed {
-    /// Whose it was.
+    /// The client's address.
     pub(super) client: IpAddr,
-    /// What ended it.
+    /// The error that ended the connection.
     pub(super) cause: Cause,
 }
 
-/// Why a connection did not end well.
+/// The reason why a connection failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Cause {
-    /// In HTTP.
+    /// An error at the HTTP level.
     #[error(transparent)]
     Http(hyper::Error),
-    /// Before it, in TLS.
+    /// The TLS handshake failed.
     #[error("TLS: {0}")]
     Handshake(io::Error),
 }
 
 impl Cause {
-    /// The peer speaks something else than this port.
+    /// Returns true if the peer speaks a different protocol from the one that this port expects.
     pub(super) fn is_unreadable(&self) -> bool {
         match self {
             Self::Http(cause) => cause.is_parse(),
@@ -61,7 +61,7 @@ impl Cause {
     }
 }
 
-/// What all connections of a listener share.
+/// The state that all connections of a listener share.
 pub(super) struct Serving<S> {
     http: http1::Builder,
     service: S,
@@ -84,7 +84,7 @@ impl<S: Service> Serving<S> {
         tls: Option<Tls>,
     ) -> Self {
         let mut http = http1::Builder::new();
-        // Queued, not flattened: a body's bytes are never copied on their way to the socket.
+        // Use vectored writes, so that hyper never copies body bytes into its own buffer.
         http.writev(true)
             .timer(TokioTimer::new())
             .header_read_timeout(settings.header_timeout)
@@ -104,18 +104,18 @@ impl<S: Service> Serving<S> {
         }
     }
 
-    /// Tells all connections to end after the request they are at.
+    /// Tells all connections to close after their current request.
     pub(super) fn drain(&self) {
         self.draining.store(true, Ordering::Release);
         self.drain.notify_waiters();
     }
 
-    /// Notes that what still runs is now cut, for the log.
+    /// Records, for the log, that the remaining connections are about to be aborted.
     pub(super) fn cut(&self) {
         self.cut.store(true, Ordering::Relaxed);
     }
 
-    /// Serves one connection to its end.
+    /// Serves one connection until it closes.
     pub(super) async fn run(
         self: Arc<Self>,
         stream: TcpStream,
@@ -154,8 +154,8 @@ impl<S: Service> Serving<S> {
         ));
         let mut connection = pin!(self.http.serve_connection(socket, service));
         let mut drained = pin!(self.drain.notified());
-        // Polled once, before the flag is looked at, so that no drain is missed; after that only
-        // the flag is looked at, which costs a request nothing.
+        // Poll the notification once, before checking the flag, so that no drain is missed. After that only the flag
+        // is checked, which adds almost no cost to a request.
         let mut registered = false;
         let mut finishing = false;
         let mut grace = None;
@@ -164,7 +164,7 @@ impl<S: Service> Serving<S> {
                 registered = true;
                 let _: Poll<()> = drained.as_mut().poll(context);
             }
-            // First what has come already: a request in the socket is served, not dropped.
+            // Poll the connection first, so that a request that has already arrived is served instead of dropped.
             let mut ended = connection.as_mut().poll(context);
             if ended.is_pending()
                 && !finishing
@@ -188,10 +188,10 @@ impl<S: Service> Serving<S> {
         })
     }
 
-    /// Begins TLS; `None`: the listener drains.
+    /// Performs the TLS handshake. Returns `None` if the listener is draining.
     async fn handshake(&self, tls: &Tls, stream: TcpStream) -> io::Result<Option<Stream>> {
         let mut drained = pin!(self.drain.notified());
-        // Before the flag is looked at, so that no drain is missed.
+        // Register before checking the flag, so that no drain is missed.
         drained.as_mut().enable();
         if self.draining.load(Ordering::Acquire) {
             return Ok(None);

@@ -1,7 +1,7 @@
-//! A stream for TLS connections that never reads the mapped pool through memory.
+//! A wrapper for TLS streams that never reads the memory-mapped disk cache through its mapping.
 //!
-//! Encryption reads the bytes in user space. If they are mapped from a disk that fails, that read raises SIGBUS and ends the
-//! process. This stream reads such bytes from their file instead, where a failure is an error.
+//! Encryption reads the bytes in user space. If they are mapped from a failing disk, that read raises SIGBUS and kills
+//! the process. This stream reads such bytes from their file instead, so that a disk failure is an ordinary error.
 
 use std::{
     io::{self, IoSlice},
@@ -15,10 +15,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::send;
 
-/// Wraps a stream that encrypts what is written to it.
+/// Wraps an encrypting stream, and reads memory-mapped data from its file before writing it to that stream.
 pub(crate) struct FileReads<S> {
     pub(crate) stream: S,
-    /// Empty while the cache is not open yet.
+    /// The cache's memory mappings. Unset until the cache is open.
     pub(crate) mappings: Arc<OnceLock<Mappings>>,
 }
 
@@ -53,7 +53,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for FileReads<S> {
         }
     }
 
-    /// Otherwise hyper would copy each body into its own buffer, through memory.
+    /// Returns true, because hyper would otherwise copy each body into its own buffer, reading it through the mapping.
     fn is_write_vectored(&self) -> bool {
         true
     }

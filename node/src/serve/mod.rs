@@ -1,11 +1,12 @@
-//! A listener: takes connections up to a bound, serves HTTP/1.1 on them, and drains.
+//! The HTTP listener. It accepts connections up to a limit, serves HTTP/1.1 on them, and drains them at shutdown.
 //!
-//! Answers go out vectored and unflattened: the bytes of a body are written from where they lie, or
-//! sent by the kernel from the file that they are mapped from. Under TLS they are encrypted on the way,
-//! and a connection's handshake takes its place among `limits.connections` from its first byte.
-//! A client that takes nothing is cut by the kernel (`TCP_USER_TIMEOUT`): it alone knows whether
-//! the peer takes bytes, since a write ends in the socket's buffer, which may hold minutes of a
-//! slow but honest client. On a Unix socket, which has no such option, a timer does it.
+//! Responses use vectored writes without an intermediate copy: body bytes are written from their own buffers, or sent
+//! by the kernel from the file that they are mapped from. With TLS they are encrypted on the way, and a connection
+//! counts towards `limits.connections` from the start of its handshake.
+//!
+//! The kernel disconnects a client that accepts no data (`TCP_USER_TIMEOUT`). Only the kernel can tell whether the peer
+//! is reading, because a write just fills the socket buffer, which may hold minutes of data for a slow but legitimate
+//! client. Unix sockets have no such option, so they use a timer.
 
 mod client;
 mod connection;
@@ -55,42 +56,43 @@ use crate::{
     tls::Certificate,
 };
 
-/// Connections that the kernel completes before we accept them.
+/// The listen backlog, which is the number of connections that the kernel completes before they are accepted.
 const BACKLOG: u32 = 1024;
 
-/// The pause after a failed accept (out of file descriptors, most likely).
+/// Delay after a failed accept, whose most likely cause is running out of file descriptors.
 pub(crate) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// The log speaks of a state that lasts once in this time.
+/// Minimum interval between log messages about an ongoing condition.
 pub(crate) const SAY_EVERY: Duration = Duration::from_secs(60);
 
-/// Of requests that are none, more often: each may be another client's.
+/// Minimum interval between log messages about unparsable requests. It is short because each may come from a different
+/// client.
 const SAY_UNREADABLE_EVERY: Duration = Duration::from_secs(1);
 
-/// While it drains, more often.
+/// Interval between progress messages while the listener drains.
 const SAY_DRAIN_EVERY: Duration = Duration::from_secs(5);
 
-/// Bounds of one listener.
+/// The limits and timeouts of one listener.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Connections at once.
+    /// Maximum number of concurrent connections.
     pub connections: usize,
-    /// Of one peer; 0: as many as there are.
+    /// Maximum number of concurrent connections from one peer, or 0 for no separate limit.
     pub connections_per_peer: usize,
-    /// Bytes of a request head.
+    /// Maximum size of a request's headers in bytes.
     pub header_bytes: usize,
-    /// For a complete request head.
+    /// Timeout for receiving a request's complete headers.
     pub header_timeout: Duration,
-    /// Without a byte taken by the peer.
+    /// How long a client may accept no data before it is disconnected.
     pub slow_client_timeout: Duration,
-    /// For what runs when the listener is stopped.
+    /// How long running requests may continue after the listener is stopped.
     pub drain_timeout: Duration,
-    /// For one more request on a connection that has none then.
+    /// How long an idle connection may still send one more request after the listener is stopped.
     pub idle_grace: Duration,
 }
 
 impl Settings {
-    /// Of the API.
+    /// Returns the settings for the API listener.
     pub fn api(limits: &Limits) -> Self {
         Self {
             connections: limits.connections,
@@ -103,13 +105,13 @@ impl Settings {
         }
     }
 
-    /// Of the admin listener.
+    /// Returns the settings for the admin listener.
     pub fn admin(config: &AdminConfig, limits: &Limits) -> Self {
         Self {
             connections: config.connections,
-            // Whoever scrapes may be the only one.
+            // No per-peer limit, because a metrics scraper may be the only client.
             connections_per_peer: 0,
-            // Scrapes are short; the node waits for none of them.
+            // Scrapes are short, and shutdown should not wait for them.
             drain_timeout: Duration::from_secs(1),
             idle_grace: Duration::ZERO,
             ..Self::api(limits)
@@ -117,16 +119,16 @@ impl Settings {
     }
 }
 
-/// What a listener counts.
+/// The metrics of one listener.
 #[derive(Debug, Clone, Default)]
 pub struct Counters {
     /// Open connections.
     pub open: Gauge,
-    /// Taken in all.
+    /// Total connections accepted.
     pub accepted: Counter,
-    /// Refused in all.
+    /// Total connections rejected because of a connection limit.
     pub refused: Counter,
-    /// Ended with an error.
+    /// Total connections that ended with an error.
     pub failed: Counter,
     /// Bytes read.
     pub received: Counter,
@@ -135,7 +137,7 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// Those of the API.
+    /// Returns the metrics of the API listener.
     pub fn api(metrics: &Metrics) -> Self {
         Self {
             open: metrics.http_connections.clone(),
@@ -148,14 +150,14 @@ impl Counters {
     }
 }
 
-/// How a listener ended.
+/// The result of draining a listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Drained {
-    /// Connections that were cut because their time was over.
+    /// Number of connections that were aborted because the drain timeout expired.
     pub cut: usize,
 }
 
-/// A bound listener, not yet serving.
+/// A listener that is bound but not serving yet.
 pub struct Server {
     listener: TcpListener,
     socket: Option<SocketFile>,
@@ -165,7 +167,7 @@ pub struct Server {
     tls: Option<Tls>,
 }
 
-/// What a listener needs for TLS.
+/// A listener's TLS settings.
 #[derive(Clone)]
 struct Tls {
     certificate: Arc<Certificate>,
@@ -173,7 +175,7 @@ struct Tls {
 }
 
 impl Server {
-    /// Binds. Connections queue in the kernel from here on.
+    /// Binds to `listen`. From then on, connections queue in the kernel.
     pub fn bind(listen: SocketAddr, settings: Settings, counters: Counters) -> io::Result<Self> {
         let socket = if listen.is_ipv4() {
             TcpSocket::new_v4()?
@@ -194,7 +196,7 @@ impl Server {
         })
     }
 
-    /// The same speaking TLS. A connection whose handshake takes longer than that is closed.
+    /// Enables TLS. A connection whose handshake takes longer than `handshake_timeout` is closed.
     pub fn with_tls(mut self, certificate: Arc<Certificate>, handshake_timeout: Duration) -> Self {
         self.tls = Some(Tls {
             certificate,
@@ -203,7 +205,7 @@ impl Server {
         self
     }
 
-    /// The same listening at a Unix socket besides, within the same bounds and without TLS.
+    /// Also listens on a Unix socket, which shares the same limits and does not use TLS.
     pub fn with_socket(mut self, path: &Path, mode: Option<u32>) -> io::Result<Self> {
         self.socket = Some(SocketFile::bind(path, mode)?);
         Ok(self)
@@ -222,21 +224,22 @@ impl Server {
         })
     }
 
-    /// Where it listens, with the port that the kernel chose when 0 was asked for.
+    /// Returns the bound address, including the port that the kernel chose if port 0 was requested.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Serves until `stop`; then closes the listener and idle connections at once, and lets running
-    /// requests end for the drain timeout. Of bodies, what lies in `mappings` is sent from its files.
+    /// Serves until `stop` is cancelled. It then closes the listener, closes idle connections after the idle grace
+    /// period, and gives running requests the drain timeout to finish. Body data within `mappings` is sent directly
+    /// from the underlying files.
     pub async fn run(
         self,
         service: impl Service,
         mappings: Mappings,
         stop: CancellationToken,
     ) -> Drained {
-        // Whoever waits to be accepted waits unseen. So all of them are, each time that it has its turn, and not as
-        // many as tokio lets one task do.
+        // Connections that wait to be accepted are invisible to the server. Disable tokio's task budget so that all of
+        // them are accepted each time this task runs.
         unconstrained(self.serve(service, mappings, stop)).await
     }
 
@@ -296,13 +299,13 @@ impl Server {
                                     "connections are answered 503: too many, of all or of one peer"
                                 );
                             }
-                            // Under TLS an answer would take a handshake.
+                            // With TLS, a response would require a handshake, so just close the connection.
                             if !speaks_tls || peer == LOCAL {
                                 refusals.answer(stream);
                             }
                             continue;
                         };
-                        // The peer may be gone already.
+                        // This can fail if the peer has already disconnected.
                         if set_options(&stream, peer, settings.slow_client_timeout).is_err() {
                             continue;
                         }
@@ -354,8 +357,8 @@ impl Server {
     }
 }
 
-/// The next connection. Of a listener that closes only what the kernel has completed, which it would reset: that is asked
-/// directly, since tokio may not have heard of it yet.
+/// Accepts the next connection. While `closing`, it takes only connections that the kernel has already completed, which
+/// closing the listener would reset. It asks the kernel directly for those, because tokio may not have seen them yet.
 async fn accept(
     listener: &TcpListener,
     socket: Option<&SocketFile>,
@@ -386,7 +389,7 @@ fn note_end(
         Ok(Ok(())) => {}
         Ok(Err(connection::Failed { client, cause })) => {
             counters.failed.inc();
-            // Such a request has no line of its own: it never reached the API.
+            // Log it here, because such a request never reaches the API and has no access log line.
             if cause.is_unreadable()
                 && let Some(count) = unreadable.say(Instant::now())
             {
@@ -409,7 +412,7 @@ fn note_end(
     }
 }
 
-/// Sets what a connection of TCP needs.
+/// Sets `TCP_NODELAY` and `TCP_USER_TIMEOUT` on a connection. Does nothing for a Unix socket.
 pub(crate) fn set_options(
     stream: &TcpStream,
     peer: SocketAddr,

@@ -1,16 +1,16 @@
-//! Open files: each connection takes one, each running upload another. A process that runs out of
-//! them answers nobody, so the bound of connections follows what the system allows.
+//! Fits the connection limit to the process's limit on open files. Each connection needs one file descriptor, and each
+//! running upload needs another. A process that runs out of descriptors cannot serve anyone.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::splice;
 use crate::config::Config;
 
-/// Log, tables, pool, listeners, refused connections that are lingered for, and room to spare.
+/// File descriptors reserved for the Raft log, the tables, the disk cache, the listeners and rejected connections that
+/// are still closing, plus a margin.
 const OTHERS: usize = 160;
 
-/// Raises the soft bound of open files to the hard one, and lowers the bounds of connections where
-/// that is not enough for them.
+/// Raises the soft limit on open files to the hard limit, and lowers the connection limits if that is still not enough.
 pub fn fit(config: &mut Config) {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
@@ -33,7 +33,7 @@ pub fn fit(config: &mut Config) {
          (ulimit -n)",
         limits.connections,
     );
-    // The share of one peer stays what it was.
+    // Scale the per-peer limit so that one peer's share stays the same.
     if limits.connections_per_peer != 0 {
         let share = limits.connections_per_peer.saturating_mul(room) / limits.connections.max(1);
         limits.connections_per_peer = share.max(1);
@@ -41,7 +41,7 @@ pub fn fit(config: &mut Config) {
     limits.connections = room;
 }
 
-/// Connections that so many open files have room for.
+/// Returns the number of connections that fit within a limit of `files` open files.
 fn room(config: &Config, files: usize) -> usize {
     let stores: usize = config.stores.iter().map(|store| store.threads).sum();
     let others = OTHERS
@@ -51,24 +51,25 @@ fn room(config: &Config, files: usize) -> usize {
         .saturating_add(segments(config))
         .saturating_add(stores);
     let left = files.saturating_sub(others);
-    // An upload takes a connection and a file.
+    // An upload needs both a connection and a file.
     let uploads = config.limits.concurrent_uploads.min(left / 2);
-    // Below that nothing can be promised, and a node that answers few is better than none.
+    // Allow at least 8 even if they may not fit, because serving a few clients is better than serving none.
     (left - uploads).max(8)
 }
 
-/// What all threads that send cached bytes have open for that.
+/// Returns the number of file descriptors that all threads together keep open for splicing cached data.
 fn pipes() -> usize {
     splice::FILES * std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// Files that the whole pool has open: each segment twice, once for direct writes.
+/// Returns the number of files that the full disk cache keeps open. Each segment is opened twice, once for direct
+/// writes.
 fn segments(config: &Config) -> usize {
     let segments = config.cache.size.div_ceil(glimpse_cache::SEGMENT_SIZE);
     usize::try_from(segments.saturating_mul(2)).unwrap_or(usize::MAX)
 }
 
-/// Reads of chunks at once, each with a file or a connection.
+/// Returns the maximum number of concurrent chunk reads from stores. Each needs a file or a connection.
 fn fills(config: &Config) -> usize {
     let stores = config.stores.len().max(1);
     config.cache.max_fills.saturating_mul(stores)

@@ -1,4 +1,4 @@
-//! How many connections each peer has, so that one peer's do not take all places.
+//! Counts the connections of each peer, so that one peer cannot use up all connection slots.
 
 use std::{
     collections::HashMap,
@@ -8,14 +8,14 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// The peers of one listener, as many as there are connections at most.
+/// The connection counts of one listener's peers. There are never more entries than open connections.
 pub(super) struct Peers {
-    /// Connections of one peer at once; 0: as many as there are.
+    /// Maximum number of concurrent connections from one peer, or 0 for no limit.
     bound: usize,
     open: Arc<Mutex<HashMap<IpAddr, usize>>>,
 }
 
-/// A connection's place, free again when this is dropped.
+/// A permit for one connection from a peer. It is released when dropped.
 pub(super) struct Place {
     peer: IpAddr,
     open: Arc<Mutex<HashMap<IpAddr, usize>>>,
@@ -29,7 +29,7 @@ impl Peers {
         }
     }
 
-    /// A place for one more connection, unless the peer has all that it may.
+    /// Returns a permit for one more connection from `address`, or `None` if that peer is at its limit.
     pub(super) fn enter(&self, address: IpAddr) -> Option<Place> {
         let peer = whole(address);
         let mut open = self.open.lock();
@@ -58,8 +58,8 @@ impl Drop for Place {
     }
 }
 
-/// What counts as one peer: an IPv4 address, or an IPv6 network of the size that one subscriber
-/// gets (/64).
+/// Returns the key under which an address is counted: an IPv4 address itself, or the /64 network of an IPv6 address,
+/// which is what one subscriber gets.
 fn whole(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {

@@ -1,5 +1,5 @@
-//! What a connection past the bound gets: a short 503, without a parser and without a task that
-//! could pile up.
+//! Rejects connections over the limit with a short 503. The request is not parsed, and the number of tasks is limited
+//! so that they cannot pile up.
 
 use std::{
     sync::Arc,
@@ -15,18 +15,19 @@ use tokio::{
 use super::{SAY_EVERY, Sparse};
 use crate::api::error::RETRY_AFTER_SECONDS;
 
-/// Refused connections that are lingered for at most; past that they are closed at once.
+/// Maximum number of rejected connections that are kept open to drain their requests. Further ones are closed
+/// immediately.
 const AT_ONCE: usize = 64;
 
-/// For one refusal.
+/// How long a rejected connection is kept open at most.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Bytes of the refused request that are read away at most.
+/// Maximum number of bytes of a rejected request that are read and discarded.
 const REQUEST_BYTES: u64 = 64 << 10;
 
 const TEXT: &str = "Too many connections. Try again shortly.";
 
-/// The refusals of one listener.
+/// Rejects one listener's excess connections, and throttles the log messages about them.
 pub(super) struct Refusals {
     answer: String,
     lingering: Arc<Semaphore>,
@@ -51,17 +52,16 @@ impl Default for Refusals {
 }
 
 impl Refusals {
-    /// Counts one refusal; gives how many there were since the log last spoke of them, if it should
-    /// speak now.
+    /// Counts one rejection. If it is time to log, returns the number of rejections since the last message.
     pub(super) fn say(&mut self, now: Instant) -> Option<u64> {
         self.said.say(now)
     }
 
-    /// Answers 503 and closes. The answer fits the empty buffer of a new socket, so writing it
-    /// never waits. Then the request is read away where there is room for that: closing a socket
-    /// with unread bytes resets it, and the client may lose the answer.
+    /// Sends a 503 and closes the connection. The response fits in a new socket's empty buffer, so the write never
+    /// waits. If a permit is free, the request is then read and discarded, because closing a socket with unread data
+    /// resets it and the client might lose the response.
     pub(super) fn answer(&mut self, mut stream: TcpStream) {
-        // A peer that is gone needs no answer.
+        // Ignore errors, because a peer that has disconnected needs no response.
         let _ = socket2::SockRef::from(&stream).send(self.answer.as_bytes());
         let Ok(permit) = Arc::clone(&self.lingering).try_acquire_owned() else {
             return;
@@ -75,7 +75,7 @@ impl Refusals {
                 )
                 .await
             };
-            // Whatever happens to it, the connection is over.
+            // The connection is closed whatever the result.
             let _ = tokio::time::timeout(PATIENCE, rest).await;
             drop(permit);
         });

@@ -1,5 +1,5 @@
-//! One vectored write, of which long pieces that are mapped from a file are sent from the file: the
-//! kernel takes the file's pages as they are, where a write would copy them.
+//! Vectored writes in which large memory-mapped buffers are sent directly from their files. The kernel then uses the
+//! file's pages as they are, whereas an ordinary write would copy them.
 
 use std::{
     fs::File,
@@ -19,26 +19,27 @@ use tokio::io::AsyncWrite;
 
 use super::splice;
 
-/// Mapped pieces that are shorter are copied: that costs less than a call of their own.
+/// Minimum size of a mapped buffer that is sent from its file. Copying a smaller one costs less than a separate system
+/// call.
 const LEAST_BYTES: usize = 32 << 10;
 
-/// Whether there is anything for [`send`] to send from a file. It looks again: that costs less than a
-/// list of what was found.
+/// Returns true if [`send`] would send any of the slices from a file. `send` repeats the lookup, which is cheaper than
+/// keeping a list of the results.
 pub(super) fn has_files(mappings: &Mappings, slices: &[IoSlice<'_>]) -> bool {
     slices.iter().any(|slice| find(mappings, slice).is_some())
 }
 
-/// Where a piece is to be sent from, if not from memory.
+/// Returns the file and offset from which a slice should be sent, or `None` if it should be sent from memory.
 fn find(mappings: &Mappings, slice: &[u8]) -> Option<(Arc<File>, u64)> {
     (slice.len() >= LEAST_BYTES).then(|| mappings.file_of(slice))?
 }
 
-/// Bytes that are read from a file for one write.
+/// Maximum number of bytes that are read from a file for one write.
 const PIECE_BYTES: usize = 32 << 10;
 
-/// Writes the first of the slices' bytes to a stream that has to see them, and says how many. What is
-/// mapped from a disk is read from the file: an error of the disk is then one, and not a signal that
-/// ends the process.
+/// Writes a prefix of `slices` to a stream that must read the bytes itself, such as TLS, and returns the number
+/// written. Data that is mapped from disk is read from its file, so that a disk failure is an error instead of a signal
+/// that kills the process.
 pub(super) fn poll_copy(
     stream: Pin<&mut impl AsyncWrite>,
     mappings: &Mappings,
@@ -55,15 +56,15 @@ pub(super) fn poll_copy(
     let mut piece = [0; PIECE_BYTES];
     let wanted = slices[0].len().min(PIECE_BYTES);
     match rustix::io::pread(&*file, &mut piece[..wanted], offset) {
-        // The file ends before its mapping does: somebody cut it.
+        // The file is shorter than its mapping, so it has been truncated.
         Ok(0) => Poll::Ready(Err(ErrorKind::UnexpectedEof.into())),
         Ok(count) => stream.poll_write(context, &piece[..count]),
         Err(cause) => Poll::Ready(Err(cause.into())),
     }
 }
 
-/// Writes the first of the slices' bytes to a socket that does not block, and says how many.
-/// `WouldBlock`: it takes none now.
+/// Writes a prefix of `slices` to a non-blocking socket, and returns the number of bytes written. Fails with
+/// `WouldBlock` if the socket currently accepts none.
 pub(super) fn send(
     socket: impl AsFd,
     mappings: &Mappings,
@@ -77,7 +78,7 @@ pub(super) fn send(
                 rest = after;
                 let wanted = first.len();
                 let result = match splice::send(&socket, &file, offset, wanted) {
-                    // The file ends before its mapping does: somebody cut it.
+                    // The file is shorter than its mapping, so it has been truncated.
                     Ok(0) => Err(ErrorKind::UnexpectedEof.into()),
                     other => other,
                 };
@@ -88,7 +89,7 @@ pub(super) fn send(
                 let end = rest.iter().position(|slice| !in_memory(slice));
                 let (memory, after) = rest.split_at(end.unwrap_or(rest.len()));
                 rest = after;
-                // A head waits for the first bytes of its body.
+                // `MSG_MORE` holds the headers back until the first bytes of the body follow.
                 let more = match rest.is_empty() {
                     true => SendFlags::empty(),
                     false => SendFlags::MORE,
@@ -107,7 +108,7 @@ pub(super) fn send(
                     break;
                 }
             }
-            // What failed is told at the next write.
+            // Report the partial write now. The next write reports the error.
             Err(_) if sent > 0 => break,
             Err(error) if Errno::from_io_error(&error) == Some(Errno::INTR) => {
                 rest = slices;

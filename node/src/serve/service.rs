@@ -1,4 +1,4 @@
-//! What a listener serves.
+//! The trait for the request handler that a listener serves.
 
 use std::{future::Future, sync::Arc};
 
@@ -6,12 +6,12 @@ use axum::{Router, body::Body, response::Response};
 use http::Request;
 use tower::Service as _;
 
-/// Answers the requests of a listener.
+/// Handles the requests of a listener.
 ///
-/// The API's is called as it is: through a [`Router`], which boxes the future of every request
-/// several times over, a node serves 7 % fewer ranges a second.
+/// The API implements this trait directly. A [`Router`] boxes each request's future several times, and going through
+/// one makes a node serve 7% fewer range requests per second.
 pub trait Service: Send + Sync + 'static {
-    /// Answers one request.
+    /// Handles one request.
     fn answer(&self, request: Request<Body>) -> impl Future<Output = Response> + Send;
 }
 

@@ -1,6 +1,6 @@
-//! The socket below a connection: it counts what goes through, and notes why it failed. What lies in
-//! mapped files it sends from the files, where that is worth it and nothing has to be encrypted. It must
-//! stay vectored, or hyper copies bodies into a buffer of its own.
+//! The socket wrapper beneath each connection. It counts the bytes transferred and records why the connection failed.
+//! Without TLS, it sends large memory-mapped buffers directly from their files. It must support vectored writes, or
+//! hyper copies bodies into its own buffer.
 
 use std::{
     io::{self, ErrorKind, IoSlice},
@@ -25,29 +25,30 @@ use tokio_rustls::server::TlsStream;
 
 use super::{Client, Counters, LOCAL, send};
 
-/// What waits for its client for longer may have left memory meanwhile: sending it may wait for a disk.
+/// Data that has waited longer than this for its client may have been paged out, so sending it may block on disk I/O.
 pub(super) const LONG: Duration = Duration::from_secs(1);
 
-/// What a connection goes over.
+/// The transport of a connection.
 pub(super) enum Stream {
-    /// As it is.
+    /// An unencrypted socket.
     Plain(TcpStream),
-    /// Encrypted.
+    /// A socket with TLS.
     Tls(Box<TlsStream<TcpStream>>),
 }
 
-/// A stream with its counters, which count the bytes of HTTP, and its client.
+/// A connection's stream, with its client and its byte counters. The counters count bytes of HTTP, not of TLS.
 pub(crate) struct Counted {
     stream: Stream,
     received: Counter,
     sent: Counter,
     client: Client,
     mappings: Mappings,
-    /// Since when the client has taken nothing of what is written.
+    /// When the client stopped accepting data, if a write is currently blocked.
     waits_since: Option<Instant>,
-    /// How long that may last, where the kernel does not see to it,
+    /// How long a write may stay blocked. It is set only where the kernel does not enforce this, which is on Unix
+    /// sockets.
     patience: Option<Duration>,
-    /// and when that is over.
+    /// The timer that fails a write which has been blocked for too long.
     cut: Option<Pin<Box<Sleep>>>,
 }
 
@@ -71,7 +72,7 @@ impl Counted {
         }
     }
 
-    /// One without TLS, for another protocol than HTTP.
+    /// Wraps a connection without TLS, for a protocol other than HTTP.
     pub(crate) fn plain(
         (stream, peer): (TcpStream, SocketAddr),
         counters: &Counters,
@@ -83,7 +84,7 @@ impl Counted {
         Self::new(Stream::Plain(stream), counters, client, mappings, patience)
     }
 
-    /// The client takes nothing now; an error once that has lasted for too long.
+    /// Handles a blocked write. Stays pending, or fails once the write has been blocked for too long.
     fn wait(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         self.waits_since.get_or_insert_with(Instant::now);
         let Some(patience) = self.patience else {
@@ -105,11 +106,11 @@ impl Counted {
     }
 }
 
-/// Does what may block while another thread goes on with this one's other tasks.
+/// Runs work that may block, while another thread takes over this thread's other tasks.
 fn aside<T>(work: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
         true => block_in_place(work),
-        // There is no other.
+        // A single-threaded runtime has no other thread to take over.
         false => work(),
     }
 }
@@ -124,7 +125,7 @@ fn poll_send(
         ready!(stream.poll_write_ready(context))?;
         let send = || send::send(stream, mappings, slices);
         match stream.try_io(Interest::WRITABLE, send) {
-            // It is not ready after all: now tokio knows.
+            // The socket was not ready after all. tokio has now cleared its readiness, so wait again.
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
             result => return Poll::Ready(result),
         }
@@ -141,7 +142,8 @@ impl AsyncRead for Counted {
         let read = match &mut self.stream {
             Stream::Plain(stream) => ready!(Pin::new(stream).poll_read(context, buffer)),
             Stream::Tls(stream) => match ready!(Pin::new(stream).poll_read(context, buffer)) {
-                // Closed without a word of TLS, as many clients do. HTTP says itself what is whole.
+                // Many clients close without a TLS `close_notify`. That is safe to ignore, because HTTP's own framing
+                // shows whether a message is complete.
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(()),
                 read => read,
             },
@@ -200,7 +202,8 @@ impl AsyncWrite for Counted {
         true
     }
 
-    /// hyper flushes when it has nothing left to write: there an interim answer fits in.
+    /// Writes any pending interim response, then flushes. hyper flushes only when it has nothing left to write, so an
+    /// interim response can safely be inserted here.
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while let Some(mut interim) = self.client.take_interim() {
             let written = self.as_mut().poll_write(context, &interim.head);

@@ -1,4 +1,5 @@
-//! A Unix socket to listen at: who may connect is said by the mode of its file, which goes with it.
+//! A listening Unix socket. The mode of its file decides who may connect, and the file is removed when the listener is
+//! dropped.
 
 use std::{
     fs::{self, Metadata, Permissions},
@@ -16,7 +17,7 @@ use tokio::net::{TcpStream, UnixListener, UnixSocket};
 
 use super::BACKLOG;
 
-/// What its clients count as. No client over TCP has port 0.
+/// The peer address that stands for clients of a Unix socket. No TCP client has port 0.
 pub(crate) const LOCAL: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 /// A listening Unix socket.
@@ -27,14 +28,15 @@ pub(crate) struct SocketFile {
 }
 
 impl SocketFile {
-    /// Binds, in place of a socket that a killed process has left. Without a mode it is for this user alone.
+    /// Binds to `path`, replacing a stale socket left by a killed process. Without a `mode`, only the current user can
+    /// connect.
     pub(crate) fn bind(path: &Path, mode: Option<u32>) -> io::Result<Self> {
         if is_stale(path)? {
             fs::remove_file(path)?;
         }
         let socket = UnixSocket::new_stream()?;
         socket.bind(path)?;
-        // Nobody can connect before it listens.
+        // There is no race here, because no client can connect before `listen`.
         fs::set_permissions(path, Permissions::from_mode(mode.unwrap_or(0o600)))?;
         Ok(Self {
             listener: socket.listen(BACKLOG)?,
@@ -43,8 +45,8 @@ impl SocketFile {
         })
     }
 
-    /// The next connection, from [`LOCAL`]. It is read, written and spliced to by the same calls as one of TCP, and
-    /// so is given as one; only the options of TCP cannot be set.
+    /// Accepts the next connection, with [`LOCAL`] as its peer address. It is returned as a `TcpStream`, because
+    /// reading, writing and splicing use the same system calls. Only TCP options cannot be set on it.
     pub(crate) async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
         let (stream, _) = self.listener.accept().await?;
         let stream = OwnedFd::from(stream.into_std()?);
@@ -57,13 +59,13 @@ impl Drop for SocketFile {
         let is_ours =
             |file: Metadata| (file.dev(), file.ino()) == (self.file.dev(), self.file.ino());
         if fs::symlink_metadata(&self.path).is_ok_and(is_ours) {
-            // One that stays is replaced at the next start.
+            // If this fails, the next start replaces the file.
             let _ = fs::remove_file(&self.path);
         }
     }
 }
 
-/// Whether there is a socket that nobody listens at.
+/// Returns true if `path` is a socket on which nothing listens. Fails if it is another kind of file.
 fn is_stale(path: &Path) -> io::Result<bool> {
     let Ok(file) = fs::symlink_metadata(path) else {
         return Ok(false);

@@ -1,17 +1,17 @@
-//! How often the log speaks of what clients can cause at will.
+//! Throttles log messages about events that clients can trigger at will.
 
 use std::time::{Duration, Instant};
 
-/// Counts events, and says when the log should speak of them.
+/// Counts events and decides when to log them.
 pub(crate) struct Sparse {
     every: Duration,
     said: Option<Instant>,
-    /// Since then.
+    /// Number of events since the last log message.
     unsaid: u64,
 }
 
 impl Sparse {
-    /// At most one line in this time.
+    /// Creates a throttle that allows at most one message in each interval `every`.
     pub(crate) fn new(every: Duration) -> Self {
         Self {
             every,
@@ -20,8 +20,7 @@ impl Sparse {
         }
     }
 
-    /// Counts one event; gives how many there were since the log last spoke of them, if it should
-    /// speak now.
+    /// Counts one event. If it is time to log, returns the number of events since the last message.
     pub(crate) fn say(&mut self, now: Instant) -> Option<u64> {
         self.unsaid += 1;
         let lately = |said| now.saturating_duration_since(said) < self.every;

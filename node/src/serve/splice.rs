@@ -1,5 +1,5 @@
-//! Bytes of a file to a socket without a copy, many at a time. sendfile(2) moves 64 KiB and wakes the client,
-//! again and again; splice(2) moves what a pipe holds, and a pipe may be larger.
+//! Sends file data to a socket without copying, in large batches. sendfile(2) moves 64 KiB at a time and wakes the
+//! client after each. splice(2) moves as much as a pipe holds, and a pipe can be larger than that.
 
 use std::{
     cell::RefCell,
@@ -10,18 +10,20 @@ use std::{
 
 use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice};
 
-/// What sendfile(2) moves at once: for no more than that it takes one call instead of two.
+/// The amount that sendfile(2) moves at once. Up to this size, sendfile is used because it needs one system call
+/// instead of two.
 const FEW_BYTES: usize = 64 << 10;
 
-/// Files that each thread has open for this.
+/// Number of file descriptors that each thread keeps open for splicing.
 pub(super) const FILES: usize = 3;
 
-/// Bytes that a pipe holds: as many as the kernel allows every user (`fs.pipe-max-size`).
+/// Capacity of each pipe in bytes. It is the most that the kernel allows an unprivileged user by default
+/// (`fs.pipe-max-size`).
 const PIPE_BYTES: usize = 1 << 20;
 
 thread_local! {
-    /// An empty one, if it can be had. Who takes it puts it back only if it is empty again: what stayed in it
-    /// would go to the next client.
+    /// This thread's empty pipe, if one could be created. Code that takes it must put it back only if it is empty
+    /// again, because leftover bytes would be sent to the next client.
     static PIPE: RefCell<Option<Pipe>> = RefCell::new(
         Pipe::open()
             .inspect_err(|error| {
@@ -34,12 +36,12 @@ thread_local! {
 struct Pipe {
     reader: OwnedFd,
     writer: OwnedFd,
-    /// Where bytes go that the socket does not take.
+    /// `/dev/null`, which receives the bytes that the socket does not accept.
     nowhere: File,
 }
 
-/// Sends the first of `len` bytes of a file from `offset` on, and says how many: 0 where the file has none
-/// there. `WouldBlock`: the socket, which does not block, takes none now.
+/// Sends up to `len` bytes of `file`, starting at `offset`, to a non-blocking socket. Returns the number sent, which is
+/// 0 if the file has no data at that offset. Fails with `WouldBlock` if the socket currently accepts none.
 pub(super) fn send(
     socket: impl AsFd,
     file: &File,
@@ -80,7 +82,7 @@ pub(super) fn send(
 impl Pipe {
     fn open() -> io::Result<Self> {
         let (reader, writer) = pipe_with(PipeFlags::CLOEXEC)?;
-        // Refused to users who have too many (`fs.pipe-user-pages-soft`).
+        // This fails if the user already has too much pipe memory (`fs.pipe-user-pages-soft`).
         fcntl_setpipe_size(&writer, PIPE_BYTES)?;
         let nowhere = File::options().write(true).open("/dev/null")?;
         Ok(Self {

@@ -1,4 +1,4 @@
-//! The listener over real sockets: bounds, timeouts, drain.
+//! Tests of the listener over real sockets: limits, timeouts and draining.
 
 use std::{
     net::SocketAddr,
@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Client, Counters, Drained, Server, Settings, socket::LONG};
 
-/// How long a test waits for what must happen.
+/// How long a test waits for an expected event.
 const DEADLINE: Duration = Duration::from_secs(30);
 
 fn settings() -> Settings {
@@ -83,7 +83,7 @@ async fn send(stream: &mut TcpStream, text: &str) {
     stream.write_all(text.as_bytes()).await.unwrap();
 }
 
-/// Reads until `end` has come, or the peer has closed.
+/// Reads until the received text ends with `end`, or the peer closes the connection.
 async fn read_until(stream: &mut TcpStream, end: &str) -> String {
     let reading = async {
         let mut text = Vec::new();
@@ -99,7 +99,7 @@ async fn read_until(stream: &mut TcpStream, end: &str) -> String {
     tokio::time::timeout(DEADLINE, reading).await.unwrap()
 }
 
-/// Reads until the peer closes.
+/// Reads until the peer closes the connection.
 async fn read_all(stream: &mut TcpStream) -> String {
     read_until(stream, "").await
 }
@@ -165,7 +165,7 @@ async fn a_connection_past_the_bound_is_answered_503_and_a_free_place_is_given_a
         assert!(head.contains(&format!("content-length: {}", body.len())));
         assert_eq!(server.counters.refused.get(), count);
     }
-    // Those that are in are served as before.
+    // Connections that were already accepted are still served.
     send(&mut held[0], GET).await;
     assert!(read_until(&mut held[0], "hello").await.contains("200 OK"));
     held.clear();
@@ -191,7 +191,7 @@ async fn one_peer_that_sends_half_heads_leaves_room_for_others() {
     let mut refused = server.connect().await;
     let answer = read_all(&mut refused).await;
     assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
-    // All of 127.0.0.0/8 is this host.
+    // All of 127.0.0.0/8 is loopback, so 127.0.0.2 can act as a second peer.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
     let mut other = socket.connect(server.address).await.unwrap();
@@ -276,7 +276,7 @@ async fn a_head_past_the_bound_is_answered_431() {
     assert!(answer.starts_with("HTTP/1.1 431 "), "{answer}");
 }
 
-/// A body without end.
+/// Returns a body that never ends.
 fn endless() -> Body {
     let piece = Bytes::from_static(&[7; 64 << 10]);
     Body::from_stream(futures_util::stream::repeat_with(move || {
@@ -284,7 +284,7 @@ fn endless() -> Body {
     }))
 }
 
-/// Answers without end, and shows whom.
+/// Returns a router that responds with an endless body, and a channel that reports the client of each request.
 fn endless_to() -> (Router, tokio::sync::mpsc::UnboundedReceiver<Client>) {
     let (seen, clients) = tokio::sync::mpsc::unbounded_channel();
     let answer = async move |Extension(client): Extension<Client>| {
@@ -304,7 +304,7 @@ async fn a_client_that_takes_no_bytes_is_cut_and_known_as_slow() {
     let server = start(short, service);
     let mut client = server.connect().await;
     send(&mut client, GET).await;
-    // The client is there and reads nothing.
+    // The client stays connected but reads nothing.
     let seen = clients.recv().await.unwrap();
     assert_eq!(seen.lost(), "left");
     eventually("the cut", || server.counters.open.get() == 0).await;
@@ -344,7 +344,7 @@ async fn stopping_closes_idle_connections_at_once_and_lets_requests_end() {
     read_until(&mut idle, "hello").await;
     let mut untouched = server.connect().await;
     let mut busy = server.connect().await;
-    // The second half of the body comes only after the stop.
+    // The second half of the body is sent only after the server is told to stop.
     send(
         &mut busy,
         "PUT /slow HTTP/1.1\r\nhost: a\r\ncontent-length: 8\r\n\r\nhalf",
@@ -378,7 +378,7 @@ async fn what_does_not_end_in_time_is_cut_when_stopping() {
     let seen = clients.recv().await.unwrap();
     assert_eq!(server.stopped().await, Drained { cut: 1 });
     assert_eq!(seen.lost(), "drained");
-    // The client sees a broken transfer, never the end of a chunked body.
+    // The client must see an interrupted transfer, never the terminator of a chunked body.
     let mut rest = Vec::new();
     let _ = client.read_to_end(&mut rest).await;
     assert!(!rest.ends_with(b"0\r\n\r\n"));
@@ -400,7 +400,7 @@ async fn a_handler_that_panics_takes_only_its_own_connection_along() {
     assert_eq!(server.counters.failed.get(), 1);
 }
 
-/// A source that has one chunk.
+/// A chunk source that always returns the same bytes.
 struct Chunk(Bytes);
 
 impl Source for Chunk {
@@ -419,9 +419,10 @@ async fn bytes_of_the_memory_tier_and_others_reach_a_slow_client_in_their_order(
     mapped_bytes_and_others(4 << 20).await;
 }
 
-/// Returns a cache with one chunk: its directory, the cache, the chunk's data, and the chunk as the cache gives it.
+/// Creates a cache with one chunk. Returns its directory, the cache, the original data, and the chunk as the cache
+/// returns it.
 async fn cached_chunk(memory: u64) -> (tempfile::TempDir, Arc<Cache>, Bytes, Bytes) {
-    // Not in the temporary directory, which may be memory itself.
+    // Avoid the system's temporary directory, which may be in memory.
     let program = std::env::current_exe().unwrap();
     let dir = tempfile::tempdir_in(program.parent().unwrap()).unwrap();
     let cache = Cache::open(glimpse_cache::Config {
@@ -451,7 +452,7 @@ async fn cached_chunk(memory: u64) -> (tempfile::TempDir, Arc<Cache>, Bytes, Byt
     (dir, cache, data, chunk)
 }
 
-/// A file that is cut below its mapping raises SIGBUS on a read, as a failing disk does.
+/// Reading a mapping beyond the end of a truncated file raises SIGBUS, as a failing disk does.
 #[tokio::test]
 async fn a_pool_that_fails_while_a_chunk_is_copied_for_tls_is_an_error_and_no_signal() {
     let (_dir, cache, data, chunk) = cached_chunk(0).await;
@@ -474,7 +475,7 @@ async fn mapped_bytes_and_others(memory: u64) {
         "is the file system of target/ fit for sendfile?"
     );
     assert!(cache.mappings().file_of(&data).is_none());
-    // Short and long ones, aligned and not, in turn and in a row.
+    // Mix short and long slices, aligned and unaligned, both alternating and consecutive.
     let cuts = [
         0,
         1,
@@ -509,7 +510,7 @@ async fn mapped_bytes_and_others(memory: u64) {
         }),
     );
     let running = start_with(settings(), service, cache.mappings().clone());
-    // The last one pauses for so long that its bytes may have left memory.
+    // The last client pauses long enough for the server to assume that its data may have been paged out.
     let pauses = [None, Some(Duration::ZERO), Some(LONG * 5 / 4)];
     for pause in pauses {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
@@ -517,7 +518,7 @@ async fn mapped_bytes_and_others(memory: u64) {
             socket.set_recv_buffer_size(4096).unwrap();
         }
         let mut stream = socket.connect(running.address).await.unwrap();
-        // Unframed, so that what follows the head is the body.
+        // An HTTP/1.0 response is not chunked, so everything after the headers is the body.
         send(&mut stream, "GET / HTTP/1.0\r\n\r\n").await;
         let mut received = vec![stream.read_u8().await.unwrap()];
         tokio::time::sleep(pause.unwrap_or_default()).await;

@@ -12,7 +12,7 @@ use crate::yaml;
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// After one of these errors, the search goes on with the next path.
+/// Errors after which the search continues with the next path.
 const SKIPPED_ERRORS: [ErrorKind; 4] = [
     ErrorKind::NotFound,
     ErrorKind::NotADirectory,
@@ -20,7 +20,7 @@ const SKIPPED_ERRORS: [ErrorKind; 4] = [
     ErrorKind::PermissionDenied,
 ];
 
-/// Reads one file. The error does not name it.
+/// Reads and parses one file. The error does not include the path.
 pub(super) fn read(path: &Path) -> io::Result<Value> {
     let text = glimpse_text::read_at_most(path, MAX_FILE_BYTES)?;
     let document = yaml::read(&text).map_err(io::Error::other)?;

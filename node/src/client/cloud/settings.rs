@@ -6,8 +6,8 @@ use serde_json::{Map, Value};
 
 use super::Cloud;
 
-/// Settings with several names: the current name, and all names from the weakest to the strongest. For these, a value
-/// beside `auth` overrides one inside it.
+/// Settings that have aliases. Each entry has the current name, then all names from lowest to highest precedence. For
+/// these settings, a top-level value overrides a value inside `auth`.
 const NAMES: [(&str, &[&str]); 15] = [
     ("project_id", &["tenant_id", "project_id"]),
     ("project_name", &["tenant_name", "project_name"]),
@@ -49,9 +49,9 @@ const UNSUPPORTED: [&str; 3] = ["api_timeout", "timeout", "vendor_hook"];
 pub(super) enum Region<'a> {
     /// The cloud's first region.
     First,
-    /// From the command line.
+    /// A region given on the command line.
     Flag(&'a str),
-    /// From `OS_REGION_NAME`. A cloud that has a single `region_name` keeps it.
+    /// A region given in `OS_REGION_NAME`. It does not override a cloud's single `region_name`.
     Variable(&'a str),
 }
 
@@ -101,7 +101,7 @@ pub(super) fn resolve(entry: &Value, profile: &Value, wanted: Region<'_>) -> Res
     if !region.is_empty() {
         cloud.set("region_name", &region);
     }
-    // The `requests` library takes any other text for the path of a CA file.
+    // The Python `requests` library treats a `verify` that is not a boolean as the path of a CA file.
     let is_switch = cloud.says("verify", true) || cloud.says("verify", false);
     if !is_switch && let Some(path) = cloud.text(&["cacert", "verify"]).map(str::to_owned) {
         cloud.set("cacert", &path);
@@ -176,7 +176,8 @@ fn choose_region(
     found.ok_or_else(|| format!("no region {wanted}, but: {names}"))
 }
 
-/// A region is a name, or a mapping with `name` and `values`. A null in `values` overrides nothing.
+/// Splits a region entry into its name and the settings it overrides. An entry is either a name or a mapping with
+/// `name` and `values`. A null in `values` overrides nothing.
 fn split_region(region: &Value) -> Result<(String, Value), String> {
     let mut keys = region.as_object().into_iter().flat_map(Map::keys);
     let is_valid = keys.all(|key| key == "name" || key == "values");

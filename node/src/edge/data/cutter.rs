@@ -1,12 +1,12 @@
-//! Cuts bytes that come in pieces of any size into chunks.
+//! Splits a stream of arbitrarily sized buffers into chunks.
 
 use bytes::{Bytes, BytesMut};
 use futures_util::{Stream, TryStreamExt as _};
 
-/// See the module.
+/// Reads chunks of a requested length from a stream of buffers.
 pub(super) struct Cutter<S> {
     pieces: S,
-    /// What the last chunk has left of a piece.
+    /// The part of the current buffer that the previous chunk did not use.
     rest: Bytes,
 }
 
@@ -18,7 +18,7 @@ impl<E, S: Stream<Item = Result<Bytes, E>> + Unpin> Cutter<S> {
         }
     }
 
-    /// The next `len` bytes; fewer where the pieces end.
+    /// Returns the next `len` bytes, or fewer if the stream ends first.
     pub(super) async fn next(&mut self, len: u32) -> Result<Bytes, E> {
         let (mut chunk, len) = (BytesMut::new(), len as usize);
         while chunk.len() < len {

@@ -1,4 +1,5 @@
-//! One image as an edge knows it: what its record says of the data, and the names of its chunks so far.
+//! An edge's state for one image: what the image record says about the data, and the chunk digests that are known so
+//! far.
 
 use std::{
     collections::HashMap,
@@ -19,13 +20,14 @@ use crate::{
     edge::{Failure, keeper, upstream::Priority},
 };
 
-/// Tells the data of an image from all that had, or will have, its id. All edges make the same of one record.
+/// Distinguishes an image's data from that of any earlier or later image with the same id. All edges derive the same
+/// tag from the same record.
 pub(in crate::edge) type Tag = [u8; 32];
 
-/// In a saved manifest: a chunk that has not come yet.
+/// Placeholder in a saved manifest for a chunk that has not been fetched yet.
 const UNKNOWN: ChunkRef = ChunkRef::Data(ChunkName([0; 32]));
 
-/// What a record says of the data.
+/// The fields of an image record that describe its data.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(in crate::edge) struct Facts {
     pub(super) size: Option<u64>,
@@ -33,13 +35,13 @@ pub(in crate::edge) struct Facts {
     os_hash_algo: Option<String>,
     os_hash_value: Option<String>,
     created_at: Option<String>,
-    /// The upstream's tag, where the record has no hash.
+    /// The upstream's `ETag`. It is set only if the record has no hash.
     #[serde(default)]
     pub(super) etag: Option<String>,
 }
 
 impl Facts {
-    /// The best hash that it has.
+    /// Returns the record's best hash: `os_hash_value` if usable, otherwise the MD5 checksum.
     pub(super) fn hash(&self) -> Option<(Algorithm, &str)> {
         let algorithm = self.os_hash_algo.as_deref().and_then(Algorithm::parse);
         let md5 = Some(Algorithm::Md5).zip(self.checksum.as_deref());
@@ -52,30 +54,30 @@ impl Facts {
     }
 }
 
-/// How the upstream gives it.
+/// How an image's data can be fetched from the upstream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::edge) enum Way {
-    /// By the index of a chunk.
+    /// By chunk index.
     Chunks,
-    /// By ranges.
+    /// With range requests.
     Ranges,
-    /// Only from its first byte to its last.
+    /// Only as a full download, from the first byte to the last.
     Whole,
 }
 
-/// What vouches for the names of its chunks.
+/// What an image's chunk digests were verified against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::edge) enum Proof {
     /// The upstream's manifest.
     Chunks,
-    /// `os_hash_value`
+    /// The record's `os_hash_value`.
     Hash,
-    /// MD5, which is weaker.
+    /// The record's MD5 checksum, which is weaker.
     Checksum,
 }
 
 impl Proof {
-    /// The field `Glimpse-Verified`.
+    /// Returns the value of the `Glimpse-Verified` header.
     pub(in crate::edge) fn field(proof: Option<Self>) -> HeaderValue {
         HeaderValue::from_static(match proof {
             Some(Self::Chunks) => "chunks",
@@ -92,29 +94,29 @@ enum Names {
         manifest: Manifest,
         proof: Proof,
         etag: HeaderValue,
-        /// The manifest as it is sent.
+        /// The encoded manifest, as it is sent to clients.
         body: bytes::Bytes,
     },
-    /// They were not those of its hash.
+    /// The fetched chunks did not match the image's hash.
     Wrong,
 }
 
-/// See the module.
+/// An image that the edge knows, with its chunk digests, verification state and boot set.
 pub(crate) struct Image {
     pub(crate) id: ImageId,
     pub(in crate::edge) tag: Tag,
     pub(in crate::edge) facts: Facts,
     way: Mutex<Way>,
     names: RwLock<Names>,
-    /// How often its data was wrong, and until when none is fetched.
+    /// How many times the image's data failed verification. The next field is the time until which none is fetched.
     pub(super) strikes: u32,
     pub(super) banned: Option<Instant>,
     pub(super) proving: Proving,
     pub(super) sweep: Sweep,
-    /// Chunks that another edge of the site has been asked for, and as what.
+    /// The chunks that have been requested from another edge of the site, with the priority of each request.
     pub(super) at_site: Mutex<HashMap<u32, Priority>>,
     pub(in crate::edge) boot_set: Mutex<BootSet>,
-    /// Seconds of the clock when it was last asked for; only orders images.
+    /// When the image was last requested, in wall-clock seconds. It is used only to order images.
     used: AtomicU64,
     unsaved: AtomicBool,
 }
@@ -150,22 +152,22 @@ impl Image {
         }
     }
 
-    /// Bytes.
+    /// Returns the image's size in bytes.
     pub(crate) fn size(&self) -> u64 {
         self.facts.size.unwrap_or(0)
     }
 
-    /// Chunks.
+    /// Returns the number of chunks in the image.
     pub(crate) fn count(&self) -> u32 {
         u32::try_from(self.size().div_ceil(CHUNK_SIZE.into())).unwrap_or(u32::MAX)
     }
 
-    /// Bytes of a chunk.
+    /// Returns the length in bytes of the chunk at `index`.
     pub(in crate::edge) fn len(&self, index: u32) -> u32 {
         chunk_len(self.size(), index)
     }
 
-    /// What lies at `index`, which is below the count, if that is known.
+    /// Returns the chunk reference at `index`, if it is known. `index` must be less than the number of chunks.
     pub(crate) fn chunk(&self, index: u32) -> Option<ChunkRef> {
         match &*self.names.read() {
             Names::Proved { manifest, .. } => Some(manifest.chunk(index)),
@@ -174,7 +176,7 @@ impl Image {
         }
     }
 
-    /// The same of one that is not zeros.
+    /// Returns the digest of the chunk at `index`, or `None` if the chunk is unknown or all zeros.
     pub(in crate::edge) fn name(&self, index: u32) -> Option<ChunkName> {
         match self.chunk(index)? {
             ChunkRef::Data(name) => Some(name),
@@ -191,7 +193,8 @@ impl Image {
         self.changed();
     }
 
-    /// What vouches for it, and its entity tag then: the name of its manifest.
+    /// Returns what the image was verified against and its `ETag`, which is the manifest's digest. Returns `None` if it
+    /// is not verified.
     pub(in crate::edge) fn proof(&self) -> Option<(Proof, HeaderValue)> {
         match &*self.names.read() {
             Names::Proved { proof, etag, .. } => Some((*proof, etag.clone())),
@@ -199,7 +202,7 @@ impl Image {
         }
     }
 
-    /// The body of its manifest, once that is proved.
+    /// Returns the encoded manifest once the image is verified.
     pub(in crate::edge) fn manifest(&self) -> Option<bytes::Bytes> {
         match &*self.names.read() {
             Names::Proved { body, .. } => Some(body.clone()),
@@ -207,7 +210,7 @@ impl Image {
         }
     }
 
-    /// Fails where its data was found wrong, now or lately.
+    /// Fails if the image's data has failed verification, or is still in backoff after such a failure.
     pub(in crate::edge) fn check(&self) -> Result<(), Failure> {
         let left = self
             .banned
@@ -221,7 +224,8 @@ impl Image {
         }
     }
 
-    /// Notes what came for `index`; the first word on it stands. Says whether that was the last one missing.
+    /// Records the chunk that was fetched for `index`, unless one is already recorded. Returns true if it was the last
+    /// unknown chunk.
     pub(super) fn learn(&self, index: u32, chunk: ChunkRef) -> bool {
         let Names::Learning(names) = &mut *self.names.write() else {
             return false;
@@ -232,7 +236,7 @@ impl Image {
         before < names.len() && names.len() == self.count() as usize
     }
 
-    /// All that is known, as a manifest.
+    /// Returns the known chunks as a manifest, with placeholders for the unknown ones.
     pub(super) fn known(&self) -> Manifest {
         let mut manifest = Manifest::default();
         for index in 0..self.count() {
@@ -241,7 +245,8 @@ impl Image {
         manifest
     }
 
-    /// These are its chunks. Says whether what was learned before, and may have been served, agrees.
+    /// Marks the image as verified with `manifest`. Returns false, and changes nothing, if the image has failed
+    /// verification or the manifest contradicts a chunk that was fetched earlier and may already have been served.
     pub(super) fn prove(&self, manifest: Manifest, proof: Proof) -> bool {
         let mut names = self.names.write();
         match &*names {
@@ -264,7 +269,8 @@ impl Image {
         true
     }
 
-    /// Ends it for all who read it, unless it is proved or has ended; the chunks that it had.
+    /// Marks the image as corrupt, which fails all its readers, and returns the chunks fetched so far. Returns `None`
+    /// if it is already verified or already marked.
     pub(super) fn condemn(&self) -> Option<Vec<ChunkRef>> {
         let mut names = self.names.write();
         let Names::Learning(known) = &*names else {
@@ -284,7 +290,7 @@ impl Image {
             .store(keeper::now().0 / 1_000_000, Ordering::Relaxed);
     }
 
-    /// It is to be saved.
+    /// Marks the image as needing to be saved.
     pub(in crate::edge) fn changed(&self) {
         self.unsaved.store(true, Ordering::Relaxed);
     }
@@ -293,7 +299,7 @@ impl Image {
         if !self.unsaved.swap(false, Ordering::Relaxed) {
             return None;
         }
-        // In this order: names that are proved do not change.
+        // Read the verification state before the digests. Verified digests never change, so the two stay consistent.
         let proof = self.proof().map(|(proof, _)| proof);
         let (name, body) = self.known().encode();
         Some(Saved {

@@ -1,4 +1,5 @@
-//! The images that an edge knows, and how it comes to know one.
+//! The table of images that an edge knows. This module adds images to it, saves them to disk, and discards the data of
+//! an image that fails verification.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -23,35 +24,36 @@ use crate::{
     flights::Flights,
 };
 
-/// The pause after a mismatch is doubled so often at most.
+/// Maximum number of times that the backoff after a hash mismatch is doubled.
 const DOUBLINGS: u32 = 7;
 
-/// What the head of a download says.
+/// What the upstream's response headers for a download say about an image.
 pub(in crate::edge) struct Offer {
-    /// Bytes of the image.
+    /// The image's size in bytes, if the response gives it.
     pub(in crate::edge) length: Option<u64>,
     pub(in crate::edge) has_ranges: bool,
     pub(in crate::edge) headers: HeaderMap,
 }
 
-/// See the module.
+/// The images that an edge knows, and the limits on concurrent fetches that they share.
 pub(in crate::edge) struct Images {
     all: RwLock<HashMap<ImageId, Arc<Image>>>,
     most: usize,
     folder: PathBuf,
-    /// The folder may have files of images that are not known.
+    /// True if the directory may contain files of images that are not in the table.
     has_leftovers: AtomicBool,
     manifests: Flights<Result<Arc<Manifest>, Failure>>,
-    /// Of chunks whose names nobody knows; the cache has those of the others.
+    /// Single-flight fetches of chunks whose digests are not known yet. The cache deduplicates fetches of the other
+    /// chunks.
     pub(super) fills: Flights<Result<Bytes, Failure>>,
-    /// Places for images that come whole,
+    /// Permits for full downloads of images that the upstream does not serve in ranges.
     pub(super) sweeps: Semaphore,
-    /// and for uploads that are kept.
+    /// Permits for uploads that are cached as they pass through the edge.
     pub(super) tees: Arc<Semaphore>,
 }
 
 impl Images {
-    /// Those that are saved in a folder. Blocks.
+    /// Loads the images that are saved in `folder`. Blocks on disk I/O.
     pub(in crate::edge) fn open(config: &Config, folder: PathBuf) -> Self {
         let saved =
             names_in(&folder).filter_map(|name| Image::restore(keeper::read(&folder, &name)?));
@@ -67,7 +69,8 @@ impl Images {
         }
     }
 
-    /// Writes those that have changed, and removes those that are gone. Blocks.
+    /// Saves the images that have changed, and deletes the files of images that are no longer in the table. Blocks on
+    /// disk I/O.
     pub(in crate::edge) fn save(&self) -> Result<(), String> {
         let is_known = |name: &str| {
             name.parse()
@@ -95,19 +98,20 @@ impl Images {
             .cloned()
     }
 
-    /// How the image of this id came last.
+    /// Returns how the image with this id was last fetched from the upstream.
     pub(in crate::edge) fn way(&self, id: ImageId) -> Option<Way> {
         self.all.read().get(&id).map(|image| image.way())
     }
 
-    /// Those that were used last first.
+    /// Returns all images, most recently used first.
     pub(in crate::edge) fn all(&self) -> Vec<Arc<Image>> {
         let mut all: Vec<_> = self.all.read().values().cloned().collect();
         all.sort_by_cached_key(|image| (std::cmp::Reverse(image.used()), image.id));
         all
     }
 
-    /// Takes it in, unless another was faster.
+    /// Adds an image to the table, or returns the existing entry if another task added it first. If the table is full,
+    /// evicts the least recently used image.
     fn add(&self, new: Image) -> Arc<Image> {
         let mut all = self.all.write();
         if let Some(known) = all.get(&new.id).filter(|known| known.tag == new.tag) {
@@ -133,7 +137,8 @@ fn names_in(folder: &Path) -> impl Iterator<Item = String> + use<> {
     files.filter_map(|file| file.file_name().into_string().ok())
 }
 
-/// The image of a record, of which the upstream has just begun a download for this caller.
+/// Returns the edge's entry for the image that `record` describes, creating it if necessary. `offer` comes from a
+/// download that the upstream has just started for this client.
 pub(in crate::edge) async fn meet(
     edge: &Arc<Edge>,
     caller: &Arc<Caller>,
@@ -195,13 +200,14 @@ pub(in crate::edge) async fn meet(
     Ok(edge.images.add(image))
 }
 
-/// A Glimpse tags data with the name of its manifest.
+/// Parses an `ETag` as a manifest digest, which is what a Glimpse upstream sends for image data.
 fn manifest_name(etag: &str) -> Option<ManifestName> {
     let name = hex::decode(etag.strip_prefix('"')?.strip_suffix('"')?).ok()?;
     name.try_into().ok().map(ManifestName)
 }
 
-/// Fetches it once for all; none: the upstream gives none.
+/// Fetches an image's manifest, sharing one request among concurrent callers. Returns `None` if the upstream does not
+/// provide one.
 async fn manifest(
     edge: &Arc<Edge>,
     caller: &Arc<Caller>,
@@ -209,7 +215,7 @@ async fn manifest(
     name: ManifestName,
 ) -> Result<Option<Arc<Manifest>>, Failure> {
     let path = format!("/v2/images/{}/glimpse/v1/manifest", image.id);
-    // A run of its own for each chunk.
+    // The size limit allows for the worst case, in which each chunk is a separate run in the manifest.
     let (most, size) = (64 + 37 * image.count() as usize, image.size());
     let fetch = || {
         let (edge, caller) = (Arc::clone(edge), Arc::clone(caller));
@@ -242,7 +248,8 @@ async fn manifest(
 }
 
 impl Edge {
-    /// Throws away all that came for an image that is not proved, breaks its transfers, and pauses.
+    /// Discards everything that was fetched for an unverified image, aborts its transfers, and starts a backoff before
+    /// it is fetched again.
     pub(super) fn discard(&self, image: &Image) -> Failure {
         let pause = self.config.edge.mismatch_pause * (1 << image.strikes.min(DOUBLINGS));
         let Some(had) = image.condemn() else {
@@ -268,7 +275,8 @@ impl Edge {
         }
         let (cache, others) = (Arc::clone(&self.cache), self.images.all());
         tokio::task::spawn_blocking(move || {
-            // Else whoever can make a wrong image could have the chunks of others dropped.
+            // Keep the chunks that other images also use. Otherwise anyone who can create a corrupt image could evict
+            // other images' chunks.
             let mut had: HashSet<_> = had
                 .into_iter()
                 .filter_map(|chunk| match chunk {

@@ -1,7 +1,8 @@
-//! Image data at an edge.
+//! Fetches, verifies and caches image data at an edge.
 //!
-//! Of a Glimpse upstream an image comes with its manifest, and each chunk proves itself. Of any other, chunks are named as
-//! they come, and all of them together are compared with the record's hash (`proof`).
+//! A Glimpse upstream provides a manifest with each image, so every chunk is verified on its own. With any other
+//! upstream, each chunk's digest is computed as it arrives, and the complete image is then verified against the hash in
+//! its record (see `proof`).
 
 mod cutter;
 mod image;

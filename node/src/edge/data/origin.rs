@@ -1,4 +1,5 @@
-//! One chunk from the upstream, in the best way that it has. Nothing that it answers is believed without a look.
+//! Fetches one chunk from the upstream, using the best method that the upstream supports. Every response is validated
+//! before it is used.
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -16,7 +17,7 @@ use crate::{
     http::range::content_range,
 };
 
-/// The bytes of the chunk at `index`, of the right length; whether they are the right ones is not known yet.
+/// Fetches the chunk at `index`. Its length is checked, but its content is not verified yet.
 pub(super) async fn fetch(
     reader: &Reader,
     index: u32,
@@ -33,7 +34,7 @@ pub(super) async fn fetch(
         let began = Instant::now();
         if image.way() == Way::Chunks {
             match by_index(reader, index, &mut turn).await {
-                // Switched off since; or the image is gone, as the range will tell.
+                // Either the chunk API has been disabled or the image has been deleted. The range request shows which.
                 Err(Failure::Refused(StatusCode::NOT_FOUND)) => {}
                 came => return came.inspect(|_| upstream.link.note(began.elapsed())),
             }
@@ -48,8 +49,8 @@ pub(super) async fn fetch(
     sweep::wait_for(reader, index).await
 }
 
-/// Asks. The turn is given back if no answer begins for long: it is not the link then that is busy, and one slow image must
-/// not hold up all others.
+/// Sends a request to the upstream. If the response takes long to start, the link permit is released: the link is not
+/// the bottleneck then, and one slow image must not delay all others.
 async fn ask(
     reader: &Reader,
     make: impl Fn() -> Request<Body>,
@@ -87,7 +88,7 @@ async fn by_index(reader: &Reader, index: u32, turn: &mut Option<Turn>) -> Resul
     )))
 }
 
-/// None: it has no ranges.
+/// Fetches a chunk with a range request. Returns `None` if the upstream does not support ranges.
 async fn by_range(
     reader: &Reader,
     index: u32,
@@ -125,7 +126,8 @@ async fn by_range(
     }
 }
 
-/// Fails where an answer says that it has other data than the image's: its id may be another image's by now.
+/// Fails if the response headers show a content coding, or a checksum other than the image's. The image's id may have
+/// been reused for another image.
 pub(super) fn check_data(reader: &Reader, headers: &http::HeaderMap) -> Result<(), Failure> {
     let said = headers.get("content-md5").filter(|md5| md5.len() == 32);
     let checksum = reader.image.facts.checksum.as_deref();

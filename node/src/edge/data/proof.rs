@@ -1,6 +1,8 @@
-//! The proof of an image without a manifest: all its chunks, in order, against the hash of its record.
+//! Verifies an image that has no manifest, by hashing all its chunks in order and comparing the result with the hash in
+//! its record.
 //!
-//! There is one at a time for an image, and it ends when nobody waits for it. What came till then stays.
+//! Each image has at most one shared verification task, which is cancelled when no reader waits for it. Chunks that
+//! were fetched until then stay cached.
 
 use bytes::Bytes;
 use futures_util::{
@@ -19,12 +21,12 @@ use crate::{
 
 type Work = BoxFuture<'static, Result<(), Failure>>;
 
-/// The one that runs.
+/// The shared verification task of an image, if one is running.
 #[derive(Default)]
 pub(super) struct Proving(Mutex<Option<(WeakShared<Work>, AbortHandle)>>);
 
 impl Proof {
-    /// That of a hash.
+    /// Returns the verification level that a hash with this algorithm gives.
     pub(super) fn by(algorithm: Algorithm) -> Self {
         match algorithm == Algorithm::Md5 {
             true => Self::Checksum,
@@ -34,7 +36,8 @@ impl Proof {
 }
 
 impl Reader {
-    /// Begins the proof, or joins it; it runs while this is kept.
+    /// Starts verifying the image, or joins the verification in progress. The task runs while the returned future or a
+    /// clone of it exists.
     pub(in crate::edge) fn prove(&self) -> Shared<Work> {
         let mut proving = self.image.proving.0.lock();
         let running = proving.as_ref().filter(|(_, task)| !task.is_finished());
@@ -60,7 +63,8 @@ impl Reader {
         work
     }
 
-    /// All chunks have come, in whatever order: nobody may be waiting for the proof. Not where they would have to come again.
+    /// Verifies the image in the background once all its chunks have arrived, because no reader may be waiting for the
+    /// result. Does nothing if the image is so large that chunks might have to be fetched again.
     pub(super) fn prove_aside(&self) {
         if self.edge.has_room_for(&self.image) {
             tokio::spawn(self.prove());
@@ -80,7 +84,7 @@ async fn prove(reader: Reader) -> Result<(), Failure> {
     hashing.conclude(&reader).await
 }
 
-/// The hash of an image's chunks, with the manifest of the very bytes that are hashed.
+/// Computes the hash of an image's chunks, together with a manifest of exactly the bytes that were hashed.
 pub(in crate::edge) struct Hashing(Hashers);
 
 impl Hashing {
@@ -116,11 +120,12 @@ impl Hashing {
     }
 }
 
-/// How a read of a whole image comes by its proof.
+/// How a full download of an unverified image gets verified.
 pub(in crate::edge) enum Witness {
-    /// By the one of all readers, which runs ahead while this is kept.
+    /// By the verification task that all readers share. It runs ahead of the client for as long as this value exists.
     Shared { _running: Shared<Work> },
-    /// By its own bytes: what ran ahead of a slow client would be gone from the cache when it is due.
+    /// By hashing the bytes as they are sent. This is for large images, where chunks fetched ahead of a slow client
+    /// would be evicted before it needs them.
     Own(Hashing),
 }
 
@@ -134,7 +139,7 @@ impl Witness {
         }
     }
 
-    /// The next chunk.
+    /// Feeds the next chunk to the verification.
     pub(in crate::edge) async fn take(&self, chunk: &Bytes) -> Result<(), Failure> {
         match self {
             Self::Shared { .. } => Ok(()),
@@ -142,10 +147,10 @@ impl Witness {
         }
     }
 
-    /// That was the last one.
+    /// Completes the verification after the last chunk, and returns its result.
     pub(in crate::edge) async fn conclude(self, reader: &Reader) -> Result<(), Failure> {
         match self {
-            // Anew, if the one that ran beside this has failed by another's token.
+            // This restarts the verification if the shared task failed because of another client's token.
             Self::Shared { _running } => reader.prove().await,
             Self::Own(hashing) => hashing.conclude(reader).await,
         }

@@ -1,4 +1,5 @@
-//! Chunks one after the other. From the first that is not at hand on, those behind it are fetched meanwhile.
+//! Reads a sequence of chunks in order. From the first chunk that is not immediately available, the following chunks
+//! are prefetched concurrently.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -8,16 +9,16 @@ use tokio::task::JoinSet;
 use super::Reader;
 use crate::edge::Failure;
 
-/// See the module. What is fetched ahead ends with it.
+/// A sequential read of chunks with read-ahead. Dropping it cancels the read-ahead tasks.
 pub(in crate::edge) struct Run {
     reader: Reader,
     rest: Box<dyn Iterator<Item = u32> + Send>,
-    /// The next ones, and whether each was held before anything was done about it.
+    /// The upcoming chunks, and whether each was already cached before read-ahead started for it.
     line: VecDeque<(u32, bool)>,
     ahead: JoinSet<()>,
 }
 
-/// One chunk of a run.
+/// One chunk returned by a sequential read.
 pub(in crate::edge) struct Chunk {
     pub(in crate::edge) index: u32,
     pub(in crate::edge) bytes: Bytes,
@@ -37,13 +38,13 @@ impl Run {
         }
     }
 
-    /// The next one; a link that fails is waited for.
+    /// Returns the next chunk. If the link fails, retries for up to `edge.link.patience`.
     pub(in crate::edge) async fn next(&mut self) -> Result<Option<Chunk>, Failure> {
         self.next_within(self.reader.edge.config.edge.link.patience)
             .await
     }
 
-    /// The same with so much patience.
+    /// Returns the next chunk. If the link fails, retries for up to `patience`.
     pub(in crate::edge) async fn next_within(
         &mut self,
         patience: Duration,
@@ -65,7 +66,7 @@ impl Run {
             }
         };
         let reader = self.reader.clone();
-        // In this order, so that it is the first in the link's line.
+        // Poll the needed chunk first, so that it is ahead of the prefetches in the link's queue.
         let (bytes, ()) =
             tokio::join!(biased; reader.chunk_within(index, patience), async { self.look_ahead() });
         Ok(Some(Chunk {
@@ -78,7 +79,7 @@ impl Run {
     fn look_ahead(&mut self) {
         while self.ahead.try_join_next().is_some() {}
         let config = &self.reader.edge.config;
-        // What is fetched ahead must still be there when it is due.
+        // Limit the depth by the cache size, so that prefetched chunks are not evicted before they are needed.
         let depth = config
             .edge
             .link
@@ -94,7 +95,7 @@ impl Run {
                 .push_back((index, is_at_hand || self.reader.held(index..index + 1) == 1));
             if !is_at_hand {
                 let reader = self.reader.clone();
-                // The bytes are not kept: a slow client would pin them.
+                // Drop the bytes, because a slow client would otherwise keep them pinned.
                 self.ahead
                     .spawn(async move { drop(reader.try_chunk(index).await) });
             }

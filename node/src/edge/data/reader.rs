@@ -1,4 +1,5 @@
-//! The way of one chunk to one who may have it: the cache, the site, the upstream; once for all who wait.
+//! Gets one chunk for an authorized client, trying the cache, then the other edges of the site, then the upstream.
+//! Concurrent readers of a chunk share one fetch.
 
 use std::{
     ops::Range,
@@ -25,20 +26,21 @@ use crate::{
     },
 };
 
-/// A chunk is tried so often at least, while the upstream is there: one that was shared may have failed by another's token.
+/// Minimum number of attempts for a chunk while the upstream is reachable. A shared fetch may have failed only because
+/// of another client's token.
 const TRIES: u32 = 3;
 
-/// The pause after a try grows by this.
+/// The delay between attempts grows by this much after each attempt.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Reads one image in the name of one caller, who has the right. Cheap to clone.
+/// Reads one image on behalf of one authorized client. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Reader {
     pub(in crate::edge) edge: Arc<Edge>,
     pub(in crate::edge) caller: Arc<Caller>,
     pub(crate) image: Arc<Image>,
     pub(in crate::edge) priority: Priority,
-    /// Another edge of the site has passed the work on to this one, which does not pass it on again.
+    /// True if the request came from another edge of the site. Such a request is not delegated again.
     pub(in crate::edge) for_peer: bool,
 }
 
@@ -58,7 +60,7 @@ impl Reader {
         }
     }
 
-    /// The same for other work.
+    /// Returns a copy of this reader with a different priority.
     pub(in crate::edge) fn at(&self, priority: Priority) -> Self {
         Self {
             priority,
@@ -66,7 +68,8 @@ impl Reader {
         }
     }
 
-    /// Waits until bytes of the image may be served (`edge.unverified`).
+    /// Waits until the image's data may be served. Depending on `edge.unverified`, this may require verifying the whole
+    /// image first.
     pub(crate) async fn ready(&self) -> Result<(), Failure> {
         self.image.check()?;
         match self.edge.config.edge.unverified {
@@ -75,18 +78,18 @@ impl Reader {
         }
     }
 
-    /// The chunks that these bytes lie in.
+    /// Returns the indexes of the chunks that cover a byte range.
     pub(in crate::edge) fn indexes(bytes: &Range<u64>) -> Range<u32> {
         let size = u64::from(CHUNK_SIZE);
         (bytes.start / size) as u32..bytes.end.div_ceil(size) as u32
     }
 
-    /// How many of these chunks need no network.
+    /// Counts how many of these chunks are cached or all zeros, and so need no network access.
     pub(in crate::edge) fn held(&self, indexes: impl Iterator<Item = u32>) -> usize {
         self.edge.held(&self.image, indexes)
     }
 
-    /// The chunk, if nothing has to be waited for.
+    /// Returns the chunk at `index` if it is available without waiting.
     pub(crate) fn at_hand(&self, index: u32) -> Option<Bytes> {
         let len = self.image.len(index) as usize;
         match self.image.chunk(index)? {
@@ -95,13 +98,13 @@ impl Reader {
         }
     }
 
-    /// The chunk; a link that fails is waited for (`edge.link.patience`).
+    /// Returns the chunk at `index`. If the link fails, retries for up to `edge.link.patience`.
     pub(crate) async fn chunk(&self, index: u32) -> Result<Bytes, Failure> {
         self.chunk_within(index, self.edge.config.edge.link.patience)
             .await
     }
 
-    /// The same with so much patience.
+    /// Returns the chunk at `index`. If the link fails, retries for up to `patience`.
     pub(in crate::edge) async fn chunk_within(
         &self,
         index: u32,
@@ -146,7 +149,7 @@ impl Reader {
         }
     }
 
-    /// One try for a chunk whose name another edge may have `told`.
+    /// Makes one attempt to get the chunk at `index`. `told` is the chunk's digest, if another edge supplied it.
     pub(in crate::edge) async fn try_as(
         &self,
         index: u32,
@@ -157,7 +160,8 @@ impl Reader {
             return Ok(bytes);
         }
         let known = || told.map(ChunkRef::Data).or_else(|| self.image.chunk(index));
-        // Before a fill is begun: so a boot's read never joins one that stands at the end of the line.
+        // Take the link permit before starting a fill, so that a boot's read never joins a fill that waits at the back
+        // of the queue.
         let needs_link = || !self.is_coming(index, known()) && self.image.way() != Way::Whole;
         let is_ours = || {
             self.for_peer
@@ -189,10 +193,11 @@ impl Reader {
         }
     }
 
-    /// The fill that is under way may stand far back in the line of the chunk's owner: who comes before it asks that one anew.
+    /// Requests a chunk from its owner again if the request in progress has a lower priority, and so may be far back in
+    /// the owner's queue. Returns `None` if this does not apply or fails.
     async fn overtake(&self, index: u32) -> Option<Bytes> {
         let asked_as = self.image.at_site.lock().get(&index).copied();
-        // Work only ever goes up the line.
+        // A request from another edge is never delegated again, which prevents cycles.
         asked_as.filter(|theirs| self.priority < *theirs && !self.for_peer)?;
         let reader = self.clone();
         let fetch = || async move {
@@ -211,7 +216,7 @@ impl Reader {
         blake3::keyed_hash(&self.image.tag, place.as_flattened()).into()
     }
 
-    /// Whether it is held, or somebody fetches it.
+    /// Returns true if the chunk is all zeros, is cached, or is already being fetched.
     fn is_coming(&self, index: u32, known: Option<ChunkRef>) -> bool {
         match known {
             Some(ChunkRef::Zero) => true,
@@ -220,7 +225,7 @@ impl Reader {
         }
     }
 
-    /// A chunk that must have this name.
+    /// Gets a chunk through the cache, which verifies it against the digest `name`.
     async fn named(
         &self,
         name: ChunkName,
@@ -232,7 +237,7 @@ impl Reader {
             index,
             turn: Mutex::new(turn),
             failure: Mutex::default(),
-            // An edge of the site may still have what was wrong.
+            // After a mismatch, skip the site, because another edge may still have the corrupt data.
             asks_site: AtomicBool::new(self.image.strikes == 0),
         });
         let (len, now) = (self.image.len(index), glimpse_cache::Turn::Due);
@@ -255,14 +260,15 @@ impl Reader {
         )
     }
 
-    /// A chunk whose name nobody knows.
+    /// Fetches a chunk whose digest is not known yet, and records its digest.
     async fn first_fill(&self, index: u32, turn: Option<Turn>) -> Result<Bytes, Failure> {
         let bytes = self.fetch(index, turn, self.image.strikes == 0).await?;
         self.learn(index, bytes.clone()).await?;
         Ok(bytes)
     }
 
-    /// Names and keeps what came for `index`.
+    /// Caches the bytes that were fetched for `index` and records their digest. Fails if a different digest is already
+    /// recorded.
     pub(super) async fn learn(&self, index: u32, bytes: Bytes) -> Result<(), Failure> {
         let chunk = self
             .edge
@@ -287,7 +293,7 @@ impl Reader {
         asks_site: bool,
     ) -> Result<Bytes, Failure> {
         if let Some(site) = self.edge.site.as_ref().filter(|_| asks_site) {
-            // Who has a turn owns the chunk, and stands in nobody's line.
+            // A reader with a link permit owns the chunk, so it does not wait in another edge's queue.
             if turn.is_none() && self.image.way() != Way::Whole {
                 self.image.at_site.lock().insert(index, self.priority);
             }
@@ -302,12 +308,13 @@ impl Reader {
 }
 
 impl Edge {
-    /// Whether all of an image can be counted on to stay in the cache for a while.
+    /// Returns true if the whole image can be expected to stay in the cache for a while, which means that it needs at
+    /// most half the cache.
     pub(super) fn has_room_for(&self, image: &Image) -> bool {
         image.size() <= self.config.cache.size / 2
     }
 
-    /// How many of these chunks need no network.
+    /// Counts how many of these chunks are cached or all zeros, and so need no network access.
     pub(in crate::edge) fn held(&self, image: &Image, indexes: impl Iterator<Item = u32>) -> usize {
         let (mut zeros, mut names) = (0, smallvec::SmallVec::<[_; 2]>::new());
         for chunk in indexes.filter_map(|index| image.chunk(index)) {
@@ -320,18 +327,19 @@ impl Edge {
     }
 }
 
-/// What the cache fills a chunk from.
+/// The source from which the cache fills one chunk.
 struct Fill {
     reader: Reader,
     index: u32,
     turn: Mutex<Option<Turn>>,
-    /// The cache keeps only its text.
+    /// The typed error of the last failed fetch. The cache passes on only the error's text.
     failure: Mutex<Option<Failure>>,
     asks_site: AtomicBool,
 }
 
 impl Source for Fill {
-    /// The link has its own turns. With the cache's, two edges that wait for each other's chunks could use up all.
+    /// Bypasses the cache's read permits, because the link has its own. Two edges that wait for each other's chunks
+    /// could otherwise exhaust the cache's permits.
     async fn permit(&self, work: Work) -> Option<Permit> {
         (work == Work::Read).then(|| Box::new(()) as Permit)
     }

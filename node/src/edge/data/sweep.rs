@@ -1,5 +1,6 @@
-//! An image of an upstream without ranges: one download from end to end, which keeps each chunk and hands it to those who
-//! wait for it. Whoever wants one that it has passed, and that is gone, waits for the next.
+//! Fetches an image from an upstream that does not support ranges. A single full download, called a sweep, caches each
+//! chunk and hands it to the readers that wait for it. A reader that needs a chunk which the sweep has already passed,
+//! and which has been evicted, waits for the next sweep.
 
 use std::collections::HashMap;
 
@@ -14,23 +15,24 @@ use crate::edge::{Edge, Failure, upstream::Priority};
 
 type Waiting = HashMap<u32, Vec<oneshot::Sender<Result<Bytes, Failure>>>>;
 
-/// Who waits for which chunk; none: no sweep runs.
+/// The readers that wait for each chunk, or `None` if no sweep is running.
 #[derive(Default)]
 pub(super) struct Sweep(Mutex<Option<Waiting>>);
 
-/// Refuses an image of which chunks would have to leave: each would cost all of it again.
+/// Rejects an image that is too large to stay in the cache, because each evicted chunk would cost another full
+/// download.
 pub(super) fn check_size(edge: &Edge, image: &Image) -> Result<(), Failure> {
     let unfit = Failure::Unfit("it comes only whole, and is larger than half the cache");
     edge.has_room_for(image).then_some(()).ok_or(unfit)
 }
 
-/// The chunk at `index`, when a sweep comes by.
+/// Waits until a sweep reaches the chunk at `index`, starting one if necessary.
 pub(super) async fn wait_for(reader: &Reader, index: u32) -> Result<Bytes, Failure> {
     check_size(&reader.edge, &reader.image)?;
     let (give, take) = oneshot::channel();
     {
         let mut waiting = reader.image.sweep.0.lock();
-        // It may have come by just now.
+        // Check again under the lock, because the sweep may just have passed this chunk.
         if let Some(bytes) = reader.at_hand(index) {
             return Ok(bytes);
         }
@@ -79,7 +81,8 @@ async fn once(reader: &Reader) -> Result<(), Failure> {
     origin::check_data(reader, response.headers())?;
     let mut cutter = Cutter::new(response.into_body().into_data_stream());
     for index in 0..image.count() {
-        // It stands in line as a copy does, but holds no place, and waits not so long that the upstream would hang up.
+        // Queue for the link at bulk priority, but release the permit immediately. Limit the wait so that the upstream
+        // does not close the connection.
         let turn = reader.edge.upstream.link.turn(Priority::Bulk);
         drop(timeout(reader.edge.config.edge.health_timeout, turn).await);
         let chunk = cutter.next(image.len(index)).await?;

@@ -1,5 +1,5 @@
-//! An upload that passes through is kept, so that it need not come back over the link. It becomes the image's data only
-//! if its hash is the one that the upstream has recorded.
+//! Caches an upload as it passes through the edge, so that the image need not be fetched back over the link. The cached
+//! bytes become the image's data only if their hash matches the one that the upstream recorded.
 
 use std::{convert::Infallible, sync::Arc};
 
@@ -16,10 +16,10 @@ use crate::{
     edge::{Edge, caller::Caller, upstream::Priority},
 };
 
-/// Pieces that wait for it at most.
+/// Maximum number of upload buffers that wait to be hashed and cached.
 const QUEUE: usize = 16;
 
-/// See the module.
+/// A background task that hashes and caches a copy of one upload.
 pub(in crate::edge) struct Tee {
     input: mpsc::Sender<Bytes>,
     task: AbortOnDropHandle<Option<Taken>>,
@@ -31,7 +31,7 @@ struct Taken {
 }
 
 impl Tee {
-    /// None: too many uploads pass already (`limits.concurrent_uploads`).
+    /// Starts the task. Returns `None` if `limits.concurrent_uploads` uploads are already being cached.
     pub(in crate::edge) fn new(edge: &Arc<Edge>) -> Option<Self> {
         let place = Arc::clone(&edge.images.tees).try_acquire_owned().ok()?;
         let (edge, (input, pieces)) = (Arc::clone(edge), mpsc::channel(QUEUE));
@@ -45,12 +45,13 @@ impl Tee {
         })
     }
 
-    /// Where the upload's bytes go.
+    /// Returns the channel into which the upload's bytes are copied.
     pub(in crate::edge) fn input(&self) -> mpsc::Sender<Bytes> {
         self.input.clone()
     }
 
-    /// The upstream has taken the upload. What is only staged has no hash yet; a manifest will find its chunks by their names.
+    /// Attaches the cached chunks to the image after the upstream has accepted the upload, if the hash matches. Staged
+    /// data has no hash yet, but a later manifest will find its chunks in the cache by digest.
     pub(in crate::edge) async fn adopt(self, edge: &Arc<Edge>, caller: &Arc<Caller>, id: ImageId) {
         drop(self.input);
         let taken = tokio::time::timeout(edge.config.edge.health_timeout, self.task);
@@ -73,7 +74,7 @@ impl Tee {
             md5,
             Some(Algorithm::Md5).zip(image.facts.checksum.as_deref()),
         ) {
-            // The upstream makes another hash: that is made from the cache.
+            // The upstream uses a different hash algorithm, so compute that hash from the cached chunks.
             for index in 0..image.count() {
                 image.learn(index, taken.manifest.chunk(index));
             }
@@ -83,12 +84,13 @@ impl Tee {
 }
 
 async fn take(edge: &Edge, mut pieces: mpsc::Receiver<Bytes>) -> Option<Taken> {
-    // Which one the upstream makes shows only afterwards.
+    // Assume that the upstream uses this edge's algorithm. The actual one is known only after the upload.
     let algorithm = edge.config.api.hashing_algorithm;
     let pieces = stream::poll_fn(|context| pieces.poll_recv(context));
     let mut cutter = Cutter::new(pieces.map(Ok::<_, Infallible>));
     let Ok(mut chunk) = cutter.next(CHUNK_SIZE).await;
-    // Only now: an upload that is refused before its body starts no threads.
+    // Wait for the first chunk before starting the hashers, so that an upload rejected before its body starts no
+    // threads.
     if chunk.is_empty() {
         return None;
     }

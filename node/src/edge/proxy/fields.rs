@@ -1,4 +1,4 @@
-//! Which header fields go on, and which end here.
+//! Decides which header fields are forwarded, and which are removed at the edge.
 
 use std::fmt::Write as _;
 
@@ -6,7 +6,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 
 use crate::{auth, serve::Client};
 
-/// They are of one connection (RFC 9110 7.6.1), beside those that `Connection` names.
+/// Hop-by-hop headers (RFC 9110 7.6.1), in addition to those that `Connection` lists.
 const OF_ONE_HOP: [&str; 10] = [
     "connection",
     "keep-alive",
@@ -22,7 +22,8 @@ const OF_ONE_HOP: [&str; 10] = [
 
 const PSEUDONYM: &str = "glimpse-";
 
-/// Removes the fields of one connection. A length beside a transfer coding was not the message's (RFC 9112 6.3).
+/// Removes the hop-by-hop headers. Also removes a `Content-Length` that accompanies a `Transfer-Encoding`, because it
+/// does not describe the message (RFC 9112 6.3).
 pub(in crate::edge) fn end_hop(headers: &mut HeaderMap) {
     if headers.contains_key(header::TRANSFER_ENCODING) {
         headers.remove(header::CONTENT_LENGTH);
@@ -37,8 +38,8 @@ pub(in crate::edge) fn end_hop(headers: &mut HeaderMap) {
     });
 }
 
-/// Removes what only a proxy may say of a client, since an upstream may believe this edge. Names with `_` go too: WSGI
-/// takes them for those with `-`.
+/// Removes the headers that only a proxy may set about a client, because the upstream may trust this edge. Headers with
+/// `_` in their name are removed too, because WSGI treats `_` like `-`.
 pub(in crate::edge) fn distrust(headers: &mut HeaderMap, passes_identity: bool) {
     remove(headers, |name| {
         let name = name.as_str();
@@ -56,8 +57,8 @@ fn remove(headers: &mut HeaderMap, goes: impl Fn(&HeaderName) -> bool) {
     }
 }
 
-/// The fields of a request for the upstream. Where it ends is said by its body alone, which has so many bytes, or does not
-/// know: so the upstream cannot see another request than this edge did.
+/// Builds the headers of a request to the upstream. The framing headers come only from the actual body, whose `length`
+/// may be unknown, so the upstream cannot parse the request differently from this edge.
 pub(super) fn for_upstream(
     sent: &HeaderMap,
     length: Option<u64>,
@@ -80,12 +81,12 @@ pub(super) fn for_upstream(
     headers
 }
 
-/// What an edge calls itself in `Via`; no other process does.
+/// Generates a random name that identifies this edge process in `Via` headers.
 pub(in crate::edge) fn pseudonym() -> String {
     format!("{PSEUDONYM}{:016x}", rand::random::<u64>())
 }
 
-/// Those of the edges that a request has been at.
+/// Returns the names, taken from `Via`, of the edges that a request has passed through.
 pub(in crate::edge) fn edges_passed(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     let lists = headers.get_all(header::VIA).iter();
     let words = lists.flat_map(|list| list.as_bytes().split(|byte| b", ".contains(byte)));
@@ -96,7 +97,7 @@ pub(in crate::edge) fn edges_passed(headers: &HeaderMap) -> impl Iterator<Item =
     })
 }
 
-/// An interim answer as it is written.
+/// Serializes an interim (1xx) response for HTTP/1.1.
 pub(super) fn interim(status: StatusCode, headers: &HeaderMap) -> String {
     let reason = status.canonical_reason().unwrap_or("Interim");
     let mut head = format!("HTTP/1.1 {} {reason}\r\n", status.as_u16());

@@ -1,5 +1,5 @@
-//! Absolute URLs of the upstream, made to point back at the edge. They are made anew for each request, so that one
-//! client's `Host` is never another's link.
+//! Rewrites the upstream's absolute URLs so that they point at the edge. The URLs are built separately for each
+//! request, so that one client's `Host` header never appears in another client's links.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, header};
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::edge::{Edge, Failure, upstream::Endpoint};
 
-/// Of one request.
+/// Rewrites the links in the response to one request.
 pub(in crate::edge) struct Links<'a> {
     edge: &'a Edge,
     request: &'a HeaderMap,
@@ -18,7 +18,7 @@ impl<'a> Links<'a> {
         Self { edge, request }
     }
 
-    /// That path at this edge, as configured or as the client reached it.
+    /// Returns the URL of `path` on this edge, based on `api.public_endpoint` or else on the request's `Host`.
     fn here(&self, path: &str) -> String {
         let api = &self.edge.config.api;
         if !api.public_endpoint.is_empty() {
@@ -37,13 +37,14 @@ impl<'a> Links<'a> {
         format!("{scheme}://{host}{path}")
     }
 
-    /// What the upstream calls itself is its own matter (`public_endpoint`): a link to the API is known by its path.
+    /// Rewrites a link into the API so that it points at this edge. Such a link is recognized by its path, because the
+    /// upstream may advertise any host name (`public_endpoint`).
     fn of_api(&self, url: &str) -> Option<String> {
         let path = url.split_once("://").map_or(url, |(_, rest)| rest);
         Some(self.here(&path[path.find("/v2/")?..]))
     }
 
-    /// Rewrites the fields that name what a request has made or got.
+    /// Rewrites the `Location` and `Content-Location` headers so that they point at this edge.
     pub(super) fn point_back(&self, headers: &mut HeaderMap) {
         for name in [header::LOCATION, header::CONTENT_LOCATION] {
             let url = headers
@@ -55,7 +56,8 @@ impl<'a> Links<'a> {
         }
     }
 
-    /// Rewrites a redirect within the upstream. One to elsewhere would take the client's token there, and must be allowed.
+    /// Rewrites a redirect within the upstream so that it points at this edge. A redirect to another server would take
+    /// the client's token there, so it fails unless `edge.allowed_redirects` lists that server.
     pub(super) fn redirect(&self, headers: &mut HeaderMap, from: &Endpoint) -> Result<(), Failure> {
         let Some(target) = headers.get(header::LOCATION) else {
             return Ok(());
@@ -71,7 +73,7 @@ impl<'a> Links<'a> {
             None if allowed.any(|origin| below(target, origin).is_some()) => {
                 Some(target.to_owned())
             }
-            // `/v2` is sent on to `/v2/`, by the upstream's public name.
+            // The upstream redirects `/v2` to `/v2/` using its public host name.
             None => target.ends_with("/v2/").then(|| self.here("/v2/")),
         };
         let url = url.and_then(|url| HeaderValue::try_from(url).ok());
@@ -82,7 +84,7 @@ impl<'a> Links<'a> {
         Ok(())
     }
 
-    /// The list of versions with links to here; any other document as it is.
+    /// Rewrites the links in a version list so that they point at this edge. Any other document is returned unchanged.
     pub(in crate::edge) fn versions(&self, document: Bytes) -> Bytes {
         let Ok(mut json) = serde_json::from_slice::<Value>(&document) else {
             return document;
@@ -102,7 +104,7 @@ impl<'a> Links<'a> {
     }
 }
 
-/// The path of a URL below a base.
+/// Returns the path of `url` relative to `base`, or `None` if the URL is not under `base`.
 fn below<'u>(url: &'u str, base: &str) -> Option<&'u str> {
     let path = url.strip_prefix(base.trim_end_matches('/'))?;
     (path.starts_with('/') && !path.starts_with("//")).then_some(path)

@@ -1,4 +1,4 @@
-//! What is not answered here goes to the upstream as it came, and its answer back (RFC 9110 7.6).
+//! Proxies the requests that the edge does not answer itself to the upstream, and relays the responses (RFC 9110 7.6).
 
 pub(super) mod fields;
 pub(super) mod links;
@@ -21,10 +21,10 @@ use super::{
 };
 use crate::serve::Client;
 
-/// Interim answers that wait to be passed on at most.
+/// Maximum number of interim responses that wait to be forwarded.
 const INTERIMS: usize = 4;
 
-/// Passes on a request whose fields of one hop are gone. Its body goes through `tee` as well.
+/// Proxies a request whose hop-by-hop headers have already been removed. The body is also copied to `tee`, if given.
 pub(super) async fn pass(
     edge: &Arc<Edge>,
     head: &Parts,
@@ -76,7 +76,7 @@ pub(super) async fn pass(
     relay(edge, head, response, is_document).await
 }
 
-/// The upstream's answer as this edge's.
+/// Converts the upstream's response into this edge's response, rewriting its headers and links.
 async fn relay(
     edge: &Edge,
     request: &Parts,
@@ -96,7 +96,7 @@ async fn relay(
     } else {
         links.point_back(&mut head.headers);
     }
-    // Any path of an unknown version is answered with the list of versions.
+    // The upstream responds with the version list to any path with an unknown version.
     let lists_versions =
         head.status == StatusCode::MULTIPLE_CHOICES && request.method != Method::HEAD;
     if !(lists_versions || (is_document && head.status == StatusCode::OK)) {

@@ -1,7 +1,8 @@
-//! The body of a request on its way to the upstream.
+//! Streams the body of a proxied request to the upstream.
 //!
-//! A client that expects `100 Continue` gets it when its body is first read. So that is put off until the upstream has
-//! said the same, and a client that is refused sends nothing (RFC 9110 10.1.1).
+//! A client that sent `Expect: 100-continue` gets `100 Continue` when its body is first read. Reading is therefore
+//! delayed until the upstream has sent its own `100 Continue`, so that a rejected client sends no body (RFC 9110
+//! 10.1.1).
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,20 +23,21 @@ use crate::{
     edge::{data::Tee, upstream::Progress},
 };
 
-/// An upstream that knows no expectations is waited for so long, as curl does.
+/// How long to wait for `100 Continue` from an upstream that may not support `Expect`. curl waits equally long.
 const EXPECTATION: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Gate {
     Closed,
     Open,
-    /// The upstream has answered without it.
+    /// The upstream sent its final response without asking for the body.
     Unwanted,
 }
 
-/// See the module.
+/// The body of a proxied request, which is held back until the upstream wants it.
 pub(super) struct Outgoing {
-    /// Until a connection first asks for it: another address may be tried till then.
+    /// Holds the body until a connection first reads from it. Until then, the request can be retried at another
+    /// address.
     flow: Arc<Mutex<Option<Flow>>>,
     gate: Arc<watch::Sender<Gate>>,
 }
@@ -74,7 +76,7 @@ impl Outgoing {
         Self { flow, gate }
     }
 
-    /// For one try.
+    /// Returns the body for one attempt to send the request.
     pub(super) fn body(&self) -> Body {
         let unread = Arc::clone(&self.flow);
         Body::from_stream(stream::try_unfold(None, move |flow: Option<Flow>| {
@@ -86,13 +88,13 @@ impl Outgoing {
         }))
     }
 
-    /// The upstream wants it.
+    /// Releases the body after the upstream has sent `100 Continue`.
     pub(super) fn go_on(&self) {
         leave_closed(&self.gate, Gate::Open);
     }
 
-    /// The upstream has answered. A body that it never wanted breaks its connection, but only once this is dropped:
-    /// the answer is still to be read from there.
+    /// Records that the upstream has sent its final response. If it never asked for the body, returns a guard that must
+    /// be kept until the response has been read: dropping the guard fails the body, which closes the connection.
     pub(super) fn answered(&self) -> Option<impl Send + use<>> {
         leave_closed(&self.gate, Gate::Unwanted).then(|| Arc::clone(&self.gate))
     }
@@ -128,7 +130,7 @@ impl Flow {
         let piece = frame.and_then(|frame| frame.into_data().ok());
         self.progress.note(piece.as_ref().map_or(0, Bytes::len));
         if let (Some(tee), Some(piece)) = (&self.tee, &piece) {
-            // The upload does not need the cache.
+            // Ignore errors, because the upload must succeed even if caching it fails.
             drop(tee.send(piece.clone()).await);
         }
         Ok(piece)
@@ -136,7 +138,7 @@ impl Flow {
 }
 
 impl Drop for Flow {
-    /// A client that is still sending sees the answer only if some of that is read.
+    /// Drains part of the remaining body. A client that is still sending might otherwise never see the response.
     fn drop(&mut self) {
         if self.body.is_end_stream() || *self.gate.borrow() != Gate::Open {
             return;

@@ -1,5 +1,6 @@
-//! The question to the upstream, with the caller's own token: the first byte of the image. Only the download itself
-//! passes all that decides on one; to see the record is another right.
+//! Checks with the upstream whether a client may download an image, by starting a download with the client's own token.
+//! Only a download goes through all the checks that apply to downloads. Permission to see the record is a different
+//! permission.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,10 +19,11 @@ use crate::edge::{
     offline::OFFLINE,
 };
 
-/// Bytes of a ticket at most.
+/// Maximum length in bytes of an invalidation token (`Glimpse-Ticket`).
 const TICKET_BYTES: usize = 128;
 
-/// Asks, and keeps the answer unless the image has had more than so many `changes` by then.
+/// Asks the upstream and caches the result. An authorization is cached only if the image's change counter still equals
+/// `changes`.
 pub(super) async fn ask(
     edge: Arc<Edge>,
     caller: Arc<Caller>,
@@ -42,7 +44,8 @@ pub(super) async fn ask(
             Ok(right)
         }
         Err(failure) => {
-            // An image that is unfit stays so, and to find that out may cost the start of a download.
+            // Also cache that an image is uncacheable. That does not change, and finding it out may cost the start of
+            // a download.
             let lasts = failure.is_denial() || matches!(failure, Failure::Unfit(_));
             if lasts && table.refuse(id, caller.key, failure.clone()) {
                 edge.rights.ended.notify_one();
@@ -60,7 +63,8 @@ async fn hear(
     id: ImageId,
 ) -> Result<(Right, Grant), Failure> {
     let began = Instant::now();
-    // A doorman judges others by the record, which must be as new as the right then.
+    // With local token verification, other clients are authorized from the record, so the record must be refetched
+    // with every authorization.
     let before = edge.rights.table.lock().grant(id, &caller.key).cloned();
     let before = before.filter(|grant| !grant.doubted && edge.doorman.is_none());
     let before = before.and_then(|grant| Some((edge.images.get(id, &grant.tag)?, grant)));
@@ -77,7 +81,7 @@ async fn hear(
             (offer?, record?, None)
         }
         None => {
-            // First: the reference fails on a range of an image that has no size.
+            // Fetch the record first, because Glance fails on a range request for an image that has no size.
             let record = record(edge, caller, id).await?;
             if serde_json::from_slice::<serde_json::Value>(&record)
                 .is_ok_and(|record| record["size"].is_null())
@@ -91,11 +95,11 @@ async fn hear(
         Some(image) => image,
         None => data::meet(edge, caller, id, &record, &offer).await?,
     };
-    // One stray answer to a range does not count for ever.
+    // One response that ignored a range must not disable ranges permanently.
     if offer.has_ranges && image.way() == Way::Whole {
         image.set_way(Way::Ranges);
     }
-    // An edge above this one has had its word for a while.
+    // If the upstream is another edge, its authorization has already aged by `Age` seconds.
     let told = header_text(&offer.headers, "age").and_then(|age| age.parse().ok());
     let told = Duration::from_secs(told.unwrap_or(0));
     let asked = began
@@ -125,7 +129,7 @@ async fn hear(
     ))
 }
 
-/// What an answer says of which data it is.
+/// Returns a hash of the response headers that identify the image's data.
 fn seen(headers: &HeaderMap) -> [u8; 32] {
     let said =
         ["etag", "content-md5", "last-modified", "glimpse-ticket"].map(|name| headers.get(name));
@@ -140,7 +144,8 @@ async fn record(edge: &Edge, caller: &Caller, id: ImageId) -> Result<Bytes, Fail
         .await
 }
 
-/// Begins a download in the cheapest way that the upstream may understand, of an image that `came` so.
+/// Starts a download with the cheapest request that the upstream is likely to support: `HEAD`, a one-byte range, or a
+/// full `GET`. `came` is how the image was fetched before.
 async fn probe(edge: &Edge, caller: &Caller, id: ImageId, came: Way) -> Result<Offer, Failure> {
     let mut way = if came == Way::Chunks {
         came
@@ -166,7 +171,7 @@ async fn probe(edge: &Edge, caller: &Caller, id: ImageId, came: Way) -> Result<O
         let (head, body) = edge.upstream.ask(make).await?.into_parts();
         let is_part = head.status == StatusCode::PARTIAL_CONTENT;
         if head.status != StatusCode::OK {
-            // To its end, so that the connection serves again.
+            // Read the body to its end so that the connection can be reused.
             drop(body.whole(4 << 10).await);
         }
         match head.status {
@@ -184,7 +189,7 @@ async fn probe(edge: &Edge, caller: &Caller, id: ImageId, came: Way) -> Result<O
                     headers: head.headers,
                 });
             }
-            // What the reference says to a range of a store that has none.
+            // Glance responds with 400 to a range request if the store does not support ranges.
             StatusCode::BAD_REQUEST if way == Way::Ranges => way = Way::Whole,
             other => return Err(Failure::Refused(other)),
         }

@@ -1,4 +1,4 @@
-//! New tokens while the link is cut.
+//! Authorizes tokens that the edge has not seen before while it is offline.
 
 use std::sync::Arc;
 
@@ -13,21 +13,21 @@ use crate::{
     policy::{Policy, Target},
 };
 
-/// Lets in those whose tokens the site's Keystone verifies (`auth.mode = "keystone"`), by the last record and this
-/// edge's policy. Members of shared images are not known here.
+/// Authorizes clients whose tokens the site's Keystone validates (`auth.mode = "keystone"`), based on the latest cached
+/// record and this edge's policy. The edge does not know the members of shared images.
 pub(in crate::edge) struct Doorman {
     pub(in crate::edge) auth: Auth,
     pub(in crate::edge) policy: Policy,
 }
 
-/// What another caller is shown of a record: not its locations, nor properties that may be protected, but for those
-/// that a boot needs.
+/// The record fields that a locally authorized client may see. Locations are left out, and so are properties, which may
+/// be protected, except those needed for booting.
 const SHOWN: &str = "id name status visibility protected owner size virtual_size checksum disk_format container_format \
     min_disk min_ram tags created_at updated_at self file schema architecture kernel_id ramdisk_id";
 const SHOWN_PREFIXES: [&str; 3] = ["hw_", "img_", "os_"];
 
 impl Doorman {
-    /// Who it is, if it may ask for this download.
+    /// Authenticates a client for a download of this image. Returns `None` if authentication fails.
     pub(in crate::edge) async fn identify(
         &self,
         caller: &Caller,
@@ -42,7 +42,8 @@ impl Doorman {
         self.auth.caller(&call, &self.policy).await.ok()
     }
 
-    /// The record as this one may see it, if it may download the image.
+    /// Checks whether a client may download the image. If so, returns the record reduced to the fields that the client
+    /// may see.
     pub(in crate::edge) fn admit(
         &self,
         who: &Context,

@@ -1,7 +1,8 @@
-//! Listens to a Glimpse upstream for changes of the images that somebody has a right to.
+//! Listens to a Glimpse upstream for changes to the images that have cached authorizations.
 //!
-//! A ticket stands for an image as it was when a right was given, and the upstream tells of each that is out of date.
-//! So nothing is lost between two connections, and no token is needed.
+//! An invalidation token (`Glimpse-Ticket`) identifies an image's state at the time of an authorization. The edge sends
+//! its tokens, and the upstream reports each one that is or becomes outdated. No change is therefore missed between two
+//! connections, and the request needs no credentials.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -13,13 +14,13 @@ use super::Ticket;
 use crate::api::chunks::MOST_TICKETS;
 use crate::edge::{Edge, Failure, caller, upstream};
 
-/// New tickets are gathered for so long.
+/// How long new invalidation tokens are collected before the subscription is renewed.
 const GATHER: Duration = Duration::from_millis(200);
 
-/// Bytes of a line at most.
+/// Maximum length of an event line in bytes.
 const LINE: usize = 64;
 
-/// For as long as the edge runs.
+/// Subscribes to the upstream's invalidation events, for as long as the edge runs.
 pub(in crate::edge) async fn listen(edge: Arc<Edge>) {
     loop {
         edge.upstream.connected().await;
@@ -33,13 +34,14 @@ pub(in crate::edge) async fn listen(edge: Arc<Edge>) {
     }
 }
 
-/// Waits until there are other tickets.
+/// Waits until the set of invalidation tokens has changed, then briefly for further changes.
 async fn outdated(edge: &Edge) {
     edge.rights.tickets.notified().await;
     tokio::time::sleep(GATHER).await;
 }
 
-/// Listens until then. The upstream always gets to tell what is out of date already, however often tickets change.
+/// Subscribes with `tickets` and processes events until the set of tokens changes. However often that happens, the
+/// upstream always has time to report the tokens that are already outdated.
 async fn hear(edge: &Edge, tickets: &[(ImageId, Ticket)]) -> Result<(), Failure> {
     let by_id: HashMap<_, _> = tickets
         .iter()
@@ -65,7 +67,7 @@ async fn hear(edge: &Edge, tickets: &[(ImageId, Ticket)]) -> Result<(), Failure>
         };
         let piece = match piece {
             Some(piece) => piece,
-            // It ends by itself when it has told of all.
+            // The upstream ends the stream once it has reported every token.
             None if has_told => return Ok(()),
             None => return Err(Failure::Wrong("its events have ended")),
         };
@@ -76,7 +78,7 @@ async fn hear(edge: &Edge, tickets: &[(ImageId, Ticket)]) -> Result<(), Failure>
             }
             let now = |id| edge.rights.table.lock().ticket(id);
             if let (Ok(id), Some(told)) = (line.parse(), by_id.get(&line))
-                // Who has asked since has the newer one.
+                // Ignore the event if a later authorization has already brought a newer token.
                 && now(id).as_ref() == Some(*told)
             {
                 edge.metrics.edge_invalidations.inc();

@@ -1,6 +1,7 @@
-//! Who may download what. Only the upstream decides that; an edge remembers its word for a while.
+//! Caches which clients may download which images. The upstream makes these decisions, and the edge remembers them for
+//! a limited time.
 //!
-//! SEMANTICS.md ("Who may read what at an edge") has the promises.
+//! The guarantees are in `SEMANTICS.md`, under "Who may read what at an edge".
 
 mod ask;
 mod doorman;
@@ -24,39 +25,41 @@ pub(super) use self::{
 use super::{Edge, Failure, caller::Caller, data::Image, upstream};
 use crate::flights::Flights;
 
-/// Rights that are asked for again at once while no caller waits.
+/// Maximum number of authorizations that are revalidated concurrently in the background.
 const AT_ONCE: usize = 4;
 
-/// That a caller may download an image.
+/// A client's authorization to download an image.
 #[derive(Clone)]
 pub(crate) struct Right {
     pub(crate) image: Arc<Image>,
-    /// Since the upstream said so.
+    /// Time since the upstream granted the authorization.
     pub(super) age: Duration,
-    /// Seconds for which an edge above this one was cut off when it gave it just now.
+    /// If the authorization has just come from an upstream edge that is offline, the number of seconds for which that
+    /// edge has been offline.
     pub(super) away: Option<u64>,
-    /// What a Glimpse upstream gave with it.
+    /// The invalidation token that a Glimpse upstream sent with the authorization.
     pub(super) ticket: Option<Ticket>,
 }
 
-/// Stands for an image as it was when a right was given (`events`).
+/// An invalidation token, which identifies an image's state at the time of an authorization (see `events`).
 type Ticket = Arc<str>;
 
-/// See the module.
+/// The cache of authorizations, and the authorization requests that are in progress.
 pub(super) struct Rights {
-    /// Of the hashes that callers are known by.
+    /// Salt for the hashes that identify clients.
     pub(super) salt: [u8; 32],
     table: Mutex<Table>,
-    /// Questions about new callers, and apart those about known ones: anybody can make tokens up.
+    /// Single-flight authorization requests, with separate limits for new clients and known clients, because anyone can
+    /// invent tokens.
     flights: [Flights<Result<Right, Failure>>; 2],
-    /// There are other tickets to listen with.
+    /// Notified when the set of invalidation tokens changes.
     tickets: Notify,
-    /// A right has ended, which must not come back with a restart.
+    /// Notified when an authorization is revoked, so that this is saved and a restart cannot bring it back.
     pub(super) ended: Notify,
 }
 
 impl Rights {
-    /// Those of the last process, or none.
+    /// Creates the cache, restoring the authorizations that the previous process saved, if any.
     pub(super) fn new(config: &crate::config::Config, saved: Option<Saved>) -> Self {
         let mut table = Table::new(config.edge.max_rights);
         let salt = saved.map_or_else(rand::random, |saved| table.restore(saved));
@@ -69,34 +72,37 @@ impl Rights {
         }
     }
 
-    /// How many there are.
+    /// Returns the number of cached authorizations.
     pub(super) fn count(&self) -> usize {
         self.table.lock().count()
     }
 
-    /// What is to outlive the process, if that has changed. Those older than `grace` go.
+    /// Drops the authorizations that are older than `grace`, then returns the state to persist, or `None` if it has not
+    /// changed.
     pub(super) fn to_save(&self, grace: Duration) -> Option<Saved> {
         self.table.lock().save(self.salt, grace)
     }
 
-    /// Something about an image has changed: nobody has a right to it until the upstream has been asked again.
+    /// Invalidates all authorizations for an image that has changed. Each client must be checked with the upstream
+    /// again.
     pub(super) fn doubt(&self, id: ImageId) {
         self.table.lock().doubt(id);
         self.ended.notify_one();
     }
 
-    /// Data does not fit its record, and it may be the record that was wrong: it is asked for with the next right.
+    /// Forces the image's record to be refetched with the next authorization. Call this when data does not match the
+    /// record, because the record may be what was wrong.
     pub(super) fn reread(&self, id: ImageId) {
         self.table.lock().reread(id);
     }
 
-    /// The upstream has refused a chunk to this caller.
+    /// Invalidates one client's authorization after the upstream has denied it a chunk.
     pub(super) fn doubt_caller(&self, id: ImageId, caller: &Caller) {
         self.table.lock().doubt_caller(id, &caller.key);
         self.ended.notify_one();
     }
 
-    /// The upstream has served one whom it had refused.
+    /// Clears a cached denial after the upstream has served the client after all.
     pub(super) fn forgive(&self, id: ImageId, caller: &Caller) {
         let mut table = self.table.lock();
         if table
@@ -107,8 +113,8 @@ impl Rights {
         }
     }
 
-    /// What the upstream said within `grace` to this caller; or else, if `others` and it has not refused this one, the
-    /// latest that it said to anybody.
+    /// Returns this client's cached authorization if it is valid and younger than `grace`. If `others` is true and the
+    /// client has neither an authorization nor a cached denial, uses the latest authorization of any client instead.
     pub(super) fn remembered(
         &self,
         id: ImageId,
@@ -127,7 +133,7 @@ impl Rights {
 }
 
 impl Edge {
-    /// Whether a caller may download an image. Costs a lookup while the upstream's word is fresh.
+    /// Checks whether a client may download an image. While the cached result is fresh, this is only a table lookup.
     pub(crate) async fn right(
         self: &Arc<Self>,
         caller: &Arc<Caller>,
@@ -147,17 +153,18 @@ impl Edge {
         }
     }
 
-    /// The right that counts while the link is cut, and the record as that caller may see it.
+    /// Authorizes a client while the edge is offline. Returns the authorization and the record as that client may see
+    /// it.
     pub(super) async fn while_cut(
         &self,
         caller: &Caller,
         id: ImageId,
     ) -> Result<(Right, Bytes), Failure> {
-        // Before the right: it is then never the newer one.
+        // Read the invalidation token before the authorization, so that the token is never the newer of the two.
         let (ticket, grace) = (self.rights.table.lock().ticket(id), self.grace());
         let mut grant = self.rights.remembered(id, caller, grace, false);
         if let (None, Some(doorman)) = (&grant, &self.doorman)
-            // First, so that the time of an answer does not tell what is held.
+            // Authenticate first, so that the response time does not reveal what is cached.
             && let Some(who) = doorman.identify(caller, id).await
             && let Some(anothers) = self.rights.remembered(id, caller, grace, true)
         {
@@ -178,7 +185,7 @@ impl Edge {
         ))
     }
 
-    /// How long a right lasts at most.
+    /// Returns the maximum lifetime of a cached authorization.
     pub(super) fn grace(&self) -> Duration {
         self.config
             .edge
@@ -186,7 +193,7 @@ impl Edge {
             .max(self.config.edge.right_ttl)
     }
 
-    /// What is known without asking anybody.
+    /// Returns the cached authorization or denial, or `None` if there is no valid one.
     fn known_right(
         self: &Arc<Self>,
         caller: &Arc<Caller>,
@@ -206,7 +213,7 @@ impl Edge {
             return None;
         }
         let (tag, age) = (grant.tag, grant.asked.elapsed());
-        // In time, so that a running boot never waits for it.
+        // Renew in the background before expiry, so that a running boot never waits for the upstream.
         let renews = reach.cut.is_none()
             && age > ttl / 4 * 3
             && !std::mem::replace(&mut grant.renewing, true);
@@ -225,7 +232,8 @@ impl Edge {
         }))
     }
 
-    /// Asks the upstream, once for all who want to know the same since the image's last change.
+    /// Asks the upstream for an authorization. Concurrent calls for the same client and image share one request, unless
+    /// the image has changed in between.
     async fn ask_once(
         self: &Arc<Self>,
         caller: &Arc<Caller>,
@@ -245,13 +253,13 @@ impl Edge {
     }
 }
 
-/// Asks again for the rights that are in doubt, or older than the link's return. So what was revoked meanwhile has ended
-/// before the next cut, and what was not goes on.
+/// Continually revalidates the authorizations that were invalidated or that predate the link's last recovery. Those
+/// revoked during an outage are thus dropped before the next outage, and the others stay usable.
 pub(super) async fn confirm(edge: Arc<Edge>) {
     let config = &edge.config.edge;
     let mut in_vain = 0_u32;
     loop {
-        // More seldom while the upstream gives no answers that count.
+        // Back off exponentially while the upstream gives no definite responses.
         for _ in 0..1 << in_vain.min(5) {
             upstream::pause(config).await;
         }

@@ -1,4 +1,4 @@
-//! What the upstream has said, by image and caller, within bounds.
+//! A size-limited table of the upstream's authorizations and denials, by image and client.
 
 use std::{
     collections::HashMap,
@@ -21,23 +21,23 @@ use crate::edge::{
     keeper,
 };
 
-/// Places that count changes.
+/// Number of change counters. Each image is hashed to one of them.
 const CHANGES: usize = 1024;
 
-/// A yes.
+/// A cached authorization.
 #[derive(Clone)]
 pub(in crate::edge) struct Grant {
-    /// Before the question left.
+    /// The time just before the request was sent to the upstream.
     pub(in crate::edge) asked: Instant,
-    /// Which data it is about.
+    /// Identifies the image data that the authorization applies to.
     pub(in crate::edge) tag: Tag,
-    /// A hash of what the answer said of the data: while that stays, the record is not asked for again.
+    /// A hash of the response headers that identify the data. The record is not refetched while this stays the same.
     pub(super) seen: [u8; 32],
-    /// As this caller saw it.
+    /// The image record as this client saw it.
     pub(in crate::edge) record: Bytes,
-    /// To ask again with; none after a restart.
+    /// The client's credentials, for revalidation. `None` after a restart.
     pub(super) caller: Option<Arc<Caller>>,
-    /// The image has changed since.
+    /// True if the authorization has been invalidated, for example because the image has changed.
     pub(super) doubted: bool,
     pub(super) renewing: bool,
 }
@@ -50,7 +50,7 @@ impl Grant {
 
 #[derive(Default)]
 struct OfImage {
-    /// That of all grants that are not in doubt.
+    /// The invalidation token that all valid authorizations of the image share.
     ticket: Option<Ticket>,
     grants: HashMap<Key, Grant>,
 }
@@ -59,15 +59,15 @@ pub(super) struct Table {
     images: HashMap<ImageId, OfImage>,
     count: usize,
     most: usize,
-    /// Apart, so that whoever makes tokens up drives out no grant.
+    /// Cached denials. They are stored separately so that requests with invented tokens cannot evict authorizations.
     refusals: HashMap<(ImageId, Key), (Failure, Instant)>,
-    /// Counts the changes of images, of many in each place: an answer to a question from before one is not kept.
+    /// Change counters, each shared by many images. An authorization that was requested before a change is not cached.
     changes: [u64; CHANGES],
     places: RandomState,
     unsaved: bool,
 }
 
-/// What outlives a process: no token, and nothing that is in doubt.
+/// The persisted form of the table. It contains no credentials and no invalidated authorizations.
 #[derive(Serialize, Deserialize)]
 pub(in crate::edge) struct Saved {
     salt: [u8; 32],
@@ -135,7 +135,7 @@ impl Table {
         self.images.get(&id)?.ticket.clone()
     }
 
-    /// Those of so many images at `most`, the latest first.
+    /// Returns the invalidation tokens of up to `most` images, most recently authorized first.
     pub(super) fn tickets(&self, most: usize) -> Vec<(ImageId, Ticket)> {
         let mut all: Vec<_> = self
             .images
@@ -149,7 +149,7 @@ impl Table {
         all
     }
 
-    /// Keeps a yes; says whether its ticket is a new one.
+    /// Caches an authorization. Returns true if the image's invalidation token changed.
     pub(super) fn put(
         &mut self,
         id: ImageId,
@@ -183,7 +183,7 @@ impl Table {
         is_new
     }
 
-    /// An eighth of all.
+    /// Evicts the oldest eighth of the authorizations.
     fn drop_oldest(&mut self) {
         let grants = self.images.values().flat_map(|of| of.grants.values());
         let mut times: Vec<_> = grants.map(|grant| grant.asked).collect();
@@ -201,7 +201,9 @@ impl Table {
         self.unsaved |= std::mem::replace(&mut self.count, left) != left;
     }
 
-    /// Keeps a no. To one who had a yes it tells more: that its token has ended, or that the image has changed.
+    /// Caches a denial, and returns true if it revokes an authorization. In that case a 401 means that the token is no
+    /// longer valid, so all its authorizations are dropped. Any other denial suggests that the image has changed, so
+    /// the image's authorizations are invalidated.
     pub(super) fn refuse(&mut self, id: ImageId, caller: Key, failure: Failure) -> bool {
         let is_of_token = failure == Failure::Refused(StatusCode::UNAUTHORIZED);
         if self.refusals.len() >= self.most {
@@ -257,7 +259,7 @@ impl Table {
         }
     }
 
-    /// Who is to be asked about again, the latest first.
+    /// Returns the images and clients whose authorizations need revalidation, most recent first.
     pub(super) fn due(
         &self,
         returned: Option<Instant>,
@@ -310,8 +312,8 @@ impl Table {
         })
     }
 
-    /// Takes in what was saved, older by the time since, and gives its salt. Where the clock has gone back, nobody knows
-    /// how old that is, and nothing is taken.
+    /// Restores saved authorizations, aged by the time since they were saved, and returns the saved salt. If the clock
+    /// has gone backwards, their age is unknown and none are restored.
     pub(super) fn restore(&mut self, saved: Saved) -> [u8; 32] {
         let Some(since) = keeper::now().0.checked_sub(saved.at.0) else {
             tracing::warn!("the clock has gone back: all rights are to be confirmed anew");

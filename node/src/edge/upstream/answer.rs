@@ -1,4 +1,5 @@
-//! The body of an answer from an [`Endpoint`]: counted, held to the link's rate, and never waited for without end.
+//! The body of a response from an [`Endpoint`]. Its bytes are counted and throttled to the link's rate limit, and every
+//! read has a timeout.
 
 use std::{
     pin::Pin,
@@ -21,16 +22,16 @@ pub(super) fn given_up() -> Failure {
     Failure::Unreachable("nothing is heard of it any more".to_owned())
 }
 
-/// See the module. Trailers are dropped.
+/// A response body from the upstream or from another edge. Trailers are dropped.
 pub(in crate::edge) struct Answer {
     body: Incoming,
     endpoint: Arc<Endpoint>,
-    /// What it is counted for and held to.
+    /// The link whose byte counter and rate limit apply to this body.
     link: Option<Arc<Link>>,
     given_up: CancellationToken,
-    /// Until the link's rate allows the next piece.
+    /// The throttle delay before the link's rate limit allows the next read.
     rest: Option<Pin<Box<tokio::time::Sleep>>>,
-    /// Runs while a piece is waited for.
+    /// The timeout, which runs only while waiting for data.
     alarm: Option<BoxFuture<'static, Failure>>,
     _kept: Option<Box<dyn Send>>,
 }
@@ -53,18 +54,18 @@ impl Answer {
         }
     }
 
-    /// Who sends it.
+    /// Returns the endpoint that sends this response.
     pub(in crate::edge) fn endpoint(&self) -> &Arc<Endpoint> {
         &self.endpoint
     }
 
-    /// The same, which keeps something alive as long as it lives.
+    /// Attaches a value that stays alive for as long as this body does.
     pub(in crate::edge) fn keeping(mut self, kept: impl Send + 'static) -> Self {
         self._kept = Some(Box::new(kept));
         self
     }
 
-    /// The next bytes; none: that was all.
+    /// Returns the next bytes of the body, or `None` at its end.
     pub(in crate::edge) async fn piece(&mut self) -> Result<Option<Bytes>, Failure> {
         if self.is_end_stream() {
             return Ok(None);
@@ -73,7 +74,7 @@ impl Answer {
         Ok(frame.and_then(|frame| frame.into_data().ok()))
     }
 
-    /// All of it, which is so many bytes at `most`.
+    /// Reads the whole body. Fails if it is longer than `most` bytes or arrives too slowly.
     pub(in crate::edge) async fn whole(mut self, most: usize) -> Result<Bytes, Failure> {
         let told = usize::try_from(self.size_hint().lower()).unwrap_or(most);
         let mut all = BytesMut::with_capacity(told.min(most));
@@ -93,7 +94,7 @@ impl Answer {
     }
 }
 
-/// Bytes a second below which an answer that others wait for counts as none.
+/// Minimum rate in bytes per second for a response that other requests wait for. A slower response counts as a timeout.
 const LEAST_RATE: u64 = 128;
 
 impl Body for Answer {

@@ -1,7 +1,8 @@
-//! One address of the upstream, or one edge of the site: its connections, and whether it is there.
+//! One address of the upstream, or one other edge of the site, with its connection pools and its health.
 //!
-//! A link that is cut says nothing. So `GET /` is asked all the time, and when neither that nor anything else was
-//! answered for `edge.health_timeout`, all that waits for this address is broken off and its connections are dropped.
+//! A broken link produces no error, so the edge continually probes with `GET /`. If neither the probe nor any other
+//! request gets a response for `edge.health_timeout`, all requests that wait for this address are aborted and its
+//! connections are dropped.
 
 use std::{
     sync::{
@@ -34,21 +35,25 @@ use crate::{
     edge::{Failure, caller},
 };
 
-/// Bytes of the answer to `GET /` that are kept at most.
+/// Maximum size in bytes of the response to `GET /` that is kept.
 const GREETING: usize = 64 << 10;
 
-/// What a balancer says whose servers are gone, and an edge that is its own upstream.
+/// Returns true for a status that means the upstream is down: 502 to 504 from a load balancer without backends, or 508
+/// from an edge that is its own upstream.
 pub(super) fn says_away(status: StatusCode) -> bool {
     matches!(status.as_u16(), 502..=504 | 508)
 }
 
-/// Bytes that a stream of HTTP/2 may be ahead of its reader. A connection may be by those of all its streams.
+/// The HTTP/2 flow control window of a stream, in bytes. The connection's window is large enough for the windows of all
+/// its streams.
 const STREAM_WINDOW: u32 = 4 << 20;
 
-/// An upload that moves so many bytes between two looks at it shows a server that reads; fewer may lie in the socket.
+/// An upload that advances by this many bytes between two checks shows that the server is reading. Fewer bytes might
+/// just be in the socket buffer.
 const MOVING: u64 = 256 << 10;
 
-/// Counts the bytes of a request's body that were taken: no answer is due while they are.
+/// Counts the bytes of a request body that have been sent. The response timeout does not expire while the body makes
+/// progress.
 #[derive(Clone, Default)]
 pub(in crate::edge) struct Progress(Arc<AtomicU64>);
 
@@ -58,8 +63,8 @@ impl Progress {
     }
 }
 
-/// Which connections a request takes. With HTTP/2, clients that do not read could else hold up all others, and have the
-/// edge believe that it is cut off.
+/// Selects the connection pool for a request. The pools are separate because, with HTTP/2, clients that do not read
+/// could otherwise stall all other requests and make the edge believe that it is offline.
 #[derive(Clone, Copy)]
 pub(in crate::edge) enum Lane<'a> {
     Health,
@@ -67,18 +72,18 @@ pub(in crate::edge) enum Lane<'a> {
     Proxied(&'a Progress),
 }
 
-/// A request without an answer.
+/// The error for a request that got no response.
 pub(in crate::edge) struct Failed {
     pub(in crate::edge) cause: Failure,
-    /// There was no connection: nothing of it has left.
+    /// True if no connection was established, so no part of the request was sent.
     pub(super) unsent: bool,
 }
 
-/// See the module.
+/// A server to which the edge sends requests: one address of the upstream, or another edge of the site.
 pub(in crate::edge) struct Endpoint {
-    /// Without a slash at its end.
+    /// The base URL, without a trailing slash.
     pub(in crate::edge) url: String,
-    /// Its path, likewise.
+    /// The path of the base URL, without a trailing slash.
     pub(in crate::edge) prefix: String,
     scheme: Scheme,
     authority: Authority,
@@ -86,18 +91,18 @@ pub(in crate::edge) struct Endpoint {
     http2_only: bool,
     health_timeout: Duration,
     pub(super) answer_timeout: Duration,
-    /// What its answers come over; none: the site's own network.
+    /// The link over which responses arrive, or `None` for a peer on the site's own network.
     link: Option<Arc<Link>>,
     connections: ArcSwap<Connections>,
-    /// Why it is not there.
+    /// The reason why the endpoint is down, or `None` if it is up.
     away: Mutex<Option<String>>,
     heard: Mutex<Instant>,
-    /// When the last look ended; held during one.
+    /// When the last health check ended. The lock is held during a check.
     looked: tokio::sync::Mutex<Option<Instant>>,
 }
 
 struct Connections {
-    /// One for each lane.
+    /// One HTTP client for each kind of request: health checks, the edge's own requests, and proxied requests.
     clients: [Client<HttpsConnector<HttpConnector>, Body>; 3],
     given_up: CancellationToken,
 }
@@ -122,7 +127,7 @@ impl Connections {
 }
 
 impl Endpoint {
-    /// An address of the upstream.
+    /// Creates an endpoint for one address of the upstream.
     pub(super) fn upstream(
         url: &str,
         tls: ClientConfig,
@@ -135,7 +140,7 @@ impl Endpoint {
         }))
     }
 
-    /// An edge of the site, whose certificate is for the site's name.
+    /// Creates an endpoint for another edge of the site, whose certificate must be issued for the site's name.
     pub(in crate::edge) fn peer(
         url: &str,
         tls: ClientConfig,
@@ -184,12 +189,12 @@ impl Endpoint {
         })
     }
 
-    /// As far as is known.
+    /// Returns true unless the endpoint is known to be down.
     pub(in crate::edge) fn is_up(&self) -> bool {
         self.away.lock().is_none()
     }
 
-    /// Why it is not.
+    /// Returns the reason why the endpoint is down, or `None` if it is up.
     pub(in crate::edge) fn why_away(&self) -> Option<String> {
         self.away.lock().clone()
     }
@@ -198,7 +203,7 @@ impl Endpoint {
         *self.heard.lock() = Instant::now();
     }
 
-    /// Sends a request, whose path is put below this address.
+    /// Sends a request to this endpoint. The request's path is appended to the base URL.
     pub(in crate::edge) async fn send(
         self: &Arc<Self>,
         mut request: Request<Body>,
@@ -226,7 +231,8 @@ impl Endpoint {
                 if bytes > 0 {
                     moved = Instant::now();
                 }
-                // A server that takes an upload may have no time for anything else.
+                // Upload progress counts as a sign of life, because a server that is receiving an upload may have no
+                // time for anything else.
                 if bytes >= MOVING {
                     self.note_heard();
                 }
@@ -258,7 +264,8 @@ impl Endpoint {
         .build()
     }
 
-    /// Finds out whether it is there, unless another does just now; what it said, if it was asked for this and is.
+    /// Checks the endpoint's health and returns the probe's response. Returns `None` if the probe failed, or if a
+    /// concurrent check finished first, in which case no probe is sent.
     pub(in crate::edge) async fn look(
         self: &Arc<Self>,
         via: Option<HeaderValue>,
@@ -269,7 +276,7 @@ impl Endpoint {
             return None;
         }
         let greet = async {
-            // A connection that was kept may have been closed just now.
+            // Retry once, because a pooled connection may just have been closed.
             match self.greet(via.clone()).await {
                 Err(Failure::Unreachable(_)) => self.greet(via).await,
                 said => said,
@@ -286,7 +293,7 @@ impl Endpoint {
         let is_silent = self.heard.lock().elapsed() >= self.health_timeout;
         match &said {
             Ok(_) => self.note_away(None),
-            // The link is full, of its answers.
+            // The probe timed out, but other responses are arriving, so the link is only saturated.
             Err(Failure::Silent) if !is_silent => {}
             Err(Failure::Unreachable(cause)) => self.note_away(Some(cause.clone())),
             Err(Failure::Refused(status)) => self.note_away(Some(format!("it answers {status}"))),

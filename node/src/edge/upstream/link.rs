@@ -1,8 +1,8 @@
-//! The link to the upstream: whose chunk goes next, how many go at once, and how fast.
+//! Schedules chunk fetches on the link to the upstream: their order, their concurrency and their total rate.
 //!
-//! More at once fill a long link, and too many make a queue in it that a boot's read has to wait in. So their number grows
-//! while a chunk takes little longer than the fastest did, and shrinks when it takes `edge.link.target_delay` longer
-//! (as LEDBAT does with packets, RFC 6817).
+//! A high-latency link needs concurrent fetches to be fully used, but too many build up a queue that delays a boot's
+//! reads. The concurrency therefore grows while a chunk takes little longer than the fastest one did, and shrinks when
+//! a chunk takes more than `edge.link.target_delay` longer. LEDBAT does the same with packets (RFC 6817).
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -13,37 +13,37 @@ use tokio::{sync::oneshot, time::Instant};
 
 use crate::config::LinkConfig;
 
-/// With fewer the link would idle between two chunks.
+/// Minimum concurrency. With less, the link would be idle between two chunks.
 const LEAST: f64 = 2.0;
 
-/// Places beyond all others that only reads of boots may take.
+/// Extra permits, above the concurrency limit, that only reads of booting machines may use.
 const SPARE: usize = 2;
 
-/// What a link that has idled may catch up with.
+/// The longest idle time that the rate limiter credits towards a burst.
 const BURST: Duration = Duration::from_millis(50);
 
-/// Who waits for a chunk; the first goes first.
+/// The priority of a chunk fetch, from highest to lowest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Priority {
-    /// A machine that reads its disk.
+    /// A machine is reading its disk.
     Boot,
-    /// One that is about to, or a person.
+    /// A machine that is about to boot, or a person, is waiting.
     Interactive,
-    /// A copy of the image.
+    /// A client is copying the image.
     Bulk,
-    /// Nobody.
+    /// No client is waiting.
     Prefetch,
 }
 
 impl Priority {
     const ALL: [Self; 4] = [Self::Boot, Self::Interactive, Self::Bulk, Self::Prefetch];
 
-    /// The field `Priority` (RFC 9218), by which another edge learns of it.
+    /// Returns the value of the `Priority` header (RFC 9218) that passes this priority to another edge.
     pub(in crate::edge) fn field(self) -> http::HeaderValue {
         http::HeaderValue::from_static(["u=1", "u=3", "u=5", "u=7"][self as usize])
     }
 
-    /// The same, or a later one that a request asks for.
+    /// Returns this priority, or a lower one if the request's `Priority` header asks for that.
     pub(in crate::edge) fn lowered(self, headers: &http::HeaderMap) -> Self {
         let said = |one: &Self| headers.get("priority") == Some(&one.field());
         Self::ALL
@@ -54,12 +54,12 @@ impl Priority {
     }
 }
 
-/// See the module.
+/// A priority semaphore with an adaptive limit, and a rate limiter, for fetches from the upstream.
 pub(in crate::edge) struct Link {
     config: LinkConfig,
     bytes: Counter,
     state: Mutex<State>,
-    /// When what has come so far is paid for, at the bounded rate.
+    /// The time at which the bytes received so far would have finished arriving at the rate limit.
     free: Mutex<Instant>,
 }
 
@@ -70,7 +70,7 @@ struct State {
     waiting: [VecDeque<oneshot::Sender<Turn>>; Priority::ALL.len()],
 }
 
-/// What `/status` says of it.
+/// The link's state as reported by `/status`.
 #[derive(Serialize)]
 pub(in crate::edge) struct Status {
     bytes: u64,
@@ -80,7 +80,7 @@ pub(in crate::edge) struct Status {
     rate: u64,
 }
 
-/// The right to fetch one chunk, given back when dropped.
+/// A permit to fetch one chunk over the link. It is released when dropped.
 pub(in crate::edge) struct Turn(Option<Arc<Link>>);
 
 impl Link {
@@ -98,12 +98,12 @@ impl Link {
         })
     }
 
-    /// Waits for a turn.
+    /// Waits for a permit to fetch one chunk.
     pub(in crate::edge) async fn turn(self: &Arc<Self>, priority: Priority) -> Turn {
         let (give, take) = oneshot::channel();
         self.deal(|state| {
             let queue = &mut state.waiting[priority as usize];
-            // Before it grows: who has left does not pile up behind others.
+            // Before the queue reallocates, remove cancelled waiters so that they do not pile up.
             if queue.len() == queue.capacity() {
                 queue.retain(|give| !give.is_closed());
             }
@@ -112,7 +112,7 @@ impl Link {
         take.await.unwrap_or(Turn(None))
     }
 
-    /// Changes something, and gives out the turns that are free then.
+    /// Applies `change` to the state, then hands out the free permits in order of priority.
     fn deal(self: &Arc<Self>, change: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();
         change(&mut state);
@@ -130,10 +130,10 @@ impl Link {
         }
     }
 
-    /// A chunk has come, and took so long.
+    /// Records how long a chunk took to fetch, and adjusts the concurrency limit.
     pub(in crate::edge) fn note(&self, took: Duration) {
         let mut state = self.state.lock();
-        // The fastest is forgotten slowly: a link may have become worse for good.
+        // Let the fastest time drift upwards slowly, because the link may have become permanently slower.
         state.fastest = took.min(state.fastest.saturating_add(state.fastest / 64));
         if took > state.fastest + self.config.target_delay {
             state.parallel = (state.parallel - 0.5).max(LEAST);
@@ -142,13 +142,14 @@ impl Link {
         }
     }
 
-    /// After a cut nothing is known of it, and all edges of the site have work waiting.
+    /// Resets the concurrency limit after an outage. The link's capacity is unknown then, and all edges of the site
+    /// have work queued.
     pub(super) fn begin_anew(&self) {
         let mut state = self.state.lock();
         (state.parallel, state.fastest) = (LEAST, Duration::MAX);
     }
 
-    /// Counts bytes that have come, and says until when no more should.
+    /// Counts received bytes. If a rate limit applies, returns the time until which no more should be read.
     pub(super) fn carry(&self, bytes: usize) -> Option<Instant> {
         self.bytes.inc_by(bytes as u64);
         let rate = Some(self.rate()).filter(|rate| *rate > 0)?;
@@ -159,7 +160,7 @@ impl Link {
         Some(*free)
     }
 
-    /// The bound that holds now; 0: none.
+    /// Returns the rate limit that currently applies in bytes per second, or 0 if there is none.
     fn rate(&self) -> u64 {
         let LinkConfig {
             rate, rate_window, ..
@@ -201,7 +202,7 @@ mod tests {
         Link::new(&LinkConfig::default(), Counter::default())
     }
 
-    /// One that stands in line from now on.
+    /// Returns a permit request that is already waiting in the queue.
     fn waiting(link: &Arc<Link>, priority: Priority) -> BoxFuture<'_, Turn> {
         let mut turn = link.turn(priority).boxed();
         assert!((&mut turn).now_or_never().is_none());

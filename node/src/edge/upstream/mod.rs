@@ -1,4 +1,5 @@
-//! The upstream: the first of its addresses that is there is asked; with none there, the edge is cut off.
+//! The edge's connection to its upstream. Each request goes to the first reachable address. If no address is reachable,
+//! the edge is offline.
 
 mod answer;
 mod endpoint;
@@ -22,16 +23,16 @@ pub(super) use self::{
 use super::{Edge, Failure};
 use crate::{config::EdgeConfig, metrics::Metrics};
 
-/// Whether the upstream is there.
+/// Whether the upstream is reachable, and when that changed.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Reach {
-    /// Since when it is not.
+    /// When the upstream became unreachable, or `None` if it is reachable.
     pub(super) cut: Option<Instant>,
-    /// When it last came back.
+    /// When the upstream last became reachable again.
     pub(super) returned: Option<Instant>,
 }
 
-/// See the module.
+/// The upstream's addresses in order of preference, and the link that they share.
 pub(super) struct Upstream {
     pub(super) endpoints: Vec<Arc<Endpoint>>,
     pub(super) link: Arc<Link>,
@@ -39,7 +40,7 @@ pub(super) struct Upstream {
     reach: watch::Sender<Reach>,
 }
 
-/// Whom an edge believes to be its upstream.
+/// Builds the TLS configuration that verifies the upstream's certificate.
 pub(crate) fn trust(config: &EdgeConfig) -> Result<ClientConfig, String> {
     crate::tls::use_ring();
     let mut urls = config.fallbacks.iter().chain([&config.upstream]);
@@ -52,7 +53,7 @@ pub(crate) fn trust(config: &EdgeConfig) -> Result<ClientConfig, String> {
 }
 
 impl Upstream {
-    /// Asks nobody yet, and takes every address to be there.
+    /// Creates the upstream without contacting it. Every address is initially assumed to be up.
     pub(super) fn new(
         config: &EdgeConfig,
         pseudonym: &str,
@@ -70,22 +71,22 @@ impl Upstream {
         })
     }
 
-    /// What this edge adds to `Via`.
+    /// Returns the entry that this edge adds to `Via`.
     pub(super) fn via(&self) -> HeaderValue {
         self.via.clone()
     }
 
-    /// As far as is known.
+    /// Returns the last known reachability of the upstream.
     pub(super) fn reach(&self) -> Reach {
         *self.reach.borrow()
     }
 
-    /// Whether no address is there.
+    /// Returns true if the edge is offline, which means that no upstream address is reachable.
     pub(super) fn is_cut(&self) -> bool {
         self.reach().cut.is_some()
     }
 
-    /// Waits until one is.
+    /// Waits until at least one upstream address is reachable.
     pub(super) async fn connected(&self) {
         drop(
             self.reach
@@ -95,13 +96,13 @@ impl Upstream {
         );
     }
 
-    /// Sends a request of the edge's own.
+    /// Sends a request that the edge makes itself, as opposed to a proxied one.
     pub(super) async fn ask(
         &self,
         make: impl Fn() -> Request<Body>,
     ) -> Result<Response<Answer>, Failure> {
         let response = self.send(make, Lane::Own).await?;
-        // A balancer may be all that is left of it.
+        // The response may come from a load balancer whose backends are all down.
         if endpoint::says_away(response.status()) {
             for endpoint in self.endpoints.iter().filter(|one| one.is_up()) {
                 self.look(endpoint).await;
@@ -113,7 +114,8 @@ impl Upstream {
         Ok(response)
     }
 
-    /// The body of a 200, which has so many bytes at `most`.
+    /// Sends a request and returns the body of a 200 response, which may be at most `most` bytes long. Any other status
+    /// is an error.
     pub(super) async fn get(
         &self,
         make: impl Fn() -> Request<Body>,
@@ -126,7 +128,8 @@ impl Upstream {
         }
     }
 
-    /// Sends a request; once more, or to the next address, where that cannot do anything twice (RFC 9110 9.2.2).
+    /// Sends a request to the first reachable address. Retries, possibly at the next address, only if that cannot
+    /// repeat a side effect (RFC 9110 9.2.2).
     pub(super) async fn send(
         &self,
         make: impl Fn() -> Request<Body>,
@@ -158,7 +161,8 @@ impl Upstream {
         }
     }
 
-    /// Finds out whether an address is there; what it said, if it was asked for this and is.
+    /// Checks the health of one address and updates the edge's offline state. Returns the probe's response if this call
+    /// sent a probe and it succeeded.
     async fn look(&self, endpoint: &Arc<Endpoint>) -> Option<Response<Bytes>> {
         let said = endpoint.look(Some(self.via())).await;
         self.take_stock();
@@ -186,7 +190,7 @@ impl Upstream {
     }
 }
 
-/// Keeps knowing whether an address is there.
+/// Periodically checks the health of one upstream address, and caches the version list that it returns.
 pub(super) async fn watch(edge: Arc<Edge>, endpoint: Arc<Endpoint>) {
     loop {
         if let Some(versions) = edge.upstream.look(&endpoint).await {
@@ -196,7 +200,8 @@ pub(super) async fn watch(edge: Arc<Edge>, endpoint: Arc<Endpoint>) {
     }
 }
 
-/// About `edge.health_interval`: edges that lost a link together do not come back together.
+/// Sleeps for about `edge.health_interval`. The jitter keeps edges that lost the link together from reconnecting
+/// together.
 pub(super) async fn pause(config: &EdgeConfig) {
     tokio::time::sleep(config.health_interval.mul_f64(rand::random_range(0.5..1.5))).await;
 }

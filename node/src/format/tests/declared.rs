@@ -1,4 +1,4 @@
-//! Declared against detected (image-api 10.4).
+//! Tests of how the declared format is compared with the detected format.
 
 use super::*;
 
@@ -15,7 +15,7 @@ fn what_is_declared_must_be_what_is_found() {
             let not_inspectable = ["ami", "aki", "ari", "ploop"].contains(&declared);
             let boot_file = ["aki", "ari"].contains(&declared);
             let expected = if declared == "raw" {
-                // Its length, whatever is inside.
+                // For raw, the size is the length of the data, whatever it contains.
                 Some((found, Some(data.len() as u64)))
             } else if declared == found {
                 Some((found, size))
@@ -116,7 +116,7 @@ fn a_refusal_comes_as_soon_as_it_is_certain_and_stays() {
         data[28] = 2;
         data
     };
-    // Data, declared, the first byte count that must be refused.
+    // Each row has the data, the declared format, and the number of bytes after which it must be rejected.
     for (data, declared, certain) in [
         (qcow2(3), "vmdk", 512),
         (vec![0; 1000], "qcow2", 1),

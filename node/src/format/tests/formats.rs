@@ -1,4 +1,4 @@
-//! Each format's recognition and checks, but for VMDK.
+//! Tests of the detection and safety checks of each format except VMDK.
 
 use super::*;
 
@@ -34,7 +34,7 @@ fn qcow2_with_unknown_features_is_refused() {
             [0, 1, 3, 4].contains(&bit),
             "bit {bit}: {verdict:?}"
         );
-        // In version 2 there is no such field.
+        // Version 2 has no field for incompatible features.
         put(&mut data, 4, &2u32.to_be_bytes());
         assert!(inspect(rules("qcow2"), &data).is_ok(), "bit {bit}");
     }
@@ -83,7 +83,7 @@ fn partition_tables_that_make_no_sense_are_refused() {
         (with(gpt(), 454, &[2]), "start LBA"),
         (with(gpt(), 457, &[1]), "start LBA"),
         (with(gpt(), 466, &[0x83]), "other partitions"),
-        // Protective, but not the first.
+        // A protective partition that is not the first entry.
         (
             with(with(gpt(), 446, &[0; 16]), 462, &gpt()[446..462]),
             "other partitions",
@@ -105,7 +105,7 @@ fn partition_tables_that_make_no_sense_are_refused() {
             ..rules("gpt")
         };
         assert!(inspect(other, &data).is_err(), "{reason}");
-        // A kernel begins like this.
+        // A kernel can start with such a sector.
         assert!(inspect(rules("aki"), &data).is_ok(), "{reason}");
         assert!(inspect(rules("ari"), &data).is_ok(), "{reason}");
         assert!(inspect(rules("ami"), &data).is_err(), "{reason}");
@@ -129,7 +129,7 @@ fn iso_and_udf_are_told_by_their_first_descriptor() {
         let mut data = iso();
         put(&mut data, 32769, signature);
         assert_eq!(accepted("iso", &data), ("iso", Some(40960)));
-        // Not the primary one: no size.
+        // A descriptor other than the primary one gives no size.
         data[32768] = 0;
         assert_eq!(accepted("iso", &data), ("iso", None));
     }
@@ -156,9 +156,9 @@ fn a_vhd_with_a_parent_or_of_no_known_type_is_refused() {
             assert!(why.contains("(disk_type)"), "{kind}: {why}");
         }
     }
-    // Without a footer, readers take the copy.
+    // Without a footer, readers use the copy at the start.
     assert_eq!(accepted("vhd", &vhd()[..footer]).0, "vhd");
-    // It is certain once the header is there.
+    // The rejection is certain as soon as the header has arrived.
     let mut inspector = Inspector::new(rules("vhd"));
     assert!(inspector.update(&of_type(0, 4)[..512]).is_err());
 }
@@ -198,10 +198,10 @@ fn vhdx_tables_that_may_hide_a_parent_are_refused() {
         (TABLE + 8, &u32::MAX.to_le_bytes()),
         (TABLE + 8, &1u32.to_le_bytes()),
         (TABLE + 48, &[0; 16]),
-        // Before what has been read already.
+        // The metadata offset points into data that has already been read.
         (TABLE + 64, &0u64.to_le_bytes()),
         (TABLE + 64, &(320 * 1024 - 1u64).to_le_bytes()),
-        // The copies name different places, or only one names any.
+        // The two region tables give different offsets, or only one of them gives an offset.
         (TABLE + 64, &(1u64 << 20).to_le_bytes()),
         (TABLE + 0x1_0000 + 64, &(1u64 << 20).to_le_bytes()),
         (TABLE + 0x1_0000 + 48, &[0; 16]),
@@ -213,7 +213,7 @@ fn vhdx_tables_that_may_hide_a_parent_are_refused() {
         (VHDX_METADATA + 48, &0xffffu32.to_le_bytes()),
         (VHDX_METADATA + 64, &[0; 16]),
         (VHDX_METADATA + 80, &0xffffu32.to_le_bytes()),
-        // Twice.
+        // A duplicate entry.
         (VHDX_METADATA + 32, parameters),
     ] {
         let mut data = vhdx();
@@ -221,7 +221,7 @@ fn vhdx_tables_that_may_hide_a_parent_are_refused() {
         let why = unsafe_because("vhdx", &data);
         assert!(why.contains("(metadata)"), "{offset}: {why}");
     }
-    // What is no table at all is none to a reader either.
+    // Readers also ignore a second table that lacks the table signature.
     let mut data = vhdx();
     put(&mut data, TABLE + 0x1_0000, b"regx");
     assert_eq!(accepted("vhdx", &data), ("vhdx", Some(7 << 30)));
@@ -244,7 +244,7 @@ fn vhdx_that_points_beyond_its_end_is_refused() {
     assert!(unsafe_because("vhdx", &data).contains("cut short"));
 }
 
-/// A reader that takes missing bytes for zeros opens such files.
+/// Such files are rejected because a reader that treats missing bytes as zeros would open them.
 #[test]
 fn files_that_end_within_their_header_are_refused() {
     for (format, data, magic) in [
@@ -261,7 +261,7 @@ fn files_that_end_within_their_header_are_refused() {
         }
         assert_eq!(accepted("raw", &data[..magic - 1]).0, "raw", "{format}");
     }
-    // These name no files; short, they are nothing.
+    // These formats cannot refer to other files, so when truncated they are just raw data.
     for data in [vdi(), mbr()] {
         assert_eq!(accepted("raw", &data[..511]), ("raw", Some(511)));
     }
@@ -297,7 +297,7 @@ fn a_fixed_vhd_is_told_by_its_footer() {
             assert!(refused.0.contains(reason), "{refused}");
         }
     }
-    // A reader that probes would take this for a qcow2.
+    // A reader that probes the format would treat this as qcow2.
     assert!(inspect(rules("vhd"), &fixed(&qcow2(3), 2)).is_err());
 }
 

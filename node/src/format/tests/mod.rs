@@ -1,4 +1,5 @@
-//! Images are made by hand, so that every field can be made wrong; `qemu` has real ones.
+//! Tests of the format inspector. The test images are built byte by byte so that any field can be corrupted. The `qemu`
+//! module tests real images.
 
 mod declared;
 mod formats;
@@ -8,8 +9,8 @@ mod vmdk;
 
 use super::{Inspector, Refused, Rules, Verdict};
 
-/// Everything that the formats keep at once, at most: a VMDK descriptor and footer, a VHDX table,
-/// an ISO descriptor and the headers.
+/// The maximum number of bytes that all detectors buffer together: a VMDK descriptor and footer, a VHDX table, an ISO
+/// descriptor and the headers.
 const MAX_HELD: usize = (1 << 20) + 64 * 1024 + 1536 + 2048 + 7 * 592;
 
 fn rules(declared: &str) -> Rules {
@@ -22,7 +23,7 @@ fn rules(declared: &str) -> Rules {
     }
 }
 
-/// The verdict with the stream cut into pieces of these lengths, again and again.
+/// Inspects `data` in pieces whose sizes cycle through `lengths`.
 fn inspect_in(rules: Rules, data: &[u8], lengths: &[usize]) -> Result<Verdict, Refused> {
     let mut inspector = Inspector::new(rules);
     let mut rest = data;
@@ -39,7 +40,7 @@ fn inspect_in(rules: Rules, data: &[u8], lengths: &[usize]) -> Result<Verdict, R
     inspector.finish()
 }
 
-/// The verdict, which is the same for one piece and for odd ones.
+/// Inspects `data`, and asserts that the outcome is the same for a single piece and for irregular pieces.
 fn inspect(rules: Rules, data: &[u8]) -> Result<Verdict, Refused> {
     let whole = inspect_in(rules.clone(), data, &[usize::MAX]);
     let pieces = inspect_in(rules, data, &[1, 511, 2, 4096, 509]);
@@ -50,7 +51,7 @@ fn inspect(rules: Rules, data: &[u8]) -> Result<Verdict, Refused> {
     whole
 }
 
-/// Format and size of data that is accepted as what is declared.
+/// Returns the detected format and size of data that must be accepted under the declared format.
 fn accepted(declared: &str, data: &[u8]) -> (&'static str, Option<u64>) {
     match inspect(rules(declared), data) {
         Ok(verdict) => (verdict.format, verdict.virtual_size),
@@ -58,7 +59,8 @@ fn accepted(declared: &str, data: &[u8]) -> (&'static str, Option<u64>) {
     }
 }
 
-/// Why data is refused, declared as what it is and as raw: the safety checks run in either case.
+/// Returns the rejection message for unsafe data. Asserts that it is the same whether the data is declared as `format`
+/// or as raw, because the safety checks run in both cases.
 fn unsafe_because(format: &str, data: &[u8]) -> String {
     let as_raw = inspect(rules("raw"), data).expect_err("safe as raw");
     let as_itself = inspect(rules(format), data).expect_err("safe");
@@ -90,7 +92,7 @@ fn vhd() -> Vec<u8> {
     put(&mut data, 40, &(2u64 << 20).to_be_bytes());
     put(&mut data, 48, &(3u64 << 20).to_be_bytes());
     put(&mut data, 60, &3u32.to_be_bytes());
-    // The footer.
+    // Copy the header to the end as the footer.
     data.copy_within(..512, 2048 - 512);
     data
 }
@@ -110,7 +112,7 @@ fn luks() -> Vec<u8> {
     data
 }
 
-/// A disk with one Linux partition.
+/// Builds a disk with one Linux partition.
 fn mbr() -> Vec<u8> {
     let mut data = vec![0; 4096];
     put(&mut data, 446, &[0x80, 0x20, 0x21, 0, 0x83]);
@@ -118,7 +120,7 @@ fn mbr() -> Vec<u8> {
     data
 }
 
-/// A disk with a protective partition.
+/// Builds a disk with a GPT protective partition.
 fn gpt() -> Vec<u8> {
     let mut data = vec![0; 4096];
     put(
@@ -138,7 +140,7 @@ fn iso() -> Vec<u8> {
     data
 }
 
-/// An ISO that boots as a disk.
+/// Builds a hybrid ISO that can boot as a disk.
 fn hybrid(boot_sector: &[u8]) -> Vec<u8> {
     let mut data = iso();
     put(&mut data, 0, &boot_sector[..512]);
@@ -182,13 +184,13 @@ fn vhdx() -> Vec<u8> {
     put(&mut data, VHDX_METADATA + 64, &guid);
     put(&mut data, VHDX_METADATA + 80, &0x1_0000u32.to_le_bytes());
     put(&mut data, VHDX_METADATA + 84, &8u32.to_le_bytes());
-    // Blocks of 32 MiB, left allocated.
+    // File parameters: 32 MiB blocks, with the flag that leaves blocks allocated.
     put(
         &mut data,
         VHDX_METADATA + 0x1_0000,
         &(1u64 << 32 | 32 << 20).to_le_bytes(),
     );
-    // The second copy.
+    // The second copy of the region table.
     data.copy_within(TABLE..TABLE + 0x1_0000, TABLE + 0x1_0000);
     data
 }
@@ -197,7 +199,7 @@ const DESCRIPTOR: &str = "# Disk DescriptorFile\nversion=1\nCID=fffffffe\nparent
     createType=\"monolithicSparse\"\n\n# Extent description\nRW 2048 SPARSE \"disk.vmdk\"\n\n\
     # The Disk Data Base\n#DDB\n\nddb.virtualHWVersion = \"4\"\nddb.adapterType = \"ide\"\n";
 
-/// With room for the descriptor.
+/// Builds a sparse VMDK that is large enough to contain `descriptor`.
 fn vmdk(descriptor: &[u8]) -> Vec<u8> {
     let sectors = descriptor.len().div_ceil(512).max(20);
     let mut data = vec![0; 512 * (sectors + 9)];
@@ -213,7 +215,7 @@ fn vmdk(descriptor: &[u8]) -> Vec<u8> {
     data
 }
 
-/// streamOptimized: the header says that the grain directory is in the footer.
+/// Builds a streamOptimized VMDK, whose header defers the location of the grain directory to the footer.
 fn stream_optimized() -> Vec<u8> {
     let text = DESCRIPTOR.replace("monolithicSparse", "streamOptimized");
     let mut data = vmdk(text.as_bytes());
@@ -227,7 +229,7 @@ fn stream_optimized() -> Vec<u8> {
     data
 }
 
-/// A sound image of every format: name, data, size within.
+/// Returns a valid image of every format, as the format's name, the data and the virtual size.
 fn samples() -> Vec<(&'static str, Vec<u8>, Option<u64>)> {
     vec![
         ("qcow2", qcow2(2), Some(10 << 30)),

@@ -1,4 +1,4 @@
-//! Images as `qemu-img` makes them.
+//! Tests with images that `qemu-img` creates.
 
 use std::process::Command;
 
@@ -14,14 +14,14 @@ fn create(dir: &std::path::Path, name: &str, arguments: &[&str]) -> Vec<u8> {
             .args(arguments)
             .arg(&path)
             .arg(SIZE.to_string())
-            // Names of further files are relative to it.
+            // The names of other files are relative to this directory.
             .current_dir(dir)
             .output()
             .expect("qemu-img starts");
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
         (output.status.success(), said)
     };
-    // For LUKS it measures the CPU, and gives up where the machine is too busy for that.
+    // For LUKS, `qemu-img` benchmarks the CPU and fails if the machine is too busy, so retry.
     let (mut made, mut said) = make();
     for _ in 0..4 {
         if said.contains("Unable to get accurate CPU usage") {
@@ -136,7 +136,7 @@ fn images_of_qemu_are_told_with_their_size_and_unsafe_ones_refused() {
     assert_eq!(accepted("luks", &data), ("luks", Some(SIZE)));
 }
 
-/// Whether `qemu-img` opens a file, told that it is a VMDK or not.
+/// Returns true if `qemu-img` opens the file as a VMDK. `format` holds the arguments, if any, that tell it the format.
 fn qemu_opens(path: &std::path::Path, format: &[&str]) -> bool {
     let output = Command::new("qemu-img")
         .arg("info")
@@ -186,7 +186,7 @@ fn whatever_qemu_opens_as_a_descriptor_is_refused() {
                             "{version}CID=1\nparentCID=ffffffff\n{create}monolithicFlat\"\n{extent}"
                         );
                         let data = [start, text.as_bytes(), end].concat();
-                        // The combinations are many and qemu-img is slow: every eighth.
+                        // There are many combinations and `qemu-img` is slow, so test about one in eight.
                         if data.iter().map(|byte| u32::from(*byte)).sum::<u32>() % 8 != 0 {
                             continue;
                         }

@@ -1,11 +1,11 @@
-//! Random damage to sound images, and random pieces: the verdict does not depend on the pieces, no
-//! input panics, and memory stays bounded.
+//! Property tests that randomly corrupt valid images and split them into random pieces. The result must not depend on
+//! the split, no input may cause a panic, and memory use must stay bounded.
 
 use proptest::prelude::*;
 
 use super::*;
 
-/// Offsets where fields lie, of any format.
+/// Generates offsets, mostly in the areas where some format has its fields.
 fn offset() -> impl Strategy<Value = usize> {
     prop_oneof![
         4 => 0..600usize,
@@ -27,7 +27,7 @@ fn damage() -> impl Strategy<Value = Vec<(usize, Vec<u8>)>> {
     prop::collection::vec((offset(), bytes), 0..5)
 }
 
-/// So many cases, or as many as the environment asks for where that is more.
+/// Returns a configuration with `least` cases, or more if the environment asks for more.
 fn cases(least: u32) -> ProptestConfig {
     let asked = ProptestConfig::default();
     ProptestConfig {
@@ -46,7 +46,7 @@ proptest! {
         require_match in any::<bool>(),
         damage in damage(),
         cut in prop::option::of(any::<prop::sample::Index>()),
-        // Small pieces where the headers are, then larger ones, so that it ends in time.
+        // Use small pieces for the headers, then larger ones to keep the test fast.
         head in prop::collection::vec(1..700usize, 1..40),
         lengths in prop::collection::vec(1000..300_000usize, 1..6),
     ) {

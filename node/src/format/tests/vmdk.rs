@@ -1,4 +1,4 @@
-//! The checks of VMDK.
+//! Tests of the VMDK safety checks.
 
 use super::*;
 
@@ -20,7 +20,7 @@ fn a_header_that_makes_no_sense_is_refused() {
         (36, &2048u64.to_le_bytes(), "1 MiB"),
         (36, &u64::MAX.to_le_bytes(), "1 MiB"),
         (36, &((1u64 << 55) + 1).to_le_bytes(), "1 MiB"),
-        // Longer than the file.
+        // A descriptor that is longer than the file.
         (36, &2047u64.to_le_bytes(), "cut short"),
     ] {
         let mut data = vmdk(DESCRIPTOR.as_bytes());
@@ -76,7 +76,7 @@ fn only_the_sparse_types_that_are_allowed_pass() {
     ] {
         assert_eq!(inspect(only(types), &data).is_ok(), allowed, "{types:?}");
     }
-    // Listing it does not make it safe.
+    // An unsafe type is rejected even if the configuration lists it.
     let flat = vmdk(
         DESCRIPTOR
             .replace("monolithicSparse", "monolithicFlat")
@@ -105,7 +105,7 @@ fn a_descriptor_with_anything_unknown_is_refused() {
             "names a path",
         ),
         (extent, "RW\t2048 SPARSE \"disk.vmdk\"", "unknown kind"),
-        // To QEMU any white space parts the words.
+        // QEMU treats any whitespace as a word separator.
         (extent, "RW\t1\tFLAT\t\"/etc/passwd\"\t0\t=", "unknown kind"),
         (extent, "WO 2048 SPARSE \"disk.vmdk\"", "unknown kind"),
         ("version=1", "version 1", "unknown kind"),
@@ -137,7 +137,7 @@ fn a_descriptor_with_anything_unknown_is_refused() {
         let why = refused_with(&text);
         assert!(why.contains(reason), "{to}: {why}");
     }
-    // What comes after the first NUL is padding.
+    // Everything after the first NUL is padding.
     let data = vmdk(format!("{DESCRIPTOR}\0RW 1 FLAT \"/etc/passwd\" 0\n").as_bytes());
     assert_eq!(accepted("vmdk", &data), ("vmdk", Some(1 << 20)));
     let windows = DESCRIPTOR.replace('\n', "\r\n");
@@ -147,11 +147,12 @@ fn a_descriptor_with_anything_unknown_is_refused() {
     );
 }
 
-/// A descriptor alone, whose disk is a file of the host.
+/// A standalone descriptor whose disk data is a file on the host.
 const FLAT: &str = "# Disk DescriptorFile\nversion=1\nCID=fffffffe\nparentCID=ffffffff\n\
     createType=\"monolithicFlat\"\nRW 1 FLAT \"/etc/passwd\" 0\n";
 
-/// That data is refused, as what it is, as raw, and as what cannot be inspected.
+/// Asserts that `data` is rejected whether it is declared as VMDK, as raw, as qcow2 or as a format that cannot be
+/// inspected.
 #[track_caller]
 fn refused_as_anything(what: &str, data: &[u8]) {
     for declared in ["vmdk", "raw", "ami", "aki", "ploop", "qcow2"] {
@@ -248,7 +249,7 @@ fn cve_2022_47951_a_descriptor_is_seen_wherever_qemu_sees_it() {
             data
         }),
         ("the word alone", b"createType".to_vec()),
-        // QEMU's probe takes what its reader then cannot follow.
+        // QEMU's format probe accepts these, although its reader then cannot use them.
         ("no createType", b"# x\nversion=1\nCID=1\n".to_vec()),
         ("a NUL in a comment", b"#\0\nversion=3\r\n".to_vec()),
         ("version first", [b"version=2\n", flat].concat()),
@@ -259,7 +260,7 @@ fn cve_2022_47951_a_descriptor_is_seen_wherever_qemu_sees_it() {
 
 #[test]
 fn every_place_of_a_descriptor_in_the_first_sectors_is_seen() {
-    // With what surely is no word before it, byte by byte over the bounds of sector and piece.
+    // Prefix the keyword with filler, so that it moves byte by byte across the sector and piece boundaries.
     for before in (0..=1030).step_by(7).chain(480..520) {
         let mut data = vec![b'c'; before];
         data.extend(b"createTYPE");
@@ -274,7 +275,7 @@ fn every_place_of_a_descriptor_in_the_first_sectors_is_seen() {
 fn a_sparse_file_of_esx_is_refused() {
     let mut data = vec![0; 4096];
     put(&mut data, 0, b"COWD\x01\0\0\0");
-    // QEMU reads it, and opens what this says.
+    // QEMU reads this text and opens the file that it names.
     put(
         &mut data,
         512,
@@ -300,7 +301,7 @@ fn a_descriptor_that_qemu_reads_on_behind_is_refused() {
         b"\nparentFileNameHint=\"/etc/passwd\"\n",
     );
     assert!(unsafe_because("vmdk", &data).contains("does not end with a NUL"));
-    // With its end it is what the file says it is.
+    // With a terminating NUL, the descriptor ends where the header says it does.
     put(&mut data, 512 + 1023, b"\0");
     assert_eq!(accepted("vmdk", &data), ("vmdk", Some(1 << 20)));
 }
@@ -372,13 +373,13 @@ fn a_footer_that_says_otherwise_than_the_header_is_refused() {
         let why = unsafe_because("vmdk", &data);
         assert!(why.contains(reason), "{offset}: {why}");
     }
-    // A second footer behind the first takes its place.
+    // A second footer after the first one replaces it.
     let mut twice = sound.clone();
     let mut second = sound[footer..].to_vec();
     put(&mut second, 512 + 28, &3u64.to_le_bytes());
     twice.extend(second);
     assert!(unsafe_because("vmdk", &twice).contains("differs from the header"));
-    // QEMU reads whole sectors, the last ones, so one that is not at their bound is not its own.
+    // QEMU reads the last whole sectors, so it would not use a footer that is not aligned to a sector.
     for more in [1, 100, 511] {
         let mut moved = sound[..footer].to_vec();
         moved.resize(footer + more, 0);
@@ -394,7 +395,7 @@ fn a_footer_that_says_otherwise_than_the_header_is_refused() {
             "{cut}"
         );
     }
-    // No footer is looked for where the header does not say that there is one.
+    // No footer is expected unless the header says that there is one.
     let mut none = vmdk(DESCRIPTOR.as_bytes());
     none.extend([0xff; 2000]);
     assert_eq!(accepted("vmdk", &none), ("vmdk", Some(1 << 20)));

@@ -1,18 +1,19 @@
-//! Descriptors that stand alone: text that names other files as the disk's data, of any path.
+//! Detects standalone VMDK descriptors, which are text files that name other files, at any path, as the disk's data.
 //!
-//! QEMU tells them by the first line that is no comment, whatever bytes the comments hold, and
-//! then looks for its words anywhere before the first NUL, wherever they stand in a line. Whoever
-//! opens the file as a VMDK without asking what it is needs the second only. So either makes it a
-//! descriptor here: no data that QEMU reads as one gets past, and none that it reads is safe.
+//! QEMU's format probe recognizes one by its first line that is not a comment, whatever bytes the comments contain. Its
+//! reader then searches for keywords anywhere before the first NUL, at any position in a line. A program that opens the
+//! file as a VMDK without probing needs only the keywords. This module therefore treats either sign as a descriptor, so
+//! that nothing QEMU would read as one gets through. No such descriptor is safe.
 
 use super::super::capture::MAX_REGION;
 
-/// What every descriptor must name for QEMU to follow it, in lower case. Its first letter is in it
-/// only once, which [`Word::take`] relies on.
+/// The keyword, in lower case, that a descriptor must contain for QEMU to act on it. [`Word::take`] relies on its first
+/// letter occurring only once.
 const WORD: &[u8] = b"createtype";
 
-/// Whether QEMU, which sees so much of a file, takes it for a descriptor: after comments and blank
-/// lines comes its version. Space around the line and any version do here.
+/// Returns true if QEMU's probe, which sees only this first sector, would treat the file as a descriptor: the first
+/// line that is neither blank nor a comment sets the version. This check also accepts any version, and whitespace
+/// around the line.
 pub(super) fn begins(sector: &[u8]) -> bool {
     sector
         .split(|byte| *byte == b'\n')
@@ -22,22 +23,22 @@ pub(super) fn begins(sector: &[u8]) -> bool {
         .is_some_and(|start| start.eq_ignore_ascii_case(b"version="))
 }
 
-/// Looks for the word in the text that a stream begins with, and keeps nothing of it.
+/// Searches the text at the start of a stream for the keyword `createType`, without buffering it.
 pub(super) struct Word {
-    /// Bytes looked at.
+    /// Number of bytes examined so far.
     position: u64,
-    /// Bytes of the word that were the last ones.
+    /// Length of the keyword's prefix that matches the most recent bytes.
     matched: usize,
 }
 
-/// What a look came to.
+/// The result of the search so far.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Look {
-    /// The text goes on.
+    /// The keyword has not been found, and the text continues.
     More,
-    /// The word is in it.
+    /// The text contains the keyword.
     Found,
-    /// It has ended, or goes on beyond what QEMU reads.
+    /// The text has ended without the keyword, or continues beyond what QEMU reads.
     Ended,
 }
 
@@ -49,7 +50,8 @@ impl Word {
         }
     }
 
-    /// Looks at the piece that starts at `at`. Pieces come in order, and may be given again.
+    /// Searches the piece that starts at offset `at`. Pieces must arrive in order, but bytes that were already examined
+    /// may be passed again.
     pub(super) fn take(&mut self, at: u64, piece: &[u8]) -> Look {
         let seen = usize::try_from(self.position.saturating_sub(at)).unwrap_or(usize::MAX);
         for byte in piece.get(seen..).unwrap_or_default() {
