@@ -1,4 +1,8 @@
-//! The cache of one node: chunks from the pool, or from their source by way of the pool.
+//! The chunk cache of one node, with a memory tier and a disk tier (the pool).
+//!
+//! A read is served from a tier that holds the chunk. On a miss, a fill reads the chunk from its source, verifies it
+//! against its digest and stores it. Concurrent readers of a missing chunk share one fill, and only verified bytes are
+//! returned.
 
 mod audit;
 mod hot;
@@ -33,124 +37,124 @@ use crate::{
     sync::{Mutex, spawn, spawn_blocking},
 };
 
-/// Chunks that are looked up under one lock.
+/// Maximum number of chunks looked up per lock acquisition.
 const LOOKUPS_AT_ONCE: usize = 4096;
 
-/// Settings.
+/// Configuration of the cache.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Directory of the pool.
+    /// Directory of the disk tier.
     pub dir: PathBuf,
-    /// Bytes of the memory tier; a hard bound. What is filled is served from there while it is written to
-    /// the disk. 0: none, and fills wait for the disk.
+    /// Hard limit of the memory tier, in bytes. A newly filled chunk is served from memory while it is written to disk.
+    /// With 0 there is no memory tier, and fills wait for the disk write.
     pub memory: u64,
-    /// Bytes of the disk tier; a hard bound (but at least four chunks). Taken from the file system
-    /// as they are needed, 256 MiB at a time. What a pool had that was larger is given back beside everything else.
+    /// Hard limit of the disk tier, in bytes (but at least four chunks). Space is allocated on demand, 256 MiB at a
+    /// time. If the existing disk tier is larger, the excess is released in the background.
     pub size: u64,
-    /// Bytes of the file system that the pool leaves free when it grows; it gives back nothing.
+    /// Bytes that the disk tier leaves free on the file system when it grows. It never shrinks to restore this margin.
     pub keep_free: u64,
-    /// Keep the disk tier so that its bytes can be sent from its files ([`Cache::mappings`]), where
-    /// the file system is found fit for that.
+    /// Manage the disk tier so that chunks can be sent directly from its files ([`Cache::mappings`]), if the file
+    /// system supports that.
     pub sendfile: bool,
-    /// Serve what is read often from the disk tier's pages, if they can be sent from: worth it where most of what goes
-    /// out is not encrypted.
+    /// Serve frequently read chunks from the disk tier's pages, if `sendfile` can be used on them. This pays off when
+    /// most traffic is unencrypted.
     pub hot_on_disk: bool,
-    /// At once at most: writes from memory to the disk, chunks that [`Cache::keep`] takes, and, for sources without
-    /// permits of their own ([`Source::permit`]), checks of slots and fills.
+    /// Concurrency limit for writes from memory to disk and for chunks passed to [`Cache::keep`]. It also limits slot
+    /// verifications and fills for sources that have no permits of their own ([`Source::permit`]).
     pub max_fills: usize,
-    /// A chunk is verified again when it is read and was not for so long. Zero: at every read.
+    /// A read verifies a chunk again if its last verification is older than this. Zero verifies on every read.
     pub audit_interval: Duration,
-    /// How long the pages of a chunk that were seen in memory are taken to be there still; pages
-    /// found missing are verified once they are back. Zero: looked up at every read.
+    /// How long a chunk's pages are assumed to stay in memory after they were seen there. Pages found missing are
+    /// verified after they are read back. Zero checks residency on every read.
     pub residency_interval: Duration,
-    /// Bytes of chunks that are served from memory because no slot could be had (at least a chunk);
-    /// beside them there are those of the fills under way.
+    /// Limit, in bytes, on chunks served from heap memory because no slot was available (at least one chunk). The
+    /// buffers of fills in progress are not included.
     pub unpooled_size: u64,
-    /// How long a fill waits for room among them; then there is [`Error::NoRoom`].
+    /// How long a fill waits for room within `unpooled_size` before it fails with [`Error::NoRoom`].
     pub unpooled_wait: Duration,
 }
 
-/// A chunk's verified bytes, and how they came.
+/// The verified bytes of a chunk, and how they were obtained.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
-    /// A slice of the mapping that pins its slot while it lives, or memory.
+    /// The chunk's bytes: either a slice of a mapping, which pins its slot until dropped, or a heap buffer.
     pub bytes: Bytes,
-    /// Why it was not at hand.
+    /// Whether the read was a hit, or why it had to wait.
     pub cause: Cause,
-    /// Whether it lies in one of the tiers.
+    /// Whether the chunk is stored in one of the tiers.
     pub pooled: bool,
 }
 
-/// When the one who asks for a chunk needs it.
+/// How urgently the caller needs a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Turn {
-    /// Now.
+    /// The caller needs the chunk now.
     Due,
-    /// Later: it is fetched only as far as there is a slot for it. Else there is
-    /// [`Error::NoRoom`], without any wait, and it is asked for again when it is due.
+    /// A prefetch: the chunk is fetched only if a slot is available. Otherwise the call fails with [`Error::NoRoom`]
+    /// without waiting, and the caller asks again when it needs the chunk.
     Ahead,
 }
 
-/// Why a chunk was not at hand; the later in this list, the worse.
+/// Why a chunk could not be returned immediately. Variants are ordered from best to worst.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
-    /// It was.
+    /// The chunk was returned immediately.
     #[default]
     Hit,
-    /// It was held and had to be verified first: after a start, because its pages had left memory,
-    /// or because its last check was too old.
+    /// The chunk was cached but had to be verified first: after a restart, because its pages had left memory, or
+    /// because its last verification was too old.
     Check,
-    /// Another reader's fill was under way.
+    /// Another reader's fill of the chunk was in progress.
     Shared,
-    /// It was never held, or so long ago that nobody remembers.
+    /// The chunk was never cached, or was evicted too long ago to be remembered.
     Absent,
-    /// It had to leave, not long ago.
+    /// The chunk was evicted recently.
     Evicted,
-    /// Its slot held something else after a process that did not stop in order.
+    /// The chunk's slot held other data after an unclean shutdown.
     Stale,
-    /// Its slot was damaged.
+    /// The chunk's slot was corrupt.
     Damaged,
 }
 
-/// Where a chunk is.
+/// Where a chunk is cached, if at all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Whereabouts {
-    /// In memory, and maybe on the disk.
+    /// In the memory tier, and possibly also in the disk tier.
     Memory,
-    /// In the disk tier alone.
+    /// Only in the disk tier.
     Disk,
-    /// Nowhere: it had to leave lately.
+    /// Not cached; evicted recently.
     Evicted,
-    /// Nowhere, for longer than anybody remembers.
+    /// Not cached, and there is no record of a recent eviction.
     Absent,
 }
 
-/// The cache of one node.
+/// The chunk cache of one node.
 pub struct Cache {
     memory: Memory,
     pool: Arc<Pool>,
-    /// Why there is no disk tier.
+    /// The error that prevented the disk tier from opening, if any.
     no_pool: Option<Error>,
-    /// Chunks that only memory has and the disk is still to get.
+    /// Chunks in the memory tier that are waiting to be written to disk.
     behind: Mutex<HashSet<ChunkName>>,
     fills: Arc<Fills>,
-    /// For [`Cache::keep`], and for fills of sources without permits of their own.
+    /// Permits for [`Cache::keep`] and for fills from sources that have no permits of their own.
     fill_permits: Arc<Semaphore>,
-    /// For checks of slots; apart, so that no slow source holds them up.
+    /// Permits for verifying slots. They are separate so that a slow source cannot delay verification.
     check_permits: Arc<Semaphore>,
-    /// Chunks of the memory tier that may be written to the disk at once.
+    /// Permits for writing chunks from the memory tier to disk.
     write_permits: Arc<Semaphore>,
-    /// Bytes that chunks outside the pool may still take.
+    /// Remaining budget, in bytes, for chunks held outside both tiers.
     unpooled: Arc<Semaphore>,
     unpooled_wait: Duration,
     hot_on_disk: bool,
     counters: Counters,
-    /// Makes the pool smaller, if it was larger.
+    /// Thread that shrinks the disk tier if it exceeds the configured size.
     shrinker: Option<JoinHandle<()>>,
     indexer: Option<JoinHandle<()>>,
 }
 
-/// Where a slot is.
+/// The tier that a slot belongs to.
 #[derive(Clone, Copy)]
 enum Tier {
     Memory,
@@ -158,10 +162,11 @@ enum Tier {
 }
 
 impl Cache {
-    /// Opens or makes the pool. The index is read; no chunk is. Blocks; call it at start.
+    /// Opens the cache, creating the disk tier if needed. Reads the index but no chunks. Blocks, so call it at startup.
     ///
-    /// Where the disk is to blame that there is no pool, the memory tier has to do ([`Cache::no_pool`]). Where it is
-    /// the configuration, that is an error: another process has the pool, it may not be read, or it is something else.
+    /// If a disk failure prevents the disk tier from opening, the cache runs with only the memory tier
+    /// ([`Cache::no_pool`]). Configuration problems are returned as errors: another process is using the directory,
+    /// access is denied, or the directory contains something else.
     pub fn open(config: Config) -> Result<Arc<Self>, Error> {
         let mut cache = Self::without_indexer(config)?;
         let start = |name: &str, work: fn(&Pool)| {
@@ -178,7 +183,7 @@ impl Cache {
         Ok(Arc::new(cache))
     }
 
-    /// One whose index is written by [`Cache::checkpoint`] alone.
+    /// Opens a cache without the index thread, so that only [`Cache::checkpoint`] writes the index.
     pub(crate) fn without_indexer(config: Config) -> Result<Self, Error> {
         let checks = || Checks::new(config.audit_interval, config.residency_interval);
         let opened = Pool::open(Settings {
@@ -219,8 +224,8 @@ impl Cache {
         })
     }
 
-    /// The verified bytes of a chunk, and why they were not at hand. Readers of one missing chunk share
-    /// one fill, which survives its first caller.
+    /// Returns the verified bytes of a chunk, and the reason if they were not immediately available. Concurrent readers
+    /// of a missing chunk share one fill, which continues even if the caller that started it is cancelled.
     pub async fn chunk<S: Source>(
         self: &Arc<Self>,
         name: ChunkName,
@@ -259,7 +264,7 @@ impl Cache {
                             return fitting(Found { cause, ..found }, len, turn);
                         }
                         Err(Error::NoRoom) if turn == Turn::Ahead => return Err(Error::NoRoom),
-                        // It read another's source; ours may be better.
+                        // The failed fill used another reader's source. Retry once, since ours may work.
                         Err(_) if shared == 1 => {}
                         Err(error) => return Err(error),
                     }
@@ -268,15 +273,16 @@ impl Cache {
         }
     }
 
-    /// The chunk if it is held, in memory, and was verified lately: without waiting for anything.
-    /// Another may be held and need a look at it, for which [`Cache::chunk`] waits.
+    /// Returns the chunk without waiting, if it is cached, resident in memory and recently verified. `None` can also
+    /// mean that the chunk is cached but needs verification, which [`Cache::chunk`] waits for.
     pub fn get(self: &Arc<Self>, name: ChunkName) -> Option<Bytes> {
         self.get_from(name).map(|(bytes, _)| bytes)
     }
 
-    /// The same, and which tier gave it.
+    /// Returns a chunk that is available without waiting, together with the tier that served it.
     pub fn get_from(self: &Arc<Self>, name: ChunkName) -> Option<(Bytes, Whereabouts)> {
-        // A read counts there whoever serves it: what memory has must not leave the disk unseen.
+        // Count the read in the disk tier even if memory serves it. Otherwise the disk tier would evict such chunks as
+        // unused.
         let on_disk = self.pool.find(name);
         let from_disk = on_disk.as_ref().and_then(|slot| self.pool.bytes(slot));
         let found = match from_disk {
@@ -287,8 +293,8 @@ impl Cache {
         Some(found)
     }
 
-    /// Names a chunk that somebody reads anyway, and takes it in if there is a slot for it. The work
-    /// begins at once, whether the outcome is waited for or not.
+    /// Computes the digest of a chunk that the caller has already read, and caches the chunk if a slot is available.
+    /// The work starts immediately, whether or not the returned future is awaited.
     pub fn keep(
         self: &Arc<Self>,
         pieces: Vec<Bytes>,
@@ -304,7 +310,7 @@ impl Cache {
                 return;
             };
             drop(permit);
-            // Nobody listens when the reading was given up.
+            // The receiver is gone if the read was cancelled.
             let _ = named.send(chunk);
             if let Some(slot) = behind {
                 cache.write_behind(slot).await;
@@ -316,21 +322,21 @@ impl Cache {
         }
     }
 
-    /// Why there is no disk tier, though there should be one: its disk could not be used at the start.
+    /// Returns the disk error that prevented the disk tier from opening at startup, if any.
     pub fn no_pool(&self) -> Option<&Error> {
         self.no_pool.as_ref()
     }
 
-    /// The files that bytes of the disk tier are mapped from. None may be sent from where the file system is
-    /// not fit for it or [`Config::sendfile`] is off.
+    /// Returns the files that the disk tier is mapped from. None of them may be used with `sendfile` if the file system
+    /// does not support it or [`Config::sendfile`] is off.
     pub fn mappings(&self) -> &Mappings {
         self.pool.mappings()
     }
 
-    /// How many of these chunks are held, repeated ones as often as they stand there. Not
-    /// verified, and no read: it changes nothing about who leaves next.
+    /// Counts how many of these chunks are cached, counting duplicates each time. Does not verify them and does not
+    /// affect eviction order.
     pub fn count_held(&self, names: &[ChunkName]) -> usize {
-        // In pieces, so that nobody waits long for the lock.
+        // Look up in batches to keep lock hold times short.
         let missing = names.chunks(LOOKUPS_AT_ONCE).map(|piece| {
             let missing = self.pool.missing(piece);
             self.memory.missing(&missing).len()
@@ -338,7 +344,7 @@ impl Cache {
         names.len() - missing.sum::<usize>()
     }
 
-    /// Where a chunk is; as little a read as [`Cache::count_held`].
+    /// Returns where a chunk is cached. Like [`Cache::count_held`], this does not count as a read.
     pub fn whereabouts(&self, name: ChunkName) -> Whereabouts {
         if self.memory.missing(&[name]).is_empty() {
             Whereabouts::Memory
@@ -351,64 +357,67 @@ impl Cache {
         }
     }
 
-    /// Has these chunks stay in the disk tier once they are there, and no others: whatever else is read, they are
-    /// not evicted. They are to leave room for others.
+    /// Replaces the set of pinned chunks. Once in the disk tier, a pinned chunk is never evicted. The caller must leave
+    /// room for unpinned chunks.
     pub fn pin(&self, names: impl IntoIterator<Item = ChunkName>) {
         self.pool
             .keep(names.into_iter().map(ChunkName::short).collect());
     }
 
-    /// Drops these chunks; those that are being sent stay readable until they are. The bytes dropped.
+    /// Drops these chunks and returns the number of bytes dropped. A chunk that is being sent stays readable until the
+    /// send finishes.
     pub fn forget(&self, names: impl IntoIterator<Item = ChunkName>) -> u64 {
         let forget = |name| {
-            // In this order: see `write`.
+            // Memory first, then disk: a concurrent write to disk rechecks the memory tier afterwards and removes its
+            // copy if the chunk is gone.
             let in_memory = self.memory.forget(name);
             self.pool.forget(name).or(in_memory)
         };
         names.into_iter().filter_map(forget).map(u64::from).sum()
     }
 
-    /// The names of all chunks that are held; those in both tiers stand there twice.
+    /// Returns the digests of all cached chunks. A chunk that is in both tiers appears twice.
     pub fn names(&self) -> Vec<ChunkName> {
         let mut names = self.memory.names();
         names.extend(self.pool.names());
         names
     }
 
-    /// Whether a chunk is held, or being filled.
+    /// Returns true if the chunk is cached or a fill for it is in progress.
     pub fn has_or_gets(&self, name: ChunkName) -> bool {
         self.fills.has(name) || self.count_held(&[name]) > 0
     }
 
-    /// Drops every chunk that is held now. The bytes dropped.
+    /// Drops every chunk that is currently cached and returns the number of bytes dropped.
     pub fn clear(&self) -> u64 {
         self.forget(self.names())
     }
 
-    /// `len` zeros (at most [`CHUNK_SIZE`]) without allocation.
+    /// Returns `len` zero bytes (at most [`CHUNK_SIZE`]) without allocating.
     pub fn zeros(len: usize) -> Bytes {
         Bytes::from_static(ZEROS.get(..len).unwrap_or(&ZEROS))
     }
 
-    /// Damages a chunk in the memory tier behind everybody's back.
+    /// Silently corrupts a chunk in the memory tier.
     #[cfg(test)]
     pub(crate) fn spoil_memory(&self, name: ChunkName) {
         self.memory.find(name).unwrap().spoil();
     }
 
-    /// Takes a chunk's pages of the disk tier out of memory.
+    /// Evicts the pages of a chunk in the disk tier from memory.
     #[cfg(test)]
     pub(crate) fn page_out(&self, name: ChunkName) {
         self.pool.find(name).unwrap().page_out();
     }
 
-    /// Damages one on the disk.
+    /// Silently corrupts a chunk in the disk tier.
     #[cfg(test)]
     pub(crate) fn spoil_on_disk(&self, name: ChunkName) {
         self.pool.find(name).unwrap().spoil();
     }
 
-    /// Writes what only memory has to the disk, and the index durably, for an orderly stop. Blocks.
+    /// Prepares for a clean shutdown: writes the chunks that are waiting to go to disk, then writes the index durably.
+    /// Blocks.
     pub fn checkpoint(&self) -> Result<(), Error> {
         let behind: Vec<_> = self.behind.lock().iter().copied().collect();
         for name in behind {
@@ -422,17 +431,17 @@ impl Cache {
 
 impl Drop for Cache {
     fn drop(&mut self) {
-        // A panic in either has been reported already.
+        // A panic in either thread has already been reported.
         self.pool.stop_shrinking();
         let _ = self.shrinker.take().map(JoinHandle::join);
-        // Writes last.
+        // Stop the index thread last, so that it records the final state.
         self.pool.stop_indexing();
         let _ = self.indexer.take().map(JoinHandle::join);
     }
 }
 
-/// A name that stands for bytes of another length is of no image. And who is ahead of its turn gets
-/// no bytes outside the pool, not even those of a fill that others needed.
+/// Checks a result before it is returned to a reader. A length mismatch means that the digest does not describe the
+/// requested chunk. A prefetch never gets bytes held outside the tiers, even from a fill that other readers needed.
 fn fitting(found: Found, len: u32, turn: Turn) -> Result<Found, Error> {
     if turn == Turn::Ahead && !found.pooled {
         return Err(Error::NoRoom);

@@ -1,4 +1,4 @@
-//! Chunks: their size, their names, and the one that is never stored.
+//! Chunk size and chunk digests. A chunk of all zeros has no digest and is never stored.
 
 use std::{
     fmt,
@@ -10,38 +10,38 @@ use bytes::Bytes;
 /// Bytes of image data in one chunk (the last of an image may be shorter).
 pub const CHUNK_SIZE: u32 = 1 << 20;
 
-/// Bytes of the chunk at `index` in an image of `length` bytes; none past its end.
+/// Returns the length of the chunk at `index` in an image of `length` bytes, or 0 past the end.
 pub fn chunk_len(length: u64, index: u32) -> u32 {
     let start = u64::from(index) * u64::from(CHUNK_SIZE);
     let left = length.saturating_sub(start);
     u32::try_from(left).map_or(CHUNK_SIZE, |left| left.min(CHUNK_SIZE))
 }
 
-/// A chunk of zeros, for all who serve or compare one.
+/// A shared chunk of zeros, used for serving and for comparisons.
 pub(crate) static ZEROS: [u8; CHUNK_SIZE as usize] = [0; CHUNK_SIZE as usize];
 
-/// The name of a chunk: BLAKE3 of its bytes.
+/// The digest that identifies a chunk: the BLAKE3 hash of its bytes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ChunkName(pub [u8; 32]);
 
 impl Hash for ChunkName {
-    /// A name is a hash itself: a part of it spreads as well as all of it.
+    /// Hashes only a prefix: the digest is already uniformly distributed.
     fn hash<H: Hasher>(&self, state: &mut H) {
         state.write_u64(self.short());
     }
 }
 
-/// What an image says of one of its chunks.
+/// A manifest's entry for one chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ChunkRef {
-    /// All zeros: never stored.
+    /// A chunk of all zeros, which is never stored.
     Zero,
-    /// Anything else.
+    /// Any other chunk, identified by its digest.
     Data(ChunkName),
 }
 
 impl ChunkName {
-    /// The name of these bytes, given in pieces.
+    /// Computes the digest of the concatenation of `pieces`.
     pub fn of<T: AsRef<[u8]>>(pieces: impl IntoIterator<Item = T>) -> Self {
         let mut hasher = blake3::Hasher::new();
         for piece in pieces {
@@ -50,7 +50,7 @@ impl ChunkName {
         Self(*hasher.finalize().as_bytes())
     }
 
-    /// Enough of it to recognize it by, where a mistake does no harm.
+    /// Returns the first 64 bits of the digest, for uses where a collision is harmless.
     pub(crate) fn short(self) -> u64 {
         self.0
             .first_chunk()
@@ -59,7 +59,7 @@ impl ChunkName {
 }
 
 impl ChunkRef {
-    /// What an image says of a chunk that has these bytes, given in pieces.
+    /// Computes the manifest entry for the chunk made of `pieces`.
     pub(crate) fn of(pieces: &[Bytes]) -> Self {
         match pieces.iter().all(|piece| is_zero(piece)) {
             true => Self::Zero,

@@ -1,4 +1,4 @@
-//! From image data that arrives in pieces of any size to its manifest, without keeping any of it.
+//! Computes an image's manifest from a stream of data, without buffering the data.
 
 use crate::{
     chunk::{CHUNK_SIZE, ChunkName, ChunkRef, ZEROS, is_zero},
@@ -9,20 +9,20 @@ use crate::{
 #[derive(Default)]
 pub struct ManifestBuilder {
     manifest: Manifest,
-    /// Bytes of the chunk under way.
+    /// Bytes of the current chunk received so far.
     filled: usize,
-    /// Hash of the chunk under way, from its first piece that is not all zeros: zeros before it are
-    /// only counted until then, so that a hole costs a comparison and no hash.
+    /// Hasher for the current chunk, created at its first nonzero piece. Leading zeros are only counted until then, so
+    /// a hole costs a comparison but no hashing.
     hasher: Option<Box<blake3::Hasher>>,
 }
 
 impl ManifestBuilder {
-    /// Starts an empty image.
+    /// Creates a builder that has received no data.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Takes the next bytes.
+    /// Adds the next bytes of the image.
     pub fn update(&mut self, mut data: &[u8]) {
         while !data.is_empty() {
             let room = ZEROS.len() - self.filled;
@@ -35,7 +35,7 @@ impl ManifestBuilder {
         }
     }
 
-    /// Ends the image.
+    /// Completes the last chunk and returns the manifest.
     pub fn finish(mut self) -> Manifest {
         if self.filled > 0 {
             self.end_chunk();
@@ -78,8 +78,7 @@ mod tests {
 
     use super::*;
 
-    /// So many cases, as each hashes megabytes, or as many as the environment asks for where that
-    /// is more.
+    /// Runs only `least` cases, because each hashes megabytes, unless `PROPTEST_CASES` asks for more.
     fn cases(least: u32) -> ProptestConfig {
         let asked = std::env::var("PROPTEST_CASES").unwrap_or_default();
         ProptestConfig::with_cases(asked.parse().unwrap_or(0).max(least))

@@ -1,51 +1,51 @@
-//! Why the cache has no answer.
+//! The error type of the cache, and the classification of I/O errors.
 
 use std::io;
 
 use rustix::io::Errno;
 
-/// Why the cache has no answer.
+/// An error from the cache.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The source failed; the text is its error.
+    /// Reading the source failed with this message.
     #[error("fill failed: {0}")]
     Source(String),
-    /// The source gave bytes that are not the chunk, every time it was asked.
+    /// The source returned bytes that did not match the digest, on every attempt.
     #[error("the source holds damaged data")]
     Damaged,
     /// The local disk failed.
     #[error("cache disk: {0}")]
     Disk(String),
-    /// The local disk has no room.
+    /// The local disk is full.
     #[error("cache disk: {0}")]
     Full(String),
-    /// The local disk may not be written, or not be read.
+    /// Permission to read or write the local disk was denied.
     #[error("cache disk: {0}")]
     Denied(String),
-    /// The local disk is mounted read-only, as a kernel does that found it broken.
+    /// The local disk is mounted read-only, which the kernel does after it detects a fault.
     #[error("cache disk: {0}")]
     ReadOnly(String),
-    /// Another process has the pool, or bytes of it are still being read.
+    /// Another process has the disk tier open, or its bytes are still being read.
     #[error("the pool is in use")]
     InUse,
-    /// Every slot is being read, and so is all the memory beside the pool; try again later.
+    /// Every slot is being read and the budget for unpooled chunks is exhausted. Retry later.
     #[error("the cache is full of data that is being sent")]
     NoRoom,
-    /// Bytes on disk or from outside that are no manifest of this name, or a file that gives none.
+    /// Stored or received bytes are not a valid manifest with the expected digest, or the manifest file is unreadable.
     #[error("not the manifest of this name")]
     BadManifest,
-    /// The pool is of a format that this program does not know.
+    /// The disk tier has a format version that this build does not support.
     #[error("cache format version {found} is unknown (this program knows {known})")]
     Format {
-        /// On disk; 0: a directory of something else.
+        /// The version found on disk. 0 means that the directory contains something else.
         found: u32,
-        /// Known.
+        /// The version that this build supports.
         known: u32,
     },
 }
 
 impl Error {
-    /// A failure of the local disk while it did `what`.
+    /// Classifies an I/O error of the local disk. `what` names the failed operation.
     pub(crate) fn disk(what: &str, error: &io::Error) -> Self {
         let text = format!("{what}: {error}");
         match Errno::from_io_error(error) {
@@ -56,14 +56,15 @@ impl Error {
         }
     }
 
-    /// Whether the disk is to blame, and no setting: one can do without it.
+    /// Returns true if the disk is at fault rather than the configuration. The cache can then run without its disk
+    /// tier.
     pub(crate) fn is_of_disk(&self) -> bool {
         matches!(self, Self::Disk(_) | Self::Full(_) | Self::ReadOnly(_))
     }
 }
 
-/// Whether it is the process or the disk that lacks something for the moment: it says nothing about
-/// the file.
+/// Returns true for a transient error, such as a resource shortage in the process or on the disk, which says nothing
+/// about the file itself.
 pub(crate) fn passes(error: &io::Error) -> bool {
     matches!(
         Errno::from_io_error(error),

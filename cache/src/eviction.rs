@@ -1,44 +1,43 @@
-//! Who leaves when there is no room: S3-FIFO (Yang et al., SOSP 2023), pure and over slot numbers.
+//! The eviction policy: S3-FIFO (Yang et al., SOSP 2023). It works on slot numbers and does no I/O.
 //!
-//! Newcomers enter a small queue (a fiftieth of the slots); those read again by the time they reach its
-//! end move to the main queue, the others leave and are remembered for a while as ghosts. A ghost
-//! that comes back goes to the main queue at once. So a scan through a large image passes through
-//! the small queue and leaves what is read often alone. A hit only raises a counter: it moves
-//! nothing and takes no lock.
+//! New entries go into a small queue (a fiftieth of the slots). An entry that has been read again by the time it
+//! reaches the front moves to the main queue. The others are evicted and remembered for a while as ghosts. A ghost that
+//! is inserted again goes straight to the main queue. A scan of a large image therefore passes through the small queue
+//! without evicting frequently read chunks. A hit only increments a counter: it moves nothing and takes no lock.
 //!
-//! The numbers below, and that it is this and no other, come from traces (`EVICTION.md` beside this crate).
+//! The policy and its constants were chosen by replaying traces (see `EVICTION.md` in this crate's directory).
 //!
-//! Why not foyer's: there a victim may still be pinned, and its slot comes free at some later time,
-//! while a pool with a hard bound must ask for the next victim until one is free, or know that there
-//! is none; foyer evicts only as an insertion needs it. And a ticket costs 8 bytes here, not 148.
+//! The `foyer` crate does not fit. Its victim may still be pinned, so the slot becomes free only later, and it evicts
+//! only when an insertion requires it. A pool with a hard limit must be able to request victims until it finds a free
+//! one or knows that there is none. A queue entry also costs 8 bytes here instead of 148.
 
 use std::{
     collections::{HashSet, VecDeque},
     sync::atomic::{AtomicU8, Ordering},
 };
 
-/// Reads that are counted at most.
+/// Maximum value of an entry's read counter.
 const MAX_USES: u8 = 15;
-/// Reads while in the small queue that earn a place in the main one.
+/// Reads that an entry needs while in the small queue to be promoted to the main queue.
 const PROMOTE_USES: u8 = 1;
-/// The small queue has one slot of so many.
+/// The small queue's target size is the number of slots divided by this.
 const SMALL_PART: usize = 50;
 
-/// One stay of a chunk in a slot: a slot's next chunk has another `stay`.
+/// A queue entry: a slot number and a generation (`stay`), which changes with each new chunk in the slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Ticket {
     pub(crate) slot: u32,
     pub(crate) stay: u32,
 }
 
-/// What the owner of the slots says of one that is about to leave.
+/// The state of an eviction candidate, as reported by the owner of the slots.
 pub(crate) struct Candidate<'a> {
     pub(crate) uses: &'a Uses,
-    /// Has readers: cannot leave now.
+    /// The slot has readers and cannot be evicted now.
     pub(crate) read: bool,
-    /// Is to stay.
+    /// The chunk is pinned and must not be evicted.
     pub(crate) kept: bool,
-    /// Stands for the chunk's name.
+    /// A short form of the chunk's digest.
     pub(crate) key: u64,
 }
 
@@ -47,11 +46,11 @@ pub(crate) struct Candidate<'a> {
 pub(crate) struct Uses(AtomicU8);
 
 impl Uses {
-    /// Counts one.
+    /// Records one read.
     pub(crate) fn count(&self) {
         let uses = self.0.load(Ordering::Relaxed);
         if uses < MAX_USES {
-            // Of two at once one may be lost; it is a hint.
+            // A concurrent increment may be lost. That is fine, since the count is only a hint.
             self.0.store(uses + 1, Ordering::Relaxed);
         }
     }
@@ -65,20 +64,20 @@ impl Uses {
     }
 }
 
-/// The queues.
+/// The S3-FIFO state: the small, main and ghost queues.
 pub(crate) struct Eviction {
     small: VecDeque<Ticket>,
     main: VecDeque<Ticket>,
     ghosts: VecDeque<u64>,
     ghost_keys: HashSet<u64>,
-    /// Entries of the small queue above which it gives up its own first.
+    /// Once the small queue has this many entries, victims are taken from it first.
     small_target: usize,
-    /// Ghosts at most.
+    /// Maximum length of the ghost queue.
     max_ghosts: usize,
 }
 
 impl Eviction {
-    /// For a pool of `slots` slots.
+    /// Creates empty queues for a pool of `slots` slots.
     pub(crate) fn new(slots: u32) -> Self {
         let slots = slots as usize;
         Self {
@@ -91,22 +90,22 @@ impl Eviction {
         }
     }
 
-    /// Takes in a newcomer.
+    /// Inserts a new entry: into the main queue if it is a ghost, otherwise into the small queue.
     pub(crate) fn insert(&mut self, ticket: Ticket, key: u64) {
         if self.ghost_keys.remove(&key) {
-            // Its place among the ghosts stays until it is at the front.
+            // Its entry in the ghost queue remains until it reaches the front.
             self.main.push_back(ticket);
         } else {
             self.small.push_back(ticket);
         }
     }
 
-    /// Whether it left lately, before it was read often.
+    /// Returns true if `key` is a ghost, that is, it was recently evicted from the small queue.
     pub(crate) fn remembers(&self, key: u64) -> bool {
         self.ghost_keys.contains(&key)
     }
 
-    /// Whether it was not heard of lately; from now on it counts as one that left.
+    /// Returns true if `key` is not a ghost yet, and records it as one.
     pub(crate) fn is_first_sight(&mut self, key: u64) -> bool {
         let first = !self.remembers(key);
         if first {
@@ -115,31 +114,31 @@ impl Eviction {
         first
     }
 
-    /// Takes in one that was here before a restart.
+    /// Inserts an entry that was cached before a restart into the main queue.
     pub(crate) fn restore(&mut self, ticket: Ticket) {
         self.main.push_back(ticket);
     }
 
-    /// Tickets, those whose stay is over included.
+    /// Returns the number of queue entries, including stale ones.
     pub(crate) fn len(&self) -> usize {
         self.small.len() + self.main.len()
     }
 
-    /// Drops the tickets whose stay is over.
+    /// Drops stale entries, which are those for which `stays` returns false.
     pub(crate) fn sweep(&mut self, stays: impl Fn(Ticket) -> bool) {
         self.small.retain(|ticket| stays(*ticket));
         self.main.retain(|ticket| stays(*ticket));
     }
 
-    /// Chooses who leaves, or none if all are pinned. `look` gives `None` for a ticket whose stay is
-    /// over. No reads are counted meanwhile.
+    /// Chooses a victim, or returns `None` if all entries are pinned. `look` returns `None` for a stale entry. No reads
+    /// may be counted during the call.
     pub(crate) fn choose<'a>(
         &mut self,
         look: impl Fn(Ticket) -> Option<Candidate<'a>>,
     ) -> Option<Ticket> {
-        // Pinned entries seen in each queue since anything else happened to it: once there are as
-        // many as entries, nobody can leave it. It ends because every other step uses up a ticket,
-        // a promotion or a counted read.
+        // Count the pinned entries seen in each queue since it last changed otherwise. Once the count reaches the
+        // queue's length, the queue has no victim. The loop ends because every other step consumes an entry, a
+        // promotion or a counted read.
         let (mut pinned_small, mut pinned_main) = (0, 0);
         loop {
             let small_has = pinned_small < self.small.len();
@@ -160,7 +159,7 @@ impl Eviction {
             };
             let uses = candidate.uses.get();
             if from_small && candidate.kept {
-                // Or it would leave newcomers no room there.
+                // Move it out of the small queue, where it would take up the room for new entries.
                 self.main.push_back(ticket);
                 pinned_main += 1;
             } else if candidate.read || candidate.kept {
@@ -185,16 +184,16 @@ impl Eviction {
         }
     }
 
-    /// Ghosts.
+    /// Returns the length of the ghost queue.
     #[cfg(test)]
     pub(crate) fn remembered(&self) -> usize {
         self.ghosts.len()
     }
 
-    /// From now on it counts as one that left lately.
+    /// Records `key` as a ghost, dropping the oldest ghost if the queue is full.
     fn remember(&mut self, key: u64) {
         if self.max_ghosts == 0 {
-            // There are no slots: see `Pool::without_disk`.
+            // The pool has no slots when the cache runs without a disk.
             return;
         }
         while self.ghosts.len() >= self.max_ghosts {
@@ -265,7 +264,7 @@ mod tests {
             pool.read(name);
             pool.keep(name);
         }
-        // The rest is read often.
+        // The unpinned chunks are read often.
         for _ in 0..4 {
             for name in 100..200 {
                 pool.read(name);
@@ -273,7 +272,7 @@ mod tests {
         }
         for name in 1_000..1_400 {
             pool.read(name);
-            // The one before is there for long enough to be read again.
+            // The previous chunk stays long enough to be read again.
             assert!(name < 1_010 || pool.holds(name - 1), "{name}");
         }
         assert!((0..100).all(|name| pool.holds(name)));
@@ -288,7 +287,7 @@ mod tests {
             for _ in 0..200 {
                 pool.read(numbers.below(80));
                 if numbers.below(8) == 0 {
-                    // Its ticket is stale.
+                    // This leaves a stale queue entry.
                     pool.forget(numbers.below(80));
                 }
                 let held: Vec<u64> = (0..2_000).filter(|name| pool.holds(*name)).collect();

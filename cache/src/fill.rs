@@ -1,4 +1,4 @@
-//! One piece of work per missing chunk, shared by all who wait for it.
+//! Single flight for cache misses: each missing chunk has one fill, shared by all readers that wait for it.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -15,10 +15,10 @@ use crate::{
     },
 };
 
-/// The outcome of a fill, once there is one.
+/// The outcome of a fill, or `None` while it is in progress.
 type Outcome = Option<Result<Found, Error>>;
 
-/// The fills under way.
+/// The table of fills in progress.
 #[derive(Default)]
 pub(crate) struct Fills {
     table: Mutex<Table>,
@@ -26,29 +26,29 @@ pub(crate) struct Fills {
 
 type Table = HashMap<ChunkName, Arc<Shared>>;
 
-/// What a fill has in the table.
+/// The state that a fill shares with its waiters.
 struct Shared {
     sender: watch::Sender<Outcome>,
-    /// Somebody needs it now. Set under the table's lock.
+    /// Whether a waiter needs the chunk now, rather than as a prefetch. Set while the table is locked.
     due: AtomicBool,
-    /// Is told when another one joins.
+    /// Notified when another reader joins the fill.
     joined: Notify,
 }
 
-/// What [`Fills::join`] found.
+/// The result of [`Fills::join`].
 pub(crate) enum Joined {
-    /// No need to wait: the chunk came meanwhile.
+    /// The chunk has been cached in the meantime, so there is no need to wait.
     Held(Bytes),
-    /// Another began it.
+    /// Another reader has already started the fill.
     Shared(Waiting),
-    /// The caller has to do the work.
+    /// A new fill was registered, and the caller must run it.
     Begun(Waiting, Fill),
 }
 
-/// Waits for a fill.
+/// A handle for awaiting the outcome of a fill.
 pub(crate) struct Waiting(watch::Receiver<Outcome>);
 
-/// The duty to end a fill; dropping it without an outcome tells those who wait that it failed.
+/// A handle for completing a fill. Dropping it without an outcome makes the waiters fail.
 pub(crate) struct Fill {
     fills: Arc<Fills>,
     name: ChunkName,
@@ -56,8 +56,11 @@ pub(crate) struct Fill {
 }
 
 impl Fills {
-    /// Joins the fill of `name` or begins it; the fill is due once one who joined is. `look` is asked again before one begins, since a
-    /// fill that ended puts the chunk into the pool before it leaves the table.
+    /// Joins the fill of `name`, or starts one. A fill becomes urgent as soon as any of its waiters needs the chunk
+    /// now.
+    ///
+    /// Before starting a fill, calls `look` to check the cache again. This closes the race with a fill that just ended,
+    /// because a fill stores its chunk before it leaves the table.
     pub(crate) fn join(
         self: &Arc<Self>,
         name: ChunkName,
@@ -90,19 +93,19 @@ impl Fills {
         Joined::Begun(Waiting(receiver), fill)
     }
 
-    /// Whether there is none.
+    /// Returns true if no fill is in progress.
     pub(crate) fn is_empty(&self) -> bool {
         self.table.lock().is_empty()
     }
 
-    /// Whether there is one for `name`.
+    /// Returns true if a fill of `name` is in progress.
     pub(crate) fn has(&self, name: ChunkName) -> bool {
         self.table.lock().contains_key(&name)
     }
 }
 
 impl Waiting {
-    /// The outcome.
+    /// Waits for the fill to end and returns its outcome.
     pub(crate) async fn outcome(mut self) -> Result<Found, Error> {
         let ended = || Error::Source("the fill ended without an outcome".into());
         let outcome = self
@@ -115,8 +118,8 @@ impl Waiting {
 }
 
 impl Fill {
-    /// Returns once nobody waits for this fill and nobody can join it any more: the one reason not
-    /// to begin what is still queued.
+    /// Completes once the fill has no waiters, and removes it from the table so that no reader can join it. This is the
+    /// only reason to skip work that is still queued.
     pub(crate) async fn abandoned(&self) {
         loop {
             self.shared.sender.closed().await;
@@ -128,12 +131,13 @@ impl Fill {
         }
     }
 
-    /// Returns once somebody has joined the one who began it.
+    /// Completes when another reader joins the fill.
     pub(crate) async fn joined(&self) {
         self.shared.joined.notified().await;
     }
 
-    /// Whether all who wait are ahead of their turn. Then nobody joins any more, so that it stays so.
+    /// Returns true if all waiters are prefetching. In that case, also removes the fill from the table, so that no
+    /// urgent reader can join it afterwards.
     pub(crate) fn is_ahead(&self) -> bool {
         let mut table = self.fills.table.lock();
         let ahead = !self.shared.due.load(Ordering::Relaxed);
@@ -143,7 +147,7 @@ impl Fill {
         ahead
     }
 
-    /// Tells those who wait.
+    /// Ends the fill and sends its outcome to the waiters.
     pub(crate) fn end(self, outcome: Result<Found, Error>) {
         self.shared.sender.send_replace(Some(outcome));
     }

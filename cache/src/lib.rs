@@ -1,19 +1,20 @@
-//! The cache: verified chunks of image data in memory-mapped slots under a hard bound.
+//! A cache of verified chunks of image data, stored in memory-mapped slots under a hard size limit.
 //!
-//! It knows bytes, names and digests; no image metadata, no HTTP, no Raft. A chunk is 1 MiB of
-//! image data named by its BLAKE3; a manifest lists an image's chunks and is named by a BLAKE3 of
-//! its own context, so that no chunk can pass for a manifest. Every chunk proves itself: it is
-//! verified when it is filled, at the first read after a start, when its pages had left memory, and
-//! once its last check is older than the audit interval (`pool::slot` has the exact promise).
+//! The crate deals only with bytes and digests. It knows nothing of image metadata, HTTP or Raft. A chunk is 1 MiB of
+//! image data, identified by its BLAKE3 digest (its "name"). A manifest lists an image's chunks. Its BLAKE3 digest uses
+//! a separate context, so a chunk can never be mistaken for a manifest.
 //!
-//! | module | what lives there |
+//! A chunk is verified when it is filled, on the first read after a restart, after its pages have left memory, and when
+//! its last verification is older than the audit interval. `pool::slot` states the exact guarantee.
+//!
+//! | module | contents |
 //! | --- | --- |
-//! | `chunk`, `manifest`, `digest` | names, the list of an image's chunks, both from a stream |
-//! | `manifests` | manifest bodies in durable files |
-//! | `pool` | slots on disk and in memory, mapped: the bounds, the index, the one `unsafe` |
-//! | `eviction`, `replay` | who leaves; pure, and for replays of traces |
-//! | `fill`, `cache` | one fill per missing chunk; the way a read takes |
-//! | `sync` | the locks that both use, which tests of schedules exchange |
+//! | `chunk`, `manifest`, `digest` | chunk digests, manifests, and computing both from a stream |
+//! | `manifests` | durable storage of manifests in files |
+//! | `pool` | mapped slots on disk and in memory: size limits, the index, the only `unsafe` code |
+//! | `eviction`, `replay` | the eviction policy, free of I/O, and trace replay |
+//! | `fill`, `cache` | one fill per missing chunk; the read path |
+//! | `sync` | the shared lock types, which concurrency tests replace |
 
 mod cache;
 mod chunk;

@@ -1,7 +1,7 @@
-//! Manifests: which chunks an image is made of, and how that is written down.
+//! Manifests: the list of chunks that make up an image, and its encoding.
 //!
-//! Chunks come in runs, and both the memory and the body of a manifest are as long as the runs ask
-//! for: a terabyte of zeros costs one run. The body, all numbers little-endian:
+//! The list is run-length encoded, both in memory and in the encoded body, so a terabyte of zeros costs one run. The
+//! body has this layout, with all numbers little-endian:
 //!
 //! ```text
 //! "GLMF"  version u8 = 1   chunk size u32   image length u64
@@ -10,8 +10,8 @@
 //!         2   count u32   name              one chunk count times
 //! ```
 //!
-//! An image has exactly one body: runs are as long as can be, and a repeat is never spelled out.
-//! [`Manifest::decode`] refuses any other.
+//! The encoding is canonical: every run is as long as possible, and consecutive equal chunks always use a repeat run.
+//! [`Manifest::decode`] rejects any other encoding.
 
 use std::fmt;
 
@@ -20,21 +20,21 @@ use crate::{
     errors::Error,
 };
 
-/// The name of a manifest: BLAKE3 of its body in a context of its own.
+/// The digest that identifies a manifest: the BLAKE3 hash of its body, in a dedicated context.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ManifestName(pub [u8; 32]);
 
-/// So that no chunk's bytes can pass for a manifest.
+/// BLAKE3 context for manifest digests, so that a chunk can never be mistaken for a manifest.
 const CONTEXT: &str = "glimpse 2026 manifest v1";
 const MAGIC: [u8; 4] = *b"GLMF";
-/// The version of the body that this program writes, and the only one it reads.
+/// The manifest format version that this build writes, and the only one it reads.
 pub const MANIFEST_FORMAT: u8 = 1;
 
 const ZERO_RUN: u8 = 0;
 const EACH_RUN: u8 = 1;
 const REPEAT_RUN: u8 = 2;
 
-/// The chunk names of one image, in order.
+/// The chunk digests of one image, in order.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Manifest {
     length: u64,
@@ -44,12 +44,12 @@ pub struct Manifest {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Run {
-    /// The first chunk after the run.
+    /// Index of the first chunk after the run.
     end: u32,
     kind: RunKind,
 }
 
-/// Numbers are indexes into the names.
+/// The contents of a run. The numbers are indexes into the manifest's list of digests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum RunKind {
     Zero,
@@ -58,17 +58,17 @@ enum RunKind {
 }
 
 impl Manifest {
-    /// Bytes of the image.
+    /// Returns the length of the image in bytes.
     pub fn length(&self) -> u64 {
         self.length
     }
 
-    /// Chunks.
+    /// Returns the number of chunks in the image.
     pub fn chunk_count(&self) -> u32 {
         self.runs.last().map_or(0, |run| run.end)
     }
 
-    /// The chunk at `index`, which is below the count.
+    /// Returns the entry for the chunk at `index`, which must be below the chunk count.
     pub fn chunk(&self, index: u32) -> ChunkRef {
         let at = self.runs.partition_point(|run| run.end <= index);
         let start = self.start_of(at);
@@ -83,18 +83,17 @@ impl Manifest {
         }
     }
 
-    /// The names of its chunks that are not zeros, in order; one that is repeated without another
-    /// between stands once.
+    /// Returns the digests of the nonzero chunks, in order. Consecutive repeats of a chunk appear once.
     pub fn names(&self) -> &[ChunkName] {
         &self.names
     }
 
-    /// Bytes of the chunk at `index`; none past the end.
+    /// Returns the length of the chunk at `index`, or 0 past the end.
     pub fn chunk_len(&self, index: u32) -> u32 {
         chunk_len(self.length, index)
     }
 
-    /// The body, to be kept as a blob, and its name.
+    /// Encodes the manifest and returns its digest and body.
     pub fn encode(&self) -> (ManifestName, Vec<u8>) {
         let mut body = Vec::with_capacity(17 + self.runs.len() * 5 + self.names.len() * 32);
         body.extend(MAGIC);
@@ -117,8 +116,8 @@ impl Manifest {
         (ManifestName::of(&body), body)
     }
 
-    /// Reads a body; refuses one that does not have the name or is not well formed. Takes no more
-    /// memory than a small multiple of the body, whatever it says.
+    /// Decodes a manifest body. Fails if the body does not match the digest `name` or is malformed. Memory use is at
+    /// most a small multiple of the body's size, whatever counts it contains.
     pub fn decode(name: ManifestName, body: &[u8]) -> Result<Self, Error> {
         if ManifestName::of(body) != name {
             return Err(Error::BadManifest);
@@ -156,19 +155,19 @@ impl Manifest {
         }
         let complete = u64::from(manifest.chunk_count()) == length.div_ceil(CHUNK_SIZE.into());
         manifest.length = length;
-        // One image, one body.
+        // Accept only the canonical encoding.
         (complete && manifest.encode().1 == body).then_some(manifest)
     }
 
-    /// Appends the next chunk, which has `len` bytes: [`CHUNK_SIZE`] of them unless it is the last.
-    /// `None`: more chunks than can be counted.
+    /// Appends the next chunk. Its length `len` must be [`CHUNK_SIZE`] unless it is the last. Returns `None` if the
+    /// chunk count would overflow.
     pub fn append(&mut self, chunk: ChunkRef, len: u32) -> Option<()> {
         self.push(chunk, 1)?;
         self.length += u64::from(len);
         Some(())
     }
 
-    /// Appends a chunk `count` times. `None`: more chunks than can be counted.
+    /// Appends a chunk `count` times. Returns `None` if the chunk count would overflow.
     fn push(&mut self, chunk: ChunkRef, count: u32) -> Option<()> {
         let end = self.chunk_count().checked_add(count)?;
         if count == 0 {
@@ -185,14 +184,14 @@ impl Manifest {
         Some(())
     }
 
-    /// The run to begin; `None`: the last one goes on.
+    /// Returns the run to start for a zero chunk, or `None` if the last run can be extended.
     fn push_zero(&self) -> Option<RunKind> {
         let kind = self.runs.last().map(|run| run.kind);
         (kind != Some(RunKind::Zero)).then_some(RunKind::Zero)
     }
 
-    /// The run to begin; `None`: the last one goes on. Takes the last chunk of an `Each` back when
-    /// it turns out to be repeated.
+    /// Returns the run to start for a data chunk, or `None` if the last run can be extended. If the chunk repeats the
+    /// last chunk of an `Each` run, that chunk moves into the repeat run.
     fn push_data(&mut self, name: ChunkName, count: u32) -> Option<RunKind> {
         let last = self.runs.last().map(|run| run.kind);
         let same = self.names.last() == Some(&name);

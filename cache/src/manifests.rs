@@ -1,4 +1,7 @@
-//! Manifest bodies by name: durable, content-addressed files, `<dir>/<two digits>/<name>`.
+//! Durable storage for manifests as content-addressed files: `<dir>/<first two hex digits>/<digest>`.
+//!
+//! A manifest is written to a temporary file, synced and renamed into place. It is verified against its digest on every
+//! read.
 
 use std::{
     fs::{self, File},
@@ -15,26 +18,26 @@ use crate::{
     manifest::{Manifest, ManifestName},
 };
 
-/// What the names of unfinished files begin with.
+/// File name prefix of temporary files.
 const TEMPORARY: &str = "tmp-";
 
-/// Manifest bodies by name: durable files in a directory.
+/// A directory that stores manifests durably, keyed by digest.
 pub struct Manifests {
     dir: PathBuf,
     next_temporary: AtomicU64,
-    /// Held where a body takes its name or loses it, so that none is removed as old that has just
-    /// been written again.
+    /// Held while a file is renamed into place or removed, so that a manifest that was just rewritten is not removed as
+    /// old.
     naming: Mutex<()>,
 }
 
 impl Manifests {
-    /// Opens or makes the directory. One process at a time may have it open.
+    /// Opens the directory, creating it if needed. Only one process may have it open at a time.
     pub fn open(dir: PathBuf) -> Result<Self, Error> {
         let open = || {
             fs::create_dir_all(&dir)?;
             for entry in fs::read_dir(&dir)? {
                 let entry = entry?;
-                // Left behind by a crash.
+                // Remove temporary files left behind by a crash.
                 if entry.file_name().to_string_lossy().starts_with(TEMPORARY) {
                     fs::remove_file(entry.path())?;
                 }
@@ -50,18 +53,18 @@ impl Manifests {
         })
     }
 
-    /// Keeps a body; durable on return. Keeping it again is no error. Blocks.
+    /// Stores a manifest durably and returns its digest. Storing it again is not an error. Blocks.
     pub fn put(&self, manifest: &Manifest) -> Result<ManifestName, Error> {
         let (name, body) = manifest.encode();
-        // Written again even if it is there: what is there may be damaged or not yet durable.
+        // Write even if the file exists, since it may be corrupt or not yet durable.
         match self.write(name, &body) {
             Ok(()) => Ok(name),
             Err(error) => Err(Error::disk("manifest", &error)),
         }
     }
 
-    /// Reads a body and proves it; `None` when it is not held. What lies there and will never be
-    /// read, because of the disk or because it is no file, is a bad manifest. Blocks.
+    /// Reads and verifies a manifest. Returns `None` if it is not stored. An entry that is permanently unreadable,
+    /// because of a disk fault or because it is not a file, is reported as a bad manifest. Blocks.
     pub fn get(&self, name: ManifestName) -> Result<Option<Manifest>, Error> {
         let (shelf, file) = self.place(name);
         match fs::read(shelf.join(file)) {
@@ -75,8 +78,8 @@ impl Manifests {
         }
     }
 
-    /// Names after `after` in their order, at most `limit`, each with the time since its body was
-    /// last put. Files that are none of ours are left out. Blocks.
+    /// Lists up to `limit` digests greater than `after`, in order, each with the time since the manifest was last
+    /// stored. Ignores unrelated files. Blocks.
     pub fn list(
         &self,
         after: Option<ManifestName>,
@@ -101,7 +104,7 @@ impl Manifests {
         list().map_err(|error| Error::disk("manifests", &error))
     }
 
-    /// Removes a body that was last put at least `age` ago; says whether. Blocks.
+    /// Removes a manifest if it was last stored at least `age` ago, and returns whether it did. Blocks.
     pub fn remove_older(&self, name: ManifestName, age: Duration) -> Result<bool, Error> {
         let (shelf, file) = self.place(name);
         let remove = || {
@@ -111,7 +114,7 @@ impl Manifests {
             }
             fs::remove_file(shelf.join(file))?;
             drop(naming);
-            // Not durable at once is no harm: it is removed again.
+            // No sync is needed: if a crash undoes the removal, the file is removed again later.
             Ok(true)
         };
         remove().map_err(|error| Error::disk("manifest", &error))
@@ -136,7 +139,7 @@ impl Manifests {
         Ok(names)
     }
 
-    /// Time since the body was put; `None`: it is not held.
+    /// Returns the time since the manifest was last stored, or `None` if it is not stored.
     fn age(&self, name: ManifestName) -> io::Result<Option<Duration>> {
         let (shelf, file) = self.place(name);
         match fs::metadata(shelf.join(file)).and_then(|found| found.modified()) {
@@ -165,13 +168,13 @@ impl Manifests {
             fs::rename(&temporary, shelf.join(file))?;
             drop(naming);
             sync_dir(&shelf)?;
-            // The shelf's own name; also when another call made it and has not synced yet.
+            // Sync the subdirectory's own entry too. A concurrent call may have created it without syncing yet.
             sync_dir(&self.dir)
         };
         write().inspect_err(|_| drop(fs::remove_file(&temporary)))
     }
 
-    /// The folder and the file name of a body.
+    /// Returns the subdirectory and file name of a manifest.
     fn place(&self, name: ManifestName) -> (PathBuf, String) {
         let hex = format!("{name:?}");
         let shelf = self.dir.join(hex.get(..2).unwrap_or_default());
@@ -229,7 +232,7 @@ mod tests {
             listed.extend(page.iter().map(|(name, _)| *name));
         }
         assert_eq!(listed, names);
-        // One was put an hour ago, and then put again.
+        // Backdate one manifest by an hour, then store it again.
         let hour = Duration::from_secs(3600);
         let old = SystemTime::now() - hour;
         let again = manifest(&7_u32.to_le_bytes());
@@ -263,7 +266,7 @@ mod tests {
         }
         manifests.put(&one).unwrap();
         assert_eq!(manifests.get(name).unwrap(), Some(one.clone()));
-        // A folder in its place, and a file in its shelf's.
+        // Replace the file with a directory, then its subdirectory with a file.
         fs::remove_file(&path).unwrap();
         fs::create_dir(&path).unwrap();
         assert_eq!(manifests.get(name), Err(Error::BadManifest));

@@ -1,10 +1,10 @@
-//! The choice of who is taken in and who leaves, without a pool: for those who replay traces.
+//! Simulates the cache's admission and eviction policy without storing data, for replaying traces.
 
 use std::collections::HashMap;
 
 use crate::eviction::{Candidate, Eviction, Ticket, Uses};
 
-/// A pool of names, whose chunks are nowhere.
+/// A simulated pool that tracks chunk identifiers but holds no data.
 pub struct Replay {
     eviction: Eviction,
     slots: Vec<Option<Entry>>,
@@ -22,7 +22,7 @@ struct Entry {
 }
 
 impl Replay {
-    /// Of so many slots, all of them free.
+    /// Creates a simulated pool with `slots` free slots.
     pub fn new(slots: u32) -> Self {
         Self {
             eviction: Eviction::new(slots),
@@ -33,7 +33,7 @@ impl Replay {
         }
     }
 
-    /// Reads a name. `false`: it was not there; now it is, if there was a slot for it.
+    /// Simulates a read and returns true on a hit. On a miss, inserts the chunk if a slot is available.
     pub fn read(&mut self, name: u64) -> bool {
         let found = self.find(name);
         if !found {
@@ -42,18 +42,18 @@ impl Replay {
         found
     }
 
-    /// Reads a name if it is there.
+    /// Counts a read and returns true if the chunk is cached. Does not insert on a miss.
     pub fn find(&mut self, name: u64) -> bool {
         let found = self.entry(name);
         found.inspect(|entry| entry.uses.count()).is_some()
     }
 
-    /// Whether a name that is not there was not heard of lately either; from now on it was.
+    /// Returns true if an uncached chunk has not been seen recently, and records it as seen.
     pub fn is_first_sight(&mut self, name: u64) -> bool {
         self.eviction.is_first_sight(name)
     }
 
-    /// Takes in a name that is not there, if there is a slot for it.
+    /// Inserts an uncached chunk, if a slot is available.
     pub fn insert(&mut self, name: u64) {
         let Some(slot) = self.free.pop().or_else(|| self.evict()) else {
             return;
@@ -73,13 +73,13 @@ impl Replay {
         self.eviction.insert(Ticket { slot, stay }, name);
     }
 
-    /// Whether it is there.
+    /// Returns true if the chunk is cached.
     #[cfg(test)]
     pub(crate) fn holds(&self, name: u64) -> bool {
         self.by_name.contains_key(&name)
     }
 
-    /// Says whether a name that is there has readers; then it stays.
+    /// Sets whether a cached chunk has readers, which prevents its eviction.
     #[cfg(test)]
     pub(crate) fn pin(&mut self, name: u64, pinned: bool) {
         if let Some(entry) = self.entry(name) {
@@ -87,7 +87,7 @@ impl Replay {
         }
     }
 
-    /// Has a name that is there stay.
+    /// Pins a cached chunk, so that it is never evicted.
     #[cfg(test)]
     pub(crate) fn keep(&mut self, name: u64) {
         if let Some(entry) = self.entry(name) {
@@ -95,7 +95,7 @@ impl Replay {
         }
     }
 
-    /// Has a name leave that its owner forgets.
+    /// Drops a chunk explicitly, bypassing the eviction policy.
     #[cfg(test)]
     pub(crate) fn forget(&mut self, name: u64) {
         if let Some(slot) = self.by_name.remove(&name) {

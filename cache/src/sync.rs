@@ -1,7 +1,7 @@
-//! What the threads and tasks of the cache meet at. In tests of schedules (`tests::schedules`) a scheduler chooses
-//! at each of these who goes on; everywhere else they are the real ones.
+//! The synchronization primitives used by the cache. Concurrency tests (`tests::schedules`) replace them with
+//! shuttle's, whose scheduler chooses which thread runs next at each one. All other builds use the real primitives.
 //!
-//! Channels and semaphores are tokio's there too: each of their calls is one step.
+//! Channels and semaphores are tokio's even in those tests, so each call to them is a single step.
 
 #[cfg(not(all(test, feature = "shuttle")))]
 mod chosen {
@@ -25,7 +25,7 @@ mod chosen {
         spawn(async { work() })
     }
 
-    /// There is no time: others have had a few turns meanwhile.
+    /// Simulates a timeout without a clock: it expires after yielding to other tasks a few times.
     pub(crate) async fn timeout<F: Future>(_: Duration, future: F) -> Result<F::Output, ()> {
         let turns = async {
             for _ in 0..3 {

@@ -1,4 +1,4 @@
-//! The cache as its users see it.
+//! Tests of the cache through its public interface, and the helpers that they share.
 
 mod audit;
 mod checks;
@@ -34,7 +34,7 @@ use crate::{CHUNK_SIZE, Cache, ChunkName, Config, Error, Source, Turn};
 const MIB: usize = CHUNK_SIZE as usize;
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A chunk's worth of bytes that no other number gives.
+/// Returns `len` pseudo-random bytes that are unique to `number`.
 fn data(number: u64, len: usize) -> Bytes {
     let mut out = vec![0; len];
     blake3::Hasher::new()
@@ -53,7 +53,7 @@ fn whole(number: u64) -> (ChunkName, Bytes) {
 struct Held {
     data: Bytes,
     reads: AtomicU32,
-    /// Reads that may go ahead.
+    /// One permit for each read that may proceed.
     gate: Semaphore,
 }
 
@@ -79,7 +79,7 @@ impl Source for Held {
     async fn read(&self, _len: u32) -> Result<Vec<Bytes>, String> {
         self.reads.fetch_add(1, Ordering::SeqCst);
         self.gate.acquire().await.unwrap().forget();
-        // In pieces, as a network gives them.
+        // Return several pieces, as a network read would.
         Ok(self
             .data
             .chunks(300_001)
@@ -88,7 +88,7 @@ impl Source for Held {
     }
 }
 
-/// A chunk's bytes only.
+/// Shorthand for reading only the bytes of a chunk.
 trait Read {
     async fn read<S: Source>(
         &self,
@@ -110,7 +110,7 @@ impl Read for Arc<Cache> {
     }
 }
 
-/// A source that is never asked.
+/// A source that always fails, for reads that must be served from the cache.
 struct Nothing;
 
 impl Source for Nothing {
@@ -119,7 +119,7 @@ impl Source for Nothing {
     }
 }
 
-/// Beside the program: the temporary directory may be memory itself.
+/// Creates a temporary directory next to the test binary, because the system's temporary directory may be in memory.
 pub(crate) fn dir_on_disk() -> tempfile::TempDir {
     let program = std::env::current_exe().unwrap();
     tempfile::tempdir_in(program.parent().unwrap()).unwrap()
@@ -159,7 +159,7 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
     }
 }
 
-/// What kill -9 would leave of a pool that is open.
+/// Copies an open pool, giving the state that `kill -9` would leave.
 fn copy_as_if_killed(from: &Path, to: &Path) {
     fs::create_dir_all(to.join("segments")).unwrap();
     for name in ["FORMAT", "index.redb", "segments/00000000"] {
@@ -167,7 +167,7 @@ fn copy_as_if_killed(from: &Path, to: &Path) {
     }
 }
 
-/// Turns one bit of the chunk in the segment file, past the cache.
+/// Flips one bit of a chunk directly in the segment file.
 fn flip(dir: &Path, data: &[u8]) {
     let file = fs::OpenOptions::new()
         .read(true)

@@ -1,34 +1,37 @@
-//! Chunks are compared with their names though nobody reads them. Who walks through them, and
-//! how fast, is the caller's to say.
+//! Background verification of cached chunks against their digests, independent of reads. The caller iterates over the
+//! slots and sets the pace.
 
 use super::{Cache, Tier, count};
 use crate::pool::Pool;
 
-/// How far an audit goes for a chunk.
+/// Whether an audit reads chunks from disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reach {
-    /// It passes over one of which nothing is in memory: that is verified anyway before it is served.
+    /// Skip a chunk that has no pages in memory. Such a chunk is verified anyway before it is served.
     Memory,
-    /// It reads such a one too.
+    /// Also verify chunks that have to be read from disk.
     Disk,
 }
 
 impl Cache {
-    /// Places of both tiers that hold a chunk or once did: how far an audit has to go.
+    /// Returns the number of slot positions, across both tiers, that hold or once held a chunk. An audit iterates up to
+    /// this number.
     pub fn places(&self) -> u32 {
         let (_, in_memory) = self.memory.usage();
         let in_memory = u32::try_from(in_memory).unwrap_or(u32::MAX);
         in_memory.saturating_add(self.pool.numbers())
     }
 
-    /// Whether somebody waits for a chunk.
+    /// Returns true if any fill is in progress.
     pub fn is_waited_for(&self) -> bool {
         !self.fills.is_empty()
     }
 
-    /// Compares the chunk in a place, below [`Cache::places`], with its name if it is within reach; the
-    /// bytes that it has then. It is no read, and memory has no more of it than before. What is damaged is
-    /// dropped, so that the next reader fills it anew. Blocks.
+    /// Verifies the chunk at position `place`, which must be below [`Cache::places`], unless `reach` excludes it.
+    /// Returns the chunk's length, or 0 if nothing was verified.
+    ///
+    /// An audit does not count as a read and leaves no more of the chunk in memory than before. A corrupt chunk is
+    /// dropped, so that the next reader fills it again. Blocks.
     pub fn audit(&self, place: u32, reach: Reach) -> u32 {
         let (_, in_memory) = self.memory.usage();
         let (tier, slot) = match u64::from(place).checked_sub(in_memory) {

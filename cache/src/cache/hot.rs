@@ -1,6 +1,8 @@
-//! What memory gives out again and again is moved to the pages of the disk tier: the kernel sends those of a file on
-//! a disk in large folios, at a fifth less than a copy of memory costs, and memory has room for others.
-//! Where the kernel has no room for such pages the chunk comes back, to stay.
+//! Moves frequently read (hot) chunks from the memory tier to the disk tier's page cache.
+//!
+//! The kernel sends a disk file's pages in large folios, which costs a fifth less than copying from memory, and the
+//! move frees a memory slot. If the kernel later evicts those pages, the chunk returns to the memory tier and is not
+//! moved again.
 
 use std::{slice, sync::Arc};
 
@@ -9,12 +11,13 @@ use bytes::Bytes;
 use super::{Cache, stats::count};
 use crate::{chunk::ChunkName, pool::Slot, sync::spawn_blocking};
 
-/// Reads of a chunk after which it is hot. To write it again costs as much as is gained by about so many, so that a
-/// storm of a few dozen clients is not held up for it.
+/// Number of reads after which a chunk is hot. Rewriting a chunk costs about as much as this many reads save, so a
+/// burst of a few dozen clients does not pay for a rewrite.
 const HOT: u8 = 64;
 
 impl Cache {
-    /// The chunk from memory; `on_disk`: the slot of the disk tier that holds it too, if one does.
+    /// Returns the chunk from the memory tier, and starts moving it to disk if it has become hot. `on_disk` is the disk
+    /// tier's slot for the same chunk, if any.
     pub(super) fn from_memory(
         self: &Arc<Self>,
         name: ChunkName,
@@ -30,25 +33,25 @@ impl Cache {
         Some(bytes)
     }
 
-    /// In the background, and only where nothing else is to be written.
+    /// Moves a hot chunk to the disk tier in the background, but only if a write permit is free.
     fn move_to_disk(self: &Arc<Self>, slot: Arc<Slot>, on_disk: Arc<Slot>) {
         let Ok(permit) = Arc::clone(&self.write_permits).try_acquire_owned() else {
             // The next read tries again.
             return slot.set_reads(HOT - 1);
         };
         let cache = Arc::clone(self);
-        // A panic there has been reported.
+        // A panic in the task is reported where it occurs.
         drop(spawn_blocking(move || {
             let _permit = permit;
-            // What is damaged is found here, and not written.
+            // Verify first, so that corrupt data is never written.
             let Some(bytes) = cache.memory.verify(&slot) else {
                 tracing::error!(chunk = ?slot.name(), "a cached chunk was damaged in memory");
                 return count(&cache.counters.corrupt_slots, 1);
             };
-            // Anew, through the page cache: what is read into that comes in small folios.
+            // Rewrite the chunk through the page cache. Merely reading it in would give small folios.
             cache.pool.remove(&on_disk);
             match cache.pool.store(slot.name(), slice::from_ref(&bytes)) {
-                // Forgotten meanwhile: there first, then here.
+                // The chunk was dropped concurrently (memory first, then disk), so remove the new copy too.
                 Ok(Some(on_disk)) if !cache.memory.holds(&slot) => cache.pool.remove(&on_disk),
                 Ok(Some(on_disk)) => {
                     on_disk.set_reads(HOT);
@@ -59,8 +62,8 @@ impl Cache {
         }));
     }
 
-    /// Verifies a slot of the disk tier: its bytes if they are good. A hot one whose pages had left memory is kept
-    /// there, locked, from now on. Blocks.
+    /// Verifies a slot of the disk tier and returns its bytes if they are intact. A hot chunk whose pages had left
+    /// memory is copied back to the memory tier, where its pages are locked. Blocks.
     pub(super) fn verify_on_disk(&self, slot: &Arc<Slot>) -> Option<Bytes> {
         let had_left = slot.is_hot(HOT) && !slot.is_in_memory();
         let bytes = self.pool.verify(slot)?;

@@ -1,68 +1,69 @@
-//! What a cache is filled from, as its caller has it.
+//! The interface through which the caller supplies chunks on a cache miss.
 
 use std::future::Future;
 
 use bytes::Bytes;
 
-/// Where a fill reads from.
+/// The origin that a fill reads a chunk from.
 pub trait Source: Send + Sync + 'static {
-    /// Waits until this work may be done for it. `None`: once the cache has a permit for it. A fill asks for none
-    /// while it has another.
+    /// Waits for a permit to do `work` for this source. Returning `None` makes the cache use one of its own permits. A
+    /// fill never requests a permit while it holds another.
     fn permit(&self, _work: Work) -> impl Future<Output = Option<Permit>> + Send {
         std::future::ready(None)
     }
 
-    /// Is told, while a permit is waited for, that others want the chunk as well.
+    /// Called when another reader joins the fill while it waits for a permit.
     fn joined(&self) {}
 
-    /// Which tiers are to get what it gave last.
+    /// Returns which tiers should store the data from the latest read.
     fn keep(&self) -> Keep {
         Keep::Both
     }
 
-    /// Reads exactly the `len` bytes of the chunk. A short answer is an error.
+    /// Reads exactly the `len` bytes of the chunk. A short read is an error.
     fn read(&self, len: u32) -> impl Future<Output = Result<Vec<Bytes>, String>> + Send;
 
-    /// Is told of damage, for the log: only the source knows what the chunk is a part of.
+    /// Called when corruption is found, so that the source can log it. Only the source knows what the chunk belongs to.
     fn damaged(&self, _damage: Damage) {}
 }
 
 /// What a fill needs a permit for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Work {
-    /// To verify what the cache holds: its pages may have to be read.
+    /// Verifying a cached chunk, which may need to read its pages from disk.
     Check,
-    /// To read the source.
+    /// Reading from the source.
     Read,
 }
 
-/// The right to some work, given back when dropped.
+/// A permit for some work, released when dropped.
 pub type Permit = Box<dyn Send>;
 
-/// Which tiers get what a source gave.
+/// Which tiers store a chunk that was read from a source.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Keep {
-    /// Memory, and the disk behind it: reading the source again costs more.
+    /// Memory first, then disk in the background. For sources that are more expensive to read than the disk.
     #[default]
     Both,
-    /// The disk only once it is read again after it left memory: the source is as near.
+    /// Memory, and disk only if the chunk is fetched again after it left memory. For sources that are as fast as the
+    /// disk.
     Again,
-    /// Never the disk.
+    /// Memory only, never disk.
     Memory,
 }
 
-/// Bytes that did not match their name.
+/// Where bytes were found that did not match their digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Damage {
-    /// In memory; they are filled again.
+    /// In the memory tier. The chunk is filled again.
     Memory,
-    /// In the pool; they are filled again.
+    /// In the disk tier. The chunk is filled again.
     Slot {
         /// The number of the segment file.
         segment: u32,
-        /// Which slot of it; each has [`CHUNK_SIZE`](crate::CHUNK_SIZE) bytes.
+        /// The slot's index in the segment. Each slot has [`CHUNK_SIZE`](crate::CHUNK_SIZE) bytes.
         slot: u32,
     },
-    /// What the source gave.
+    /// In the data that the source returned.
     Source,
 }

@@ -1,62 +1,62 @@
-//! What a cache has counted.
+//! Cache statistics, exported as metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::Cache;
 
-/// Counters, for metrics.
+/// A snapshot of the cache's counters and gauges.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Chunks found.
+    /// Chunks served from the cache.
     pub hits: u64,
-    /// Chunks filled.
+    /// Chunks that had to be filled.
     pub misses: u64,
-    /// Readers that waited for another's fill.
+    /// Reads that waited for another reader's fill.
     pub shared_fills: u64,
-    /// Bytes filled.
+    /// Total bytes of the chunks that were filled.
     pub fill_bytes: u64,
-    /// Chunks served from memory because no slot could be had or written.
+    /// Chunks served from heap memory because no slot was available or writable.
     pub unpooled: u64,
-    /// Chunks that only the memory tier has, because the disk tier could not take them.
+    /// Chunks that stayed only in the memory tier because the disk tier could not store them.
     pub unwritten: u64,
-    /// Chunks that only the memory tier has, and the disk tier is still to get.
+    /// Chunks in the memory tier that are waiting to be written to disk.
     pub behind: u64,
-    /// Writes that the disk of the pool refused: of chunks, and of the index.
+    /// Failed writes to the disk tier, of chunks or of the index.
     pub failed_writes: u64,
-    /// Slots whose bytes were compared with their name after they had been filled.
+    /// Verifications of already filled slots that were triggered by reads.
     pub checks: u64,
-    /// Slots whose bytes an audit compared with their name.
+    /// Slots verified by an audit.
     pub audits: u64,
-    /// Slots whose bytes did not match their name; refilled.
+    /// Slots whose bytes did not match their digest. Their chunks are filled again.
     pub corrupt_slots: u64,
-    /// The same after a process that did not stop in order, at the first read: its last changes
-    /// are not in the index. Damage cannot be told from that.
+    /// Slots that failed their first verification after an unclean shutdown. The index lacks the last changes in that
+    /// case, so a stale entry cannot be distinguished from corruption.
     pub stale_slots: u64,
-    /// Chunks from the source that did not match their name.
+    /// Chunks read from a source that did not match their digest.
     pub corrupt_sources: u64,
-    /// Times that a source gave nothing, or not all: what it reads from is lost, cut or out of reach.
+    /// Source reads that failed or were short because the data is lost, truncated or unreachable.
     pub failed_sources: u64,
-    /// Fills that ended because there was no room for the chunk, in the pool or in memory.
+    /// Fills that failed because there was no room for the chunk, in a slot or in heap memory.
     pub refused_unpooled: u64,
-    /// Slots reused.
+    /// Slots reused for another chunk.
     pub evictions: u64,
-    /// Times that the pool could not grow: no room on the disk but what has to stay free.
+    /// Times that the disk tier could not grow without using the space that must stay free.
     pub refused_growth: u64,
-    /// Slots passed over for a fill because the kernel still sent what they held.
+    /// Slots that a fill skipped because the kernel was still sending their previous contents.
     pub busy_slots: u64,
     /// Slots of the disk tier in use.
     pub used_slots: u64,
-    /// Its slots in all.
+    /// Total slots of the disk tier.
     pub slots: u64,
-    /// Slots of the disk tier that are set aside, for bytes in them did not stay what they were.
+    /// Slots of the disk tier that are quarantined because their contents became corrupt.
     pub aside_slots: u64,
     /// Slots of the memory tier in use.
     pub used_memory_slots: u64,
-    /// Its slots in all.
+    /// Total slots of the memory tier.
     pub memory_slots: u64,
 }
 
-/// What a cache counts itself.
+/// The counters that the cache maintains itself. The tiers supply the other statistics.
 #[derive(Default)]
 pub(super) struct Counters {
     pub(super) hits: AtomicU64,
@@ -74,13 +74,12 @@ pub(super) struct Counters {
     pub(super) refused_unpooled: AtomicU64,
 }
 
-/// Adds to one of them.
 pub(super) fn count(counter: &AtomicU64, by: u64) {
     counter.fetch_add(by, Ordering::Relaxed);
 }
 
 impl Cache {
-    /// Counters.
+    /// Returns a snapshot of the cache's statistics.
     pub fn stats(&self) -> Stats {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let (used_slots, slots) = self.pool.usage();

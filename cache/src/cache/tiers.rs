@@ -1,4 +1,4 @@
-//! How verified bytes come into the tiers: into memory at once, and onto the disk behind that.
+//! Stores verified chunks in the tiers: in memory immediately, then on disk in the background (write-behind).
 
 use std::{io, sync::Arc};
 
@@ -11,16 +11,17 @@ use crate::{
     sync::spawn_blocking,
 };
 
-/// What a fill came to.
+/// The result of a successful fill.
 pub(super) struct Filled {
     pub(super) bytes: Bytes,
     pub(super) pooled: bool,
-    /// It is in memory, and the disk tier is still to get it.
+    /// The chunk's memory slot, if it still has to be written to disk.
     pub(super) behind: Option<Arc<Slot>>,
 }
 
 impl Cache {
-    /// What a chunk is, and its slot if the disk is still to get it. Blocks.
+    /// Computes a chunk's digest and caches the chunk unless it is all zeros or already cached. Also returns its memory
+    /// slot if it still has to be written to disk. Blocks.
     pub(super) fn name_and_take_in(
         &self,
         pieces: Vec<Bytes>,
@@ -42,7 +43,8 @@ impl Cache {
         (chunk, filled.behind)
     }
 
-    /// Takes in verified bytes: into memory, or else onto the disk. Given back if neither takes them. Blocks.
+    /// Stores verified bytes in the memory tier, falling back to the disk tier. Returns the pieces as the error if
+    /// neither tier stores them. Blocks.
     pub(super) fn take_in(
         &self,
         name: ChunkName,
@@ -83,18 +85,19 @@ impl Cache {
         Err(pieces)
     }
 
-    /// Has the disk get what memory has, a few at a time: whoever reads stores does not wait for it.
+    /// Writes a memory slot to disk under a write permit. This runs after the fill has ended, so readers do not wait
+    /// for it.
     pub(super) async fn write_behind(self: &Arc<Self>, slot: Arc<Slot>) {
         let cache = Arc::clone(self);
         let _permit = self.write_permits.acquire().await;
-        // A panic there has been reported.
+        // A panic in the task has already been reported.
         drop(spawn_blocking(move || cache.write(&slot)).await);
     }
 
-    /// Writes to the disk what memory has. Blocks.
+    /// Copies a slot of the memory tier to the disk tier. Blocks.
     pub(super) fn write(&self, slot: &Arc<Slot>) {
         match self.pool.store_copy(slot) {
-            // Forgotten meanwhile: there first, then here.
+            // The chunk was dropped concurrently (memory first, then disk), so remove the new copy too.
             Ok(Some(copy)) if !self.memory.holds(slot) => self.pool.remove(&copy),
             Ok(Some(_)) => {}
             Ok(None) => count(&self.counters.unwritten, 1),

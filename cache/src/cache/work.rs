@@ -1,4 +1,5 @@
-//! The work for a chunk that is not at hand: what is held is verified, and else it is read from its source.
+//! The task behind a fill. It first tries to verify a cached copy of the chunk, and reads the chunk from its source if
+//! there is no intact copy.
 
 use std::sync::Arc;
 
@@ -14,11 +15,11 @@ use crate::{
     sync::{spawn_blocking, timeout},
 };
 
-/// How often a source is read that gives wrong bytes.
+/// Maximum number of reads from a source that keeps returning corrupt data.
 const READS: u32 = 3;
 
 impl Cache {
-    /// Does the work of a fill; whoever began it may be gone.
+    /// Runs a fill to completion. The caller that started it may have been cancelled.
     pub(super) async fn work<S: Source>(
         self: Arc<Self>,
         fill: Fill,
@@ -63,7 +64,7 @@ impl Cache {
             if waited || !matches!(filled, Err(Error::NoRoom)) || fill.is_ahead() {
                 break filled;
             }
-            // Meanwhile neither the bytes nor the place of a fill are held.
+            // Wait for room without holding the chunk's bytes or a fill permit.
             waited = true;
             let unpooled = Arc::clone(&self.unpooled).acquire_many_owned(len);
             room = tokio::select! {
@@ -91,7 +92,7 @@ impl Cache {
         }
     }
 
-    /// Waits until work for a fill may be done; `None`: nobody waits for it any more.
+    /// Waits for a permit to do `work`. Returns `None` if no reader is waiting for the fill any more.
     async fn permit<S: Source>(&self, fill: &Fill, source: &S, work: Work) -> Option<Permit> {
         let permit = async {
             if let Some(permit) = source.permit(work).await {
@@ -117,7 +118,7 @@ impl Cache {
         }
     }
 
-    /// Verifies what a slot is said to hold; what it does not hold is forgotten.
+    /// Verifies a slot against its digest and returns its bytes. On a mismatch, drops the chunk and returns the cause.
     async fn check<S: Source>(
         self: &Arc<Self>,
         tier: Tier,
@@ -160,7 +161,8 @@ impl Cache {
         }
     }
 
-    /// Reads, verifies and takes in. Outside of the tiers bytes need `room`, or what is left of it.
+    /// Reads a chunk from its source, verifies it and stores it. If neither tier stores it, the bytes count against the
+    /// unpooled budget, using `room` if that was reserved in advance.
     async fn fill<S: Source>(
         self: &Arc<Self>,
         name: ChunkName,
@@ -169,7 +171,7 @@ impl Cache {
         room: Option<OwnedSemaphorePermit>,
         fill: &Fill,
     ) -> Result<Filled, Error> {
-        // Wrong bytes may have been damaged on the way, and another place may have good ones.
+        // Retry on a mismatch: the bytes may have been corrupted in transit, or another location may have a good copy.
         for _ in 0..READS {
             let failed = |text| {
                 count(&self.counters.failed_sources, 1);
@@ -207,7 +209,7 @@ impl Cache {
         Err(Error::Damaged)
     }
 
-    /// Bytes that no tier takes, within their bound.
+    /// Wraps bytes that neither tier stored, charging them to the unpooled budget. Fails if the budget is exhausted.
     fn outside(
         &self,
         pieces: Vec<Bytes>,
@@ -229,7 +231,7 @@ impl Cache {
     }
 }
 
-/// Bytes outside the pool with their share of the room for such.
+/// Bytes held outside both tiers, with the permit that charges them to the unpooled budget.
 struct Unpooled {
     bytes: Bytes,
     _room: OwnedSemaphorePermit,

@@ -1,8 +1,9 @@
-//! Which slot holds which chunk, kept for the next start: one redb table, written in the background.
+//! The persistent index that tells the next start which slot holds which chunk. It is a redb table, written in the
+//! background.
 //!
-//! Nothing depends on it: a chunk proves itself when it is first read, so that an entry which a
-//! crash lost or left behind costs a miss. Hence it is written at leisure, a row for a whole group
-//! of slots, and one that is damaged is thrown away.
+//! Correctness never depends on the index. Every chunk is verified on its first read, so an entry that is missing or
+//! stale after a crash only costs a miss. The index is therefore written lazily, with one row per group of slots, and a
+//! corrupt index is discarded.
 
 use std::{
     collections::BTreeSet,
@@ -22,21 +23,21 @@ use crate::{
     errors::{Error, passes},
 };
 
-/// Group number → [`GROUP`] entries of a name and a length (u32, little-endian; 0: empty).
+/// Maps a group number to [`GROUP`] entries, each a digest and a length (u32, little-endian; 0 means an empty slot).
 const GROUPS: TableDefinition<u32, &[u8]> = TableDefinition::new("groups");
-/// Whether whoever wrote the index last has stopped in order. Missing: no.
+/// Whether the last process to write the index shut down cleanly. A missing value means that it did not.
 const CLEAN: TableDefinition<(), bool> = TableDefinition::new("clean");
-/// By slot what its chunk was worth ([`Said::worth`]) when whoever wrote the index last stopped in order.
+/// The eviction priority ([`Said::worth`]) of each slot's chunk at the last clean shutdown, indexed by slot number.
 const WORTHS: TableDefinition<(), &[u8]> = TableDefinition::new("worths");
-/// Slots of one row.
+/// Number of slots per row of the index.
 pub(super) const GROUP: u32 = 64;
 const ENTRY: usize = 32 + 4;
-/// How long changes gather before they are written: what a crash can cost, in misses.
+/// How long changes are batched before they are written. A crash can lose this window's changes, which costs misses.
 const GATHER: Duration = Duration::from_secs(1);
-/// redb's own cache, bytes.
+/// Size of redb's own cache, in bytes.
 const REDB_CACHE: usize = 2 << 20;
 
-/// What a slot is said to hold.
+/// The digest and length of the chunk that a slot is recorded to hold.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Held {
     pub(super) name: ChunkName,
@@ -44,7 +45,7 @@ pub(super) struct Held {
 }
 
 impl Held {
-    /// A slot with these bytes.
+    /// Describes the chunk with digest `name` that is made of `pieces`.
     pub(super) fn of(name: ChunkName, pieces: &[Bytes]) -> Self {
         let len = pieces.iter().map(Bytes::len).sum::<usize>();
         let len = u32::try_from(len).unwrap_or(u32::MAX);
@@ -52,18 +53,19 @@ impl Held {
     }
 }
 
-/// What the index says of a slot that holds something.
+/// The index entry of an occupied slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Said {
     pub(super) held: Held,
-    /// How often it was read, or [`KEPT`]. After a crash perhaps that of the chunk before.
+    /// The chunk's read count, or [`KEPT`] if it is pinned. After a crash, this may belong to the slot's previous
+    /// chunk.
     pub(super) worth: u8,
 }
 
-/// The worth of what is kept whatever else is read.
+/// The eviction priority that marks a pinned chunk.
 pub(super) const KEPT: u8 = u8::MAX;
 
-/// The index file and the groups that have changed since it was written.
+/// The index file, and the groups that have changed since it was last written.
 pub(super) struct Index {
     db: Database,
     changes: Mutex<Changes>,
@@ -79,8 +81,7 @@ struct Changes {
 }
 
 impl Index {
-    /// Opens the index and reads it whole: what each slot is said to hold, of the first
-    /// `slots` at most.
+    /// Opens the index and reads all of it. Also returns the recorded contents of at most the first `slots` slots.
     pub(super) fn open(path: &Path, slots: u32) -> Result<(Self, Vec<Option<Said>>), Error> {
         let (db, said, was_clean) = match open_and_load(path, slots) {
             Ok(opened) => opened,
@@ -107,29 +108,30 @@ impl Index {
         Ok((index, said))
     }
 
-    /// Whether the last process stopped in order, so that every slot holds what the index says.
+    /// Returns true if the previous process shut down cleanly, in which case the index is up to date for every slot.
     pub(super) fn was_clean(&self) -> bool {
         self.was_clean
     }
 
-    /// Writes of it that the disk refused so far.
+    /// Returns the number of failed index writes.
     pub(super) fn failed_writes(&self) -> u64 {
         self.failed_writes.load(Ordering::Relaxed)
     }
 
-    /// Notes that a slot changed.
+    /// Marks a slot as changed, so that its row is written again.
     pub(super) fn touch(&self, slot: u32) {
         if self.changes.lock().groups.insert(slot / GROUP) {
             self.changed.notify_one();
         }
     }
 
-    /// Writes what changed, durably. `held` says what a slot holds now.
+    /// Writes the changed rows durably. `held` returns a slot's current contents.
     pub(super) fn write(&self, held: impl Fn(u32) -> Option<Held>) -> Result<(), Error> {
         self.write_and_mark(held, None)
     }
 
-    /// As [`Index::write`]; with what each slot's chunk is worth the last time.
+    /// Writes the changed rows like [`Index::write`]. The final write passes `worths`, which also stores the eviction
+    /// priorities and marks the shutdown as clean.
     fn write_and_mark(
         &self,
         held: impl Fn(u32) -> Option<Held>,
@@ -147,7 +149,8 @@ impl Index {
         written.map_err(|error| Error::Disk(error.to_string()))
     }
 
-    /// Writes changes as they gather, until [`Index::stop`]. `worths` says what the chunk of each slot is worth.
+    /// Writes changes in batches until [`Index::stop`] is called. `worths` returns the eviction priority of each slot's
+    /// chunk.
     pub(super) fn run(&self, held: impl Fn(u32) -> Option<Held>, worths: impl Fn() -> Vec<u8>) {
         loop {
             let mut changes = self.changes.lock();
@@ -167,7 +170,7 @@ impl Index {
         }
     }
 
-    /// Ends [`Index::run`] after a last write.
+    /// Makes [`Index::run`] return after a final write.
     pub(super) fn stop(&self) {
         self.changes.lock().stop = true;
         self.changed.notify_all();
@@ -184,7 +187,7 @@ impl Index {
         if let Some(worths) = worths {
             let mut table = transaction.open_table(WORTHS)?;
             let mut all = worths.to_vec();
-            // A pool that is still being made smaller has more slots than it knows of.
+            // A pool that is still shrinking has slots beyond those in `worths`. Keep their values.
             if let Some(before) = table.get(())? {
                 all.extend(before.value().iter().skip(worths.len()));
             }
@@ -217,11 +220,11 @@ type Loaded = (Database, Vec<Option<Said>>, bool);
 fn open_and_load(path: &Path, slots: u32) -> Result<Loaded, redb::Error> {
     let db = Database::builder()
         .set_cache_size(REDB_CACHE)
-        // A damaged file becomes an error here, instead of a panic somewhere.
+        // Report a corrupt file as an error here, instead of panicking later.
         .set_check_integrity_on_open(true)
         .create(path)?;
     let (said, was_clean) = load(&db, slots)?;
-    // After a crash it says so already: a start need not wait for the disk.
+    // After a crash the flag is already false, so startup need not wait for a disk write.
     if was_clean {
         let mut transaction = db.begin_write()?;
         transaction.set_quick_repair(true);
@@ -245,7 +248,7 @@ fn load(db: &Database, slots: u32) -> Result<(Vec<Option<Said>>, bool), redb::Er
             let (group, row) = row?;
             let first = group.value().saturating_mul(GROUP) as usize;
             let end = first.saturating_add(GROUP as usize).min(slots);
-            // Rows come in the order of their groups.
+            // Rows are sorted by group number.
             said.resize(end.max(said.len()), None);
             let (entries, _) = row.value().as_chunks::<ENTRY>();
             let slots = said.iter_mut().enumerate().skip(first);
@@ -262,7 +265,7 @@ fn load(db: &Database, slots: u32) -> Result<(Vec<Option<Said>>, bool), redb::Er
     Ok((said, was_clean))
 }
 
-/// A table of an index that may be new.
+/// Maps a missing table, as in a new index, to `None`.
 fn existing<T>(opened: Result<T, redb::TableError>) -> Result<Option<T>, redb::Error> {
     match opened {
         Err(redb::TableError::TableDoesNotExist(_)) => Ok(None),
@@ -278,8 +281,8 @@ fn read_entry(entry: &[u8; ENTRY]) -> Option<Held> {
         .then_some(Held { name, len })
 }
 
-/// Whether the process lacks something for the moment. Not so a full disk: without the old index it
-/// has room for another.
+/// Returns true for a transient resource shortage. A full disk does not count, because deleting the old index makes
+/// room for a new one.
 fn is_short_of(error: &redb::Error) -> bool {
     let redb::Error::Io(error) = error else {
         return false;

@@ -1,5 +1,5 @@
-//! The pool on disk: `FORMAT` (a line of text), `LOCK`, `index.redb`, and `segments/<number>`, each
-//! of [`SEGMENT_SLOTS`] slots but for the last.
+//! The disk tier's directory layout: `FORMAT` (one line of text), `LOCK`, `index.redb` and `segments/<number>`. Every
+//! segment file except the last has [`SEGMENT_SLOTS`] slots.
 
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
@@ -15,34 +15,36 @@ use super::{
 };
 use crate::{chunk::CHUNK_SIZE, errors::Error};
 
-/// The format of the pool that this program writes, and the only one it reads.
+/// The disk tier format version that this build writes, and the only one it reads.
 pub const POOL_FORMAT: u32 = 1;
 const FORMAT_LINE: &str = "glimpse cache pool ";
-/// What segments that could not be opened are named until the next start, for whoever wants to know
-/// why. What is no file stays: it takes no room that was the pool's.
+/// File name prefix for segments that could not be opened. They are kept for diagnosis until the next start. An entry
+/// that is not a regular file is never removed, since it uses none of the pool's space.
 const SET_ASIDE: &str = "lost-";
-/// What the file system is tried with, for a moment.
+/// Name of the temporary file used to test the file system for `sendfile`.
 const PROBE: &str = "probe";
-/// Slots of a segment file: 256 MiB are reserved at a time.
+/// Slots per segment file. Space is thus reserved 256 MiB at a time.
 pub(super) const SEGMENT_SLOTS: u32 = 256;
-/// Bytes of a segment file but for the last; each is an open file.
+/// Size in bytes of every segment file except the last. Each segment is kept open.
 pub const SEGMENT_SIZE: u64 = SEGMENT_SLOTS as u64 * CHUNK_SIZE as u64;
-/// Slots of the smallest pool: with fewer, two readers could stop each other.
+/// Minimum number of slots in a pool. With fewer, two readers could block each other.
 const MIN_SLOTS: u32 = 4;
 
 /// A locked pool directory of a known format.
 pub(super) struct Layout {
     dir: PathBuf,
     slots: u32,
-    /// Bytes of the file system that growth must leave free.
+    /// Bytes that must remain free on the file system when the pool grows.
     keep_free: u64,
     shared: Shared,
 }
 
 impl Layout {
-    /// Opens or makes the directory of a pool of `size` bytes. Refused untouched: a pool of another
-    /// format, a directory of something else, and a pool in use (by a process, or by bytes that are
-    /// still being read). A pool whose format cannot be told is made anew: it is worth only misses.
+    /// Opens or creates the directory of a pool of `size` bytes.
+    ///
+    /// Fails without changing anything if the directory holds a pool of another format, holds something else, or is in
+    /// use (by a process, or by bytes that are still being read). A pool with a corrupt `FORMAT` file is cleared, which
+    /// only costs misses.
     pub(super) fn open(
         dir: PathBuf,
         size: u64,
@@ -84,18 +86,18 @@ impl Layout {
         })
     }
 
-    /// Slots of the whole pool: the bound.
+    /// Returns the maximum number of slots in the pool.
     pub(super) fn slots(&self) -> u32 {
         self.slots
     }
 
-    /// Slots of the segment with this number; none past the end.
+    /// Returns the number of slots in the given segment, or 0 for a segment beyond the size limit.
     pub(super) fn slots_of(&self, segment: u32) -> u32 {
         let before = segment.saturating_mul(SEGMENT_SLOTS);
         self.slots.saturating_sub(before).min(SEGMENT_SLOTS)
     }
 
-    /// Bytes of a segment's file, if there is one.
+    /// Returns the size of a segment's file, or `None` if it does not exist.
     pub(super) fn bytes_of(&self, segment: u32) -> io::Result<Option<u64>> {
         match fs::metadata(self.segment(segment)) {
             Ok(found) => Ok(Some(found.len())),
@@ -104,8 +106,8 @@ impl Layout {
         }
     }
 
-    /// Slots that the segment can have now: all of its own, or, if the room that they need has to
-    /// stay free, those that its file has already, of so many bytes.
+    /// Returns how many slots the segment can have now, given that its file has `found` bytes. This is its full number,
+    /// unless growing would use space that must stay free. In that case it is the number that the file already has.
     pub(super) fn slots_that_fit(&self, segment: u32, found: Option<u64>) -> io::Result<u32> {
         let slots = self.slots_of(segment);
         let found = found.unwrap_or(0);
@@ -122,7 +124,7 @@ impl Layout {
         Ok(has.min(slots))
     }
 
-    /// What a segment needs to be opened.
+    /// Returns the shared state needed to open a segment.
     pub(super) fn shared(&self) -> &Shared {
         &self.shared
     }
@@ -135,12 +137,12 @@ impl Layout {
         self.dir.join("segments").join(format!("{number:08}"))
     }
 
-    /// Takes what lies in a segment's place out of the way.
+    /// Renames whatever is at a segment's path, so that the segment can be created again.
     pub(super) fn set_aside(&self, segment: u32) -> io::Result<()> {
         fs::rename(self.segment(segment), self.aside(segment))
     }
 
-    /// Undoes [`Layout::set_aside`], as far as that goes.
+    /// Undoes [`Layout::set_aside`], ignoring errors.
     pub(super) fn put_back(&self, segment: u32) {
         let _ = fs::rename(self.aside(segment), self.segment(segment));
     }
@@ -149,8 +151,8 @@ impl Layout {
         self.dir.join(format!("{SET_ASIDE}{segment:08}"))
     }
 
-    /// Segments that take more than the bound allows: the one in which it lies, maybe, and all above, up to the
-    /// first that is missing.
+    /// Returns the segments that exceed the size limit: the segment that contains the limit, if its file is too long,
+    /// and all later ones up to the first missing file.
     pub(super) fn too_large(&self) -> io::Result<Range<u32>> {
         let mut first = self.slots / SEGMENT_SLOTS;
         let may = u64::from(self.slots_of(first)) * u64::from(CHUNK_SIZE);
@@ -164,7 +166,7 @@ impl Layout {
         Ok(first..end)
     }
 
-    /// Takes from a segment what the bound does not allow; nothing has that mapped.
+    /// Truncates or removes a segment file to fit the size limit. The part that is removed must not be mapped.
     pub(super) fn cut(&self, segment: u32) -> io::Result<()> {
         let path = self.segment(segment);
         match self.slots_of(segment) {
@@ -176,7 +178,7 @@ impl Layout {
         }
     }
 
-    /// Removes segment files from `first` on: those behind a gap.
+    /// Removes all segment files numbered `first` or higher. Used for the segments that follow a gap.
     pub(super) fn remove_segments_from(&self, first: u32) -> io::Result<()> {
         for entry in fs::read_dir(self.dir.join("segments"))? {
             let entry = entry?;
@@ -192,8 +194,8 @@ impl Layout {
     }
 }
 
-/// Refuses what [`crate::Cache::open`] would refuse as a pool of another format or a directory of
-/// something else, for those who have more to open. Nothing is touched.
+/// Fails if [`crate::Cache::open`] would reject `dir` because it holds a pool of another format or something else.
+/// Changes nothing, so a caller can check this before it opens other resources.
 pub fn check_pool(dir: &Path) -> Result<(), Error> {
     match known_format(dir) {
         Err(error) if !error.is_of_disk() => Err(error),
@@ -201,7 +203,7 @@ pub fn check_pool(dir: &Path) -> Result<(), Error> {
     }
 }
 
-/// What lies where the pool should be, if it may become one.
+/// Inspects the pool directory and fails if it cannot be used as a pool.
 fn known_format(dir: &Path) -> Result<Found, Error> {
     let known = POOL_FORMAT;
     match found_format(dir).map_err(|error| Error::disk("pool", &error))? {
@@ -211,15 +213,15 @@ fn known_format(dir: &Path) -> Result<Found, Error> {
     }
 }
 
-/// What lies where the pool should be.
+/// What the pool directory contains.
 enum Found {
-    /// A pool that names its format.
+    /// A pool whose `FORMAT` file gives this version.
     Version(u32),
-    /// A pool by its files, whose FORMAT is no such name.
+    /// The files of a pool, but with a `FORMAT` file that cannot be parsed.
     Damaged,
-    /// Nothing, or what a first start that was cut off left.
+    /// Nothing, or only the leftovers of an interrupted first start.
     Nothing,
-    /// Files that are none of a pool's.
+    /// Files that do not belong to a pool.
     SomethingElse,
 }
 
@@ -241,7 +243,7 @@ fn found_format(dir: &Path) -> io::Result<Found> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Found::Nothing),
         Err(error) => return Err(error),
     };
-    // Without a FORMAT, more than a first start leaves is not taken for a pool.
+    // Without a `FORMAT` file, accept only what an interrupted first start can leave behind.
     let damaged = named.is_some();
     for entry in entries {
         let entry = entry?;
@@ -263,8 +265,8 @@ fn found_format(dir: &Path) -> io::Result<Found> {
     })
 }
 
-/// Whether a directory holds nothing but files named as [`Layout::segment`] names them, if `any`
-/// are allowed.
+/// Returns true if the directory contains nothing but the probe file and, if `any` is set, files named as
+/// [`Layout::segment`] names them.
 fn only_segments(dir: &Path, any: bool) -> io::Result<bool> {
     for entry in fs::read_dir(dir)? {
         let name = entry?.file_name();
@@ -277,8 +279,8 @@ fn only_segments(dir: &Path, any: bool) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Removes what the pool held. The format is written after it, so that one that was cut off is
-/// taken up again.
+/// Removes the pool's segments and index. The caller writes `FORMAT` afterwards, so an interrupted removal is repeated
+/// at the next start.
 fn clear(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir.join("segments"))? {
         fs::remove_file(entry?.path())?;
@@ -289,7 +291,7 @@ fn clear(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Removes the files that an earlier start set aside: they take room outside of the bound.
+/// Removes the files that an earlier start set aside, since they use space beyond the size limit.
 fn remove_set_aside(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -301,7 +303,7 @@ fn remove_set_aside(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether the files of this directory can be sent from.
+/// Returns true if `sendfile` can safely be used on files in this directory. Logs a warning otherwise.
 fn can_send_from(segments: &Path, shared: &Shared) -> bool {
     let cause = match lets_go(&segments.join(PROBE), shared) {
         Ok(true) => return true,

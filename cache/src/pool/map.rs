@@ -1,10 +1,12 @@
-//! Segment files, mapped: the only module with `unsafe` code, and the ownership that makes it sound.
+//! Memory-mapped segment files. This is the crate's only module with `unsafe` code, and its ownership rules make that
+//! code sound.
 //!
-//! A segment is a file of slots, mapped read-only and written with pwrite; that of the memory tier is written
-//! through its mapping too. A [`Place`] is the
-//! right to one slot: it is made once, cannot be cloned, reads through `&self` and writes through
-//! `&mut self`. So the borrow checker itself sees to it that no slot is written while a slice of it
-//! lives, as if the place owned its bytes.
+//! A segment is a file of slots that is mapped read-only and written with pwrite. The memory tier's segment is also
+//! written through its mapping.
+//!
+//! A [`Place`] is the exclusive handle to one slot. It is created once, cannot be cloned, reads through `&self` and
+//! writes through `&mut self`. The borrow checker therefore guarantees that no slot is written while a slice of it
+//! exists, as if the handle owned the bytes.
 #![expect(
     unsafe_code,
     reason = "slices of a mapping that others must not change; the ownership above is the proof"
@@ -33,60 +35,60 @@ use rustix::{
 use super::mappings::Mappings;
 use crate::chunk::CHUNK_SIZE;
 
-/// Bytes of one slot.
+/// Size of one slot, in bytes.
 const SLOT: usize = CHUNK_SIZE as usize;
 
-/// Direct writes begin and end at multiples of this.
+/// Alignment of the start and end of direct writes, in bytes.
 const BLOCK: u32 = 4 << 10;
 
-/// Bytes of a page on a machine with the smallest ones.
+/// The smallest page size on any machine, in bytes.
 const SMALLEST_PAGE: usize = 4 << 10;
 
-/// One mapped file of slots. While it lives the file is not truncated: nobody here does, and the
-/// pool's lock, which it holds, keeps others away.
+/// One mapped file of slots. The file is never truncated while this value exists: this crate does not do so, and the
+/// segment holds the pool's lock, which keeps other processes out.
 struct Segment {
     map: MmapRaw,
     file: Arc<File>,
-    /// The same file, to write past the page cache; `None` where that cannot be.
+    /// The segment file opened with `O_DIRECT`, to bypass the page cache. `None` if direct writes cannot be used.
     direct: Option<File>,
-    /// It is that of the memory tier, and its mapping can be written.
+    /// Whether this is the memory tier's segment, whose mapping is writable.
     is_memory: bool,
     shared: Shared,
 }
 
-/// What all segments of a pool share.
+/// State shared by all segments of a pool.
 #[derive(Clone)]
 pub(super) struct Shared {
-    /// Keeps other processes of this program away.
+    /// The lock file that keeps other Glimpse processes out of the pool.
     pub(super) _lock: Arc<File>,
-    /// Their bytes may be sent from the files.
+    /// Whether `sendfile` may be used on the segment files.
     pub(super) sendfile: bool,
-    /// Those of the segments.
+    /// The registry of the segments' mappings.
     pub(super) mappings: Mappings,
 }
 
-/// The right to one slot of a segment.
+/// The exclusive handle to one slot of a segment.
 pub(super) struct Place {
     segment: Arc<Segment>,
-    /// Below the number of slots in the segment.
+    /// The slot's index in its segment. Always less than the segment's number of slots.
     at: u32,
-    /// In the whole pool.
+    /// The slot's number in the whole pool.
     number: u32,
 }
 
-/// How much of some bytes is in memory.
+/// How much of a byte range is resident in memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Residency {
-    /// Nothing.
+    /// No page is resident.
     None,
-    /// Not all, or it cannot be told.
+    /// Some pages are resident, or the residency is unknown.
     Part,
-    /// Everything.
+    /// Every page is resident.
     All,
 }
 
-/// Opens a segment file, made or extended to `slots` slots with all its room reserved, and gives out
-/// its places, numbered from `first`. A `new` file that does not fit is removed again.
+/// Opens a segment file, creating or extending it to `slots` slots with all space reserved. Returns the handles to its
+/// slots, numbered from `first`. On failure, a `new` file is removed again.
 pub(super) fn open_segment(
     path: &Path,
     new: bool,
@@ -106,7 +108,7 @@ pub(super) fn open_segment(
         if found < len {
             reserve(&file, len)?;
         }
-        // A slot whose pages may stay in the page cache must be written there: see `Place::let_go`.
+        // A slot whose pages may stay in the page cache must be written through the page cache. See `Place::let_go`.
         let direct = shared.sendfile.then(|| {
             let mut options = OpenOptions::new();
             options.write(true).custom_flags(libc::O_DIRECT).open(path)
@@ -131,11 +133,11 @@ pub(super) fn open_segment(
     })
 }
 
-/// The places of a new segment of `slots` slots in memory, which no swapping takes away where the process
-/// may lock so much.
+/// Creates an in-memory segment of `slots` slots and returns their handles. The memory is locked against swapping if
+/// the process's limit allows it.
 ///
-/// Its bytes are copied into sockets. To send them from its file would save nothing with pages as small as these, and a
-/// slot would need new pages for each fill (see [`Place::let_go`]), which cost six times what the fill does.
+/// Its bytes are copied into sockets. With pages this small, `sendfile` would save nothing, and every fill would need
+/// new pages (see [`Place::let_go`]), which cost six times as much as the fill itself.
 pub(super) fn open_memory(slots: u32) -> io::Result<Vec<Place>> {
     let file: File = memfd_create("glimpse-cache", MemfdFlags::CLOEXEC)?.into();
     file.set_len(u64::from(slots) * u64::from(CHUNK_SIZE))?;
@@ -151,7 +153,8 @@ pub(super) fn open_memory(slots: u32) -> io::Result<Vec<Place>> {
         is_memory: true,
         shared,
     });
-    // SAFETY: the range is this live mapping. Its pages are locked as they are first used; no byte changes.
+    // SAFETY: the range is exactly this live mapping. The call locks its pages as they are first used and changes no
+    // bytes.
     let locked = unsafe {
         let address = segment.map.as_ptr().cast();
         libc::mlock2(address, segment.map.len(), libc::MLOCK_ONFAULT)
@@ -163,12 +166,12 @@ pub(super) fn open_memory(slots: u32) -> io::Result<Vec<Place>> {
     Ok(places(&segment, 0, slots))
 }
 
-/// Of a file that has room for so many slots.
+/// Returns the options for mapping a file of `slots` slots.
 fn mapping(slots: u32) -> MmapOptions {
     MmapOptions::new().len(slots as usize * SLOT).clone()
 }
 
-/// The places of a new segment, each once.
+/// Creates exactly one handle for each slot of a new segment.
 fn places(segment: &Arc<Segment>, first: u32, slots: u32) -> Vec<Place> {
     let place = |at: u32| Place {
         segment: Arc::clone(segment),
@@ -178,8 +181,8 @@ fn places(segment: &Arc<Segment>, first: u32, slots: u32) -> Vec<Place> {
     (0..slots).map(place).collect()
 }
 
-/// Whether slots of files in this directory can be let go of, tried with the file `path`, which is
-/// made and removed. Not where memory is all there is, for one.
+/// Tests whether a slot's pages can be dropped from the page cache on this file system, by creating and removing the
+/// file `path`. They cannot on a file system that exists only in memory, for example.
 pub(super) fn lets_go(path: &Path, shared: &Shared) -> io::Result<bool> {
     let opened = open_segment(path, true, 0, 1, shared);
     fs::remove_file(path)?;
@@ -191,27 +194,27 @@ pub(super) fn lets_go(path: &Path, shared: &Shared) -> io::Result<bool> {
 }
 
 impl Segment {
-    /// All of the mapping.
+    /// Returns the address range of the whole mapping.
     fn memory(&self) -> *const [u8] {
         ptr::slice_from_raw_parts(self.map.as_ptr(), self.map.len())
     }
 
-    /// Takes the pages of a range, which lies in the mapping and begins at a slot, out of memory but
-    /// for those that are in use.
+    /// Drops the pages of a range from memory, except those in use. The range must be inside the mapping and start at a
+    /// slot boundary.
     fn drop_pages(&self, offset: usize, len: usize) -> io::Result<()> {
         let of_kernel = |number: usize| i64::try_from(number).map_err(|_| Errno::OVERFLOW);
         let (start, bytes) = (of_kernel(offset)?, of_kernel(len)?);
         let all = libc::SYNC_FILE_RANGE_WAIT_BEFORE
             | libc::SYNC_FILE_RANGE_WRITE
             | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-        // Pages that are not on the disk yet would stay.
-        // SAFETY: a system call on a descriptor that is open, with no memory of ours.
+        // Write back first, because dirty pages would not be dropped.
+        // SAFETY: the descriptor is open, and the call accesses none of our memory.
         let synced = unsafe { libc::sync_file_range(self.file.as_raw_fd(), start, bytes, all) };
         if synced != 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: the range lies in this live mapping, at a multiple of the page size. Of a shared
-        // mapping of a file only the page tables change: who reads next finds the same bytes.
+        // SAFETY: the range is inside this live mapping and starts on a page boundary. For a shared file mapping the
+        // call changes only the page tables, so later reads see the same bytes.
         let unmapped = unsafe {
             let address = self.map.as_mut_ptr().add(offset);
             libc::madvise(address.cast(), len, libc::MADV_DONTNEED)
@@ -227,55 +230,55 @@ impl Segment {
 
 impl Drop for Segment {
     fn drop(&mut self) {
-        // Before the mapping goes, with the fields.
+        // Unregister the mapping before dropping the fields unmaps it.
         self.shared.mappings.remove(self.memory());
     }
 }
 
 fn reserve(file: &File, len: u64) -> io::Result<()> {
     match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len) {
-        // The file system cannot reserve: a full disk shows at the first write instead.
+        // The file system cannot reserve space, so a full disk is detected only when writing.
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => file.set_len(len),
         other => Ok(other?),
     }
 }
 
 impl Place {
-    /// Where the slot begins in its segment.
+    /// Returns the slot's byte offset in its segment.
     fn offset(&self) -> usize {
         self.at as usize * SLOT
     }
 
-    /// The slot's number in the pool.
+    /// Returns the slot's number in the pool.
     pub(super) fn number(&self) -> u32 {
         self.number
     }
 
-    /// The first `len` bytes (at most a slot).
+    /// Returns the first `len` bytes of the slot, limited to the slot size.
     pub(super) fn bytes(&self, len: u32) -> &[u8] {
         let len = (len as usize).min(SLOT);
-        // SAFETY: `at` is below the number of slots that the mapping was made for, so that the
-        // range lies in one live mapping, which `segment` keeps. The file has all of it and is not
-        // truncated while mapped. No one changes these bytes while the slice lives: only the one
-        // `Place` of this slot writes them, by `&mut self`, while the slice borrows it.
+        // SAFETY: `at` is less than the number of slots in the mapping, so the range is inside one mapping, which
+        // `segment` keeps alive. The file covers the whole range and is not truncated while mapped. The bytes cannot
+        // change while the slice exists: only this slot's single `Place` writes them, through `&mut self`, and the
+        // slice borrows it.
         unsafe { slice::from_raw_parts(self.segment.map.as_ptr().add(self.offset()), len) }
     }
 
-    /// Brings the first `len` bytes into memory, so that reading them neither waits for the disk
-    /// nor, when the disk fails, kills the process.
+    /// Faults in the first `len` bytes, so that reading them neither waits for the disk nor kills the process if the
+    /// disk fails.
     pub(super) fn populate(&self, len: u32) -> io::Result<()> {
         let len = (len as usize).min(SLOT);
         let advise = |advice| self.segment.map.advise_range(advice, self.offset(), len);
-        // All of it is read at once; by itself the other reads window by window.
+        // `WillNeed` reads the whole range at once. `PopulateRead` alone would read one readahead window at a time.
         let _ = advise(Advice::WillNeed);
         match advise(Advice::PopulateRead) {
-            // A kernel before 5.14.
+            // Kernels before 5.14 do not support `PopulateRead`.
             Err(error) if Errno::from_io_error(&error) == Some(Errno::INVAL) => Ok(()),
             other => other,
         }
     }
 
-    /// How much of the first `len` bytes is in memory now.
+    /// Returns how much of the slot's first `len` bytes is resident in memory.
     pub(super) fn residency(&self, len: u32) -> Residency {
         let len = (len as usize).min(SLOT);
         match self.resident_pages(len) {
@@ -285,39 +288,39 @@ impl Place {
         }
     }
 
-    /// How many pages of the first `len` bytes are in memory now; `None`: it cannot be told.
+    /// Counts the resident pages in the slot's first `len` bytes. Returns `None` if the query fails.
     fn resident_pages(&self, len: usize) -> Option<usize> {
         let mut pages = [0_u8; SLOT / SMALLEST_PAGE];
-        // SAFETY: as in `bytes` the range lies in one live mapping, at a multiple of the page size;
-        // the kernel writes one byte for each page of it, for which there is room even if pages
-        // are as small as they get. It touches nothing else.
+        // SAFETY: as in `bytes`, the range is inside one live mapping, and it starts on a page boundary. The kernel
+        // writes one byte per page into `pages`, which is large enough even for the smallest page size, and touches
+        // nothing else.
         let result = unsafe {
             let address = self.segment.map.as_mut_ptr().add(self.offset());
-            // Named in ops/glimpse.service, whose filter would deny this call.
+            // This call is listed in ops/glimpse.service, whose system call filter would otherwise deny it.
             libc::mincore(address.cast(), len, pages.as_mut_ptr())
         };
-        // Only the lowest bit means anything.
+        // Only the lowest bit is defined.
         (result == 0).then(|| pages.iter().filter(|page| **page & 1 == 1).count())
     }
 
-    /// Takes the slot out of memory but for the pages that are in use.
+    /// Drops the slot's pages from memory, except those in use.
     pub(super) fn drop_pages(&self) -> io::Result<()> {
         self.segment.drop_pages(self.offset(), SLOT)
     }
 
-    /// Lets go of what the slot holds, so that it can be written. `false`: it cannot now, because
-    /// the kernel still sends from it.
+    /// Prepares the slot for overwriting by dropping its pages. Returns `false` if the kernel is still sending from
+    /// them, in which case the slot must not be written yet.
     ///
-    /// What sendfile(2) hands to a socket is no copy but the pages of the file themselves, and the
-    /// peer may take them much later. A write would change those very pages, were they still those of
-    /// the file. So they have to leave the page cache first, which those in use do not.
+    /// sendfile(2) gives the socket the file's own pages, not a copy, and the peer may receive them much later. A write
+    /// would change those pages as long as they belong to the file. They must therefore leave the page cache first, and
+    /// pages that are in use cannot leave it.
     pub(super) fn let_go(&self) -> io::Result<bool> {
         if !self.segment.shared.sendfile {
             return Ok(true);
         }
         let slot = self.offset();
-        // The kernel drops only what lies in the range as a whole, and where others read or write the
-        // file it may have folios as large as its huge pages, which are those of two slots.
+        // The kernel drops only folios that are entirely inside the range. If other processes read or write the file,
+        // a folio can be as large as a huge page, which spans two slots. So also try the aligned pair of slots.
         let pair = slot - slot % (2 * SLOT);
         let end = self.segment.map.len().min(pair + 2 * SLOT);
         for (offset, len) in [(slot, SLOT), (pair, end - pair)] {
@@ -329,7 +332,7 @@ impl Place {
         Ok(false)
     }
 
-    /// Damages the first byte behind everybody's back.
+    /// Silently corrupts the slot's first byte.
     #[cfg(test)]
     pub(super) fn spoil(&self) {
         let bad = [!self.bytes(1)[0]];
@@ -337,11 +340,11 @@ impl Place {
         file.write_all_at(&bad, self.offset() as u64).unwrap();
     }
 
-    /// Makes the pages leave memory, as far as the kernel pleases.
+    /// Asks the kernel to page out the slot. The kernel may keep some pages.
     #[cfg(test)]
     pub(super) fn page_out(&self) {
         self.segment.file.sync_all().unwrap();
-        // SAFETY: the range lies in one live mapping, whose content this does not change.
+        // SAFETY: the range is inside one live mapping, and the call does not change its contents.
         let advised = unsafe {
             let address = self.segment.map.as_mut_ptr().add(self.offset());
             libc::madvise(address.cast(), SLOT, libc::MADV_PAGEOUT)
@@ -349,8 +352,8 @@ impl Place {
         assert_eq!(advised, 0, "{}", io::Error::last_os_error());
     }
 
-    /// Writes the slot, which was let go of, from its beginning, and has the bytes in memory after it; what is
-    /// longer than a slot is an error.
+    /// Writes `pieces` at the start of the slot and leaves them resident in memory. The slot must have been prepared
+    /// for overwriting. Fails if the data is longer than a slot.
     pub(super) fn write<T: AsRef<[u8]>>(&mut self, pieces: &[T]) -> io::Result<()> {
         let len: usize = pieces.iter().map(|piece| piece.as_ref().len()).sum();
         let len = u32::try_from(len).ok().filter(|len| *len <= CHUNK_SIZE);
@@ -367,28 +370,32 @@ impl Place {
         self.populate(len)
     }
 
-    /// The first `len` bytes (at most a slot) of a slot of the memory tier that has its pages: the kernel would look each
-    /// of them up, which costs more than the copy. New pages come by pwrite, where a lack of them is an error and no signal.
+    /// Returns the first `len` bytes (at most a slot) for writing in place, if the slot is in the memory tier and its
+    /// pages are already allocated.
+    ///
+    /// pwrite would make the kernel look up each page, which costs more than the copy. New pages are still allocated by
+    /// pwrite, so that running out of memory is an error rather than a signal.
     fn pages_to_reuse(&mut self, len: u32) -> Option<&mut [u8]> {
         if !self.segment.is_memory || self.residency(len) != Residency::All {
             return None;
         }
-        // SAFETY: as in `bytes`, and this mapping can be written. `&mut self` says that no other slice of the slot lives.
+        // SAFETY: the range is valid as in `bytes`, and this mapping is writable. `&mut self` guarantees that no other
+        // slice of the slot exists.
         unsafe {
             let start = self.segment.map.as_mut_ptr().add(self.offset());
             Some(slice::from_raw_parts_mut(start, (len as usize).min(SLOT)))
         }
     }
 
-    /// Writes the slot, which was let go of, with the first `len` bytes of another: past the page cache
-    /// where that can be. Whether they are in memory after it.
+    /// Copies the first `len` bytes of `other` into this slot, bypassing the page cache if possible. The slot must have
+    /// been prepared for overwriting. Returns whether the bytes are resident in memory afterwards.
     pub(super) fn copy_from(&mut self, other: &Self, len: u32) -> io::Result<bool> {
-        // What lies behind them in the other slot fills the last block.
+        // Pad the last block with whatever follows in the source slot.
         let blocks = len.next_multiple_of(BLOCK);
         if let Some(direct) = &self.segment.direct {
             match direct.write_all_at(other.bytes(blocks), self.offset() as u64) {
                 Ok(()) => return Ok(false),
-                // Not here after all.
+                // Direct writes turn out to be unsupported, so fall back to a buffered write.
                 Err(error) if Errno::from_io_error(&error) == Some(Errno::INVAL) => {}
                 Err(error) => return Err(error),
             }

@@ -1,11 +1,11 @@
-//! Which file, and where in it, a slice of the pool's memory is mapped from: for those who hand the
-//! kernel a place in a file instead of the bytes.
+//! Translates a slice of the pool's mapped memory to a file and offset, for callers that pass the kernel a file range
+//! instead of the bytes, as with `sendfile`.
 
 use std::{collections::BTreeMap, fs::File, sync::Arc};
 
 use parking_lot::RwLock;
 
-/// The mapped files of one pool, by their first address. Clones are the same.
+/// The mapped files of one pool, keyed by start address. Clones share the same registry.
 #[derive(Clone, Default)]
 pub struct Mappings(Arc<RwLock<BTreeMap<usize, Mapping>>>);
 
@@ -16,24 +16,24 @@ struct Mapping {
 }
 
 impl Mappings {
-    /// The file that the slice is mapped from, and its offset there; `None`: other memory, or a file
-    /// that must not be sent from.
+    /// Returns the file that `slice` is mapped from and the slice's offset in it. Returns `None` if the slice is in
+    /// other memory or the file must not be used with `sendfile`.
     ///
-    /// What is sent from the file is what the slice holds: its slot is not filled anew while the
-    /// kernel still has bytes of it on their way.
+    /// Sending from the file yields the same bytes as the slice, because a slot is not refilled while the kernel is
+    /// still sending from it.
     pub fn file_of(&self, slice: &[u8]) -> Option<(Arc<File>, u64)> {
         self.find(slice, |mapping| mapping.sendfile)
     }
 
-    /// The same for who reads the file, which any may be: where its disk fails that is an error, and reading the slice
-    /// would end the process.
+    /// Returns the file and offset that `slice` is mapped from, for reading. Every mapped file may be read. Reading the
+    /// file reports a disk failure as an error, whereas reading the slice would kill the process.
     pub fn file_to_read(&self, slice: &[u8]) -> Option<(Arc<File>, u64)> {
         self.find(slice, |_| true)
     }
 
     fn find(&self, slice: &[u8], counts: impl Fn(&Mapping) -> bool) -> Option<(Arc<File>, u64)> {
-        // Who has the slice keeps its mapping, which is taken out of here before its memory goes. So
-        // an address found here is no other memory that came later.
+        // The owner of a slice keeps its mapping alive, and a mapping is unregistered before it is unmapped. A match
+        // therefore cannot be unrelated memory that reused the address.
         let address = slice.as_ptr().addr();
         let mappings = self.0.read();
         let (start, mapping) = mappings.range(..=address).next_back()?;
@@ -47,7 +47,7 @@ impl Mappings {
         self.0.read().is_empty()
     }
 
-    /// Notes a mapping, which must be removed before its memory goes.
+    /// Registers a mapping. It must be unregistered before it is unmapped.
     pub(super) fn insert(&self, memory: *const [u8], file: Arc<File>, sendfile: bool) {
         let start = memory.cast::<u8>().addr();
         let len = memory.len();
@@ -61,7 +61,7 @@ impl Mappings {
         );
     }
 
-    /// Forgets a mapping, if it was noted.
+    /// Unregisters a mapping, if it is registered.
     pub(super) fn remove(&self, memory: *const [u8]) {
         self.0.write().remove(&memory.cast::<u8>().addr());
     }
@@ -77,7 +77,7 @@ mod tests {
         let memory = vec![0_u8; 100];
         let mappings = Mappings::default();
         assert!(mappings.file_of(&memory).is_none());
-        // In this order: the later address first.
+        // Insert the higher address first on purpose.
         mappings.insert(&raw const memory[50..80], Arc::clone(&files[1]), true);
         mappings.insert(&raw const memory[10..50], Arc::clone(&files[0]), true);
         let found = |from: usize, to: usize| {

@@ -1,5 +1,5 @@
-//! The memory tier: the same slots in memory that is locked, where what is filled can be read at once, before
-//! any disk has it. It is made anew with each start.
+//! The memory tier. It uses the same kind of slots as the disk tier, but in locked memory, so a chunk can be read as
+//! soon as it is filled, before it reaches the disk. It is empty after every start.
 
 use std::sync::Arc;
 
@@ -17,14 +17,14 @@ use crate::{
     chunk::{CHUNK_SIZE, ChunkName},
 };
 
-/// The memory of one cache.
+/// The memory tier of one cache.
 pub(crate) struct Memory {
     shelf: Shelf,
     slots: u32,
 }
 
 impl Memory {
-    /// Of so many bytes at most: as many whole chunks as fit, maybe none. Memory is taken as it is needed.
+    /// Creates a memory tier with as many slots as fit in `size` bytes, possibly none. Memory is allocated on demand.
     pub(crate) fn open(size: u64, checks: Checks) -> Self {
         let slots = u32::try_from(size / u64::from(CHUNK_SIZE)).unwrap_or(u32::MAX);
         let places = match slots {
@@ -41,17 +41,17 @@ impl Memory {
         Self { shelf, slots }
     }
 
-    /// The slot that holds the chunk; counts as a read.
+    /// Returns the slot that holds the chunk. Counts as a read for eviction.
     pub(crate) fn find(&self, name: ChunkName) -> Option<Arc<Slot>> {
         self.shelf.find(name)
     }
 
-    /// Takes in a copy of a verified chunk: its slot, and a slice that pins it. `None`: every slot is pinned,
-    /// or there are none.
+    /// Stores a copy of a verified chunk, and returns its slot and a slice that pins the slot. Returns `None` if every
+    /// slot is pinned, there are no slots, or the write fails.
     pub(crate) fn store(&self, name: ChunkName, pieces: &[Bytes]) -> Option<(Arc<Slot>, Bytes)> {
         let mut place = self.shelf.take(|| self.shelf.evict().is_some())?;
         if let Err(error) = place.write(pieces) {
-            // No memory left, say: the disk tier takes it.
+            // Out of memory, for example. The caller falls back to the disk tier.
             tracing::warn!(%error, "a chunk could not be kept in memory");
             self.shelf.put_off(place);
             return None;
@@ -63,12 +63,12 @@ impl Memory {
         Some((slot, bytes))
     }
 
-    /// The chunk as a slice that pins the slot. `None`: it must be verified first.
+    /// Returns the chunk as a slice that pins the slot, or `None` if it must be verified first.
     pub(crate) fn bytes(&self, slot: &Arc<Slot>) -> Option<Bytes> {
         self.shelf.bytes(slot)
     }
 
-    /// Compares a slot with its name: its bytes if they are good. What is not is forgotten. Blocks.
+    /// Verifies a slot against its digest and returns its bytes if they are intact. Drops a corrupt chunk. Blocks.
     pub(crate) fn verify(&self, slot: &Arc<Slot>) -> Option<Bytes> {
         let bytes = self.shelf.verify(slot);
         if bytes.is_none() {
@@ -77,12 +77,13 @@ impl Memory {
         bytes
     }
 
-    /// The slot with this number, if it holds a chunk; no read.
+    /// Returns the slot with this number if it holds a chunk. Does not count as a read.
     pub(crate) fn slot(&self, number: u32) -> Option<Arc<Slot>> {
         self.shelf.slot(number)
     }
 
-    /// Compares a slot with its name: whether it is good. What is not is forgotten. Blocks.
+    /// Verifies a slot for an audit and returns whether it is intact, or `None` if it was skipped. Drops a corrupt
+    /// chunk. Blocks.
     pub(crate) fn audit(&self, slot: &Arc<Slot>) -> Option<bool> {
         self.shelf.audit(slot, Reach::Memory).inspect(|good| {
             if !good {
@@ -91,27 +92,27 @@ impl Memory {
         })
     }
 
-    /// Whether a slot still is the one that holds its chunk.
+    /// Returns true if `slot` is still the current slot of its chunk.
     pub(crate) fn holds(&self, slot: &Arc<Slot>) -> bool {
         self.shelf.holds(slot)
     }
 
-    /// Forgets a chunk: its bytes here, if it was held. Who reads it reads on.
+    /// Drops a chunk and returns its length, if it was cached. Current readers can continue to read it.
     pub(crate) fn forget(&self, name: ChunkName) -> Option<u32> {
         self.shelf.forget(name).map(|(_, len)| len)
     }
 
-    /// Those of the chunks that are not held.
+    /// Returns the digests in `names` that are not in the memory tier.
     pub(crate) fn missing(&self, names: &[ChunkName]) -> Vec<ChunkName> {
         self.shelf.missing(names)
     }
 
-    /// The names of all chunks that are held.
+    /// Returns the digests of all chunks in the memory tier.
     pub(crate) fn names(&self) -> Vec<ChunkName> {
         self.shelf.names()
     }
 
-    /// Slots that hold a chunk, and slots in all.
+    /// Returns the number of occupied slots and the total number of slots.
     pub(crate) fn usage(&self) -> (u64, u64) {
         (self.shelf.used(), self.slots.into())
     }

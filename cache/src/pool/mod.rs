@@ -1,6 +1,8 @@
-//! The disk tier: verified chunks in mapped slots, under a hard bound: more places than the bound allows are
-//! never made. Which chunk is where is `shelf`'s to know, when the bytes of a slot are good enough to serve is
-//! told in `slot`. The memory tier (`memory`) is made of the same.
+//! The disk tier (the pool): verified chunks in memory-mapped slots, under a hard size limit.
+//!
+//! The limit holds because the pool never creates more slots than it allows. `shelf` tracks which slot holds which
+//! chunk, and `slot` decides when a slot's bytes can be served without verifying them again. The memory tier (`memory`)
+//! is built from the same parts.
 
 mod index;
 mod layout;
@@ -51,21 +53,22 @@ use crate::{
     sync::Mutex,
 };
 
-/// After the disk refused to make room for another segment, how long it is not asked again.
+/// Backoff before the pool tries to grow again after it failed to allocate a segment.
 const GROW_AGAIN: Duration = Duration::from_secs(60);
 
-/// Slots that the kernel still sends from are passed over for one fill at most; then there is none.
+/// Maximum number of slots that one fill skips because the kernel is still sending from them. After that, the fill gets
+/// no slot.
 const MOST_BUSY: usize = 8;
 
-/// The pool of one cache.
+/// The disk tier of one cache.
 pub(crate) struct Pool {
-    /// `None`: there are no slots.
+    /// The pool's files, or `None` if it runs without a disk and has no slots.
     disk: Option<Disk>,
-    /// Those of its segments.
+    /// The mappings of the pool's segments.
     mappings: Mappings,
     shelf: Shelf,
     growth: Mutex<Growth>,
-    /// What is above the bound since it was made smaller.
+    /// What still exceeds the size limit after the limit was lowered.
     surplus: Mutex<Surplus>,
     stops_shrinking: AtomicBool,
     refused_growth: AtomicU64,
@@ -73,7 +76,7 @@ pub(crate) struct Pool {
     busy_slots: AtomicU64,
 }
 
-/// Settings, as in [`crate::Config`].
+/// The pool's settings. See [`crate::Config`] for their meaning.
 pub(crate) struct Settings {
     pub(crate) dir: PathBuf,
     pub(crate) size: u64,
@@ -82,7 +85,7 @@ pub(crate) struct Settings {
     pub(crate) checks: Checks,
 }
 
-/// Where a pool lies.
+/// The pool's directory and index.
 struct Disk {
     layout: Layout,
     index: Index,
@@ -94,7 +97,7 @@ struct Growth {
 }
 
 impl Pool {
-    /// Opens or makes the pool: the index is read, no chunk is.
+    /// Opens or creates the pool. Reads the index but no chunks.
     pub(crate) fn open(settings: Settings) -> Result<Self, Error> {
         let Settings {
             dir,
@@ -108,7 +111,7 @@ impl Pool {
         let unreadable = |error| Error::disk("segments", &error);
         let above = layout.too_large().map_err(unreadable)?;
         let all_slots = slots.max(above.end.saturating_mul(layout::SEGMENT_SLOTS));
-        // Side by side, since both take a while for a large pool.
+        // Open the index and the segments in parallel, since both are slow for a large pool.
         let (index, segments) = thread::scope(|scope| {
             let segments = scope.spawn(|| {
                 open_segments(&layout, |number, new, slots| {
@@ -130,7 +133,7 @@ impl Pool {
             all.extend(places.into_iter().map(said));
         }
         let shelf = Shelf::new(slots, checks, all);
-        // But for those that were removed, for they lay behind a gap.
+        // Compute this again, because segments that followed a gap have just been removed.
         let above = layout.too_large().map_err(unreadable)?;
         let surplus = Surplus::of(above, slots, &said);
         let pool = Self::with(Some(Disk { layout, index }), shelf, next_segment);
@@ -138,7 +141,7 @@ impl Pool {
         Ok(pool)
     }
 
-    /// One that takes nothing, for want of a disk.
+    /// Creates a pool without slots, for use when the disk is unusable.
     pub(crate) fn without_disk(checks: Checks) -> Self {
         Self::with(None, Shelf::new(0, checks, Vec::new()), 0)
     }
@@ -161,24 +164,24 @@ impl Pool {
         }
     }
 
-    /// Those of its segments.
+    /// Returns the mappings of the pool's segments.
     pub(crate) fn mappings(&self) -> &Mappings {
         &self.mappings
     }
 
-    /// Whether the kernel may send from them.
+    /// Returns true if `sendfile` may be used on the segment files.
     pub(crate) fn can_be_sent_from(&self) -> bool {
         let disk = self.disk.as_ref();
         disk.is_some_and(|disk| disk.layout.shared().sendfile)
     }
 
-    /// The slot that holds, or is said to hold, the chunk; counts as a read.
+    /// Returns the slot recorded as holding the chunk, which may not have been verified yet. Counts as a read for
+    /// eviction.
     pub(crate) fn find(&self, name: ChunkName) -> Option<Arc<Slot>> {
         self.shelf.find(name)
     }
 
-    /// Puts a verified chunk into a slot. Blocks. `Ok(None)`: every slot is pinned, or
-    /// still being sent from.
+    /// Stores a verified chunk in a slot. Returns `Ok(None)` if every slot is pinned or still being sent from. Blocks.
     pub(crate) fn store(&self, name: ChunkName, pieces: &[Bytes]) -> io::Result<Option<Arc<Slot>>> {
         self.fill(Held::of(name, pieces), sum::of(pieces), |place| {
             place.write(pieces)?;
@@ -186,13 +189,14 @@ impl Pool {
         })
     }
 
-    /// The same with a chunk of the memory tier, past the page cache where the disk can: then its bytes lie
-    /// on the disk alone, and are verified again when they come from there.
+    /// Copies a chunk from the memory tier into a slot, bypassing the page cache if the disk supports that. In that
+    /// case the copy is only on disk, and is verified again when it is read back.
     pub(crate) fn store_copy(&self, slot: &Slot) -> io::Result<Option<Arc<Slot>>> {
         self.fill(slot.held(), slot.sum(), |place| slot.copy_to(place))
     }
 
-    /// `write` says whether the bytes are in memory after it.
+    /// Takes a free slot and fills it by calling `write`, which returns whether the bytes are resident in memory
+    /// afterwards.
     fn fill(
         &self,
         held: Held,
@@ -218,20 +222,20 @@ impl Pool {
         Ok(Some(slot))
     }
 
-    /// Has the index note that a slot changed.
+    /// Marks a slot as changed in the index.
     fn touch(&self, number: u32) {
         if let Some(disk) = &self.disk {
             disk.index.touch(number);
         }
     }
 
-    /// The chunk as a slice of the mapping that pins the slot. `None`: it must be verified first.
+    /// Returns the chunk as a slice of the mapping that pins the slot, or `None` if it must be verified first.
     pub(crate) fn bytes(&self, slot: &Arc<Slot>) -> Option<Bytes> {
         self.shelf.bytes(slot)
     }
 
-    /// Reads a slot whole and compares it with its name: its bytes if they are good. What is not is
-    /// forgotten. Blocks.
+    /// Reads a whole slot, verifies it against its digest and returns its bytes if they are intact. Drops a corrupt
+    /// chunk. Blocks.
     pub(crate) fn verify(&self, slot: &Arc<Slot>) -> Option<Bytes> {
         let bytes = self.shelf.verify(slot);
         if bytes.is_none() {
@@ -240,18 +244,18 @@ impl Pool {
         bytes
     }
 
-    /// The slot with this number, if it holds a chunk; no read.
+    /// Returns the slot with this number if it holds a chunk. Does not count as a read.
     pub(crate) fn slot(&self, number: u32) -> Option<Arc<Slot>> {
         self.shelf.slot(number)
     }
 
-    /// Numbers of slots in use, or that were.
+    /// Returns the exclusive upper bound of the slot numbers used so far.
     pub(crate) fn numbers(&self) -> u32 {
         self.shelf.numbers()
     }
 
-    /// Compares with its name a slot that is within reach: whether it is good. What is not is
-    /// forgotten. Blocks.
+    /// Verifies a slot for an audit and returns whether it is intact, or `None` if `reach` excludes it. Drops a corrupt
+    /// chunk. Blocks.
     pub(crate) fn audit(&self, slot: &Arc<Slot>, reach: Reach) -> Option<bool> {
         self.shelf.audit(slot, reach).inspect(|good| {
             if !good {
@@ -260,39 +264,39 @@ impl Pool {
         })
     }
 
-    /// Forgets what a slot holds, if it still is the one that holds it.
+    /// Drops the chunk in `slot`, if that is still the chunk's current slot.
     pub(crate) fn remove(&self, slot: &Arc<Slot>) {
         if let Some(number) = self.shelf.remove(slot) {
             self.touch(number);
         }
     }
 
-    /// Forgets a chunk: its bytes in the pool, if it was held. Who reads it reads on.
+    /// Drops a chunk and returns its length, if it was cached. Current readers can continue to read it.
     pub(crate) fn forget(&self, name: ChunkName) -> Option<u32> {
         let (number, len) = self.shelf.forget(name)?;
         self.touch(number);
         Some(len)
     }
 
-    /// Those of the chunks that are not held, repeated ones as often as they stand there. Nothing here or
-    /// in [`Pool::names`] counts for who leaves next.
+    /// Returns the digests in `names` that are not in the pool, keeping duplicates. Neither this nor [`Pool::names`]
+    /// affects eviction order.
     pub(crate) fn missing(&self, names: &[ChunkName]) -> Vec<ChunkName> {
         self.shelf.missing(names)
     }
 
-    /// The names of all chunks that are held.
+    /// Returns the digests of all chunks in the pool.
     pub(crate) fn names(&self) -> Vec<ChunkName> {
         self.shelf.names()
     }
 
-    /// Has these chunks stay, and no others; see [`Shelf::keep`].
+    /// Replaces the set of pinned chunks. See [`Shelf::keep`].
     pub(crate) fn keep(&self, kept: HashSet<u64>) {
         self.shelf.keep(kept);
     }
 
-    /// What the index is to say of a slot.
+    /// Returns what the index should record for a slot.
     fn held(&self, number: u32) -> Option<Held> {
-        // One above the bound may share its row with some below.
+        // A slot beyond the size limit may share its index row with slots within the limit.
         let above = || self.surplus.lock().held(number);
         self.shelf.held(number).or_else(above)
     }
@@ -305,7 +309,7 @@ impl Pool {
         disk.index.write(|number| self.held(number))
     }
 
-    /// Writes the index in the background until [`Pool::stop_indexing`]. Blocks.
+    /// Runs the index writer until [`Pool::stop_indexing`] is called. Blocks, so it needs a background thread.
     pub(crate) fn keep_index(&self) {
         if let Some(disk) = &self.disk {
             let held = |number| self.held(number);
@@ -319,28 +323,28 @@ impl Pool {
         }
     }
 
-    /// Slots that hold a chunk, and slots in all.
+    /// Returns the number of occupied slots and the total number of slots.
     pub(crate) fn usage(&self) -> (u64, u64) {
         let slots = self.disk.as_ref().map_or(0, |disk| disk.layout.slots());
         (self.shelf.used(), slots.into())
     }
 
-    /// Slots that are set aside because their bytes did not stay what they were.
+    /// Returns the number of slots that are quarantined because their contents became corrupt.
     pub(crate) fn aside(&self) -> u64 {
         self.shelf.aside()
     }
 
-    /// Slots reused so far.
+    /// Returns the number of evictions so far.
     pub(crate) fn evictions(&self) -> u64 {
         self.shelf.evictions()
     }
 
-    /// Slots passed over so far because the kernel still sent from them.
+    /// Returns how often a slot was skipped because the kernel was still sending from it.
     pub(crate) fn busy_slots(&self) -> u64 {
         self.busy_slots.load(Ordering::Relaxed)
     }
 
-    /// Writes that the disk refused so far: of chunks, and of the index.
+    /// Returns the number of failed writes of chunks and of the index.
     pub(crate) fn failed_writes(&self) -> u64 {
         let index = self
             .disk
@@ -349,13 +353,13 @@ impl Pool {
         self.failed_writes.load(Ordering::Relaxed) + index
     }
 
-    /// How often the pool could not grow so far.
+    /// Returns how often the pool failed to grow.
     pub(crate) fn refused_growth(&self) -> u64 {
         self.refused_growth.load(Ordering::Relaxed)
     }
 
-    /// Whether that a slot does not hold its chunk may be no damage: the last process was stopped
-    /// before it could write down the slot's last change, and the slot was not verified since.
+    /// Returns true if a mismatch in this slot could be a stale index entry rather than corruption. That is the case if
+    /// the previous process did not shut down cleanly and the slot has not been verified since.
     pub(crate) fn may_be_stale(&self, slot: &Slot) -> bool {
         let was_clean = self
             .disk
@@ -364,17 +368,17 @@ impl Pool {
         !was_clean && !slot.is_proved()
     }
 
-    /// Whether a chunk that is not held was not seen lately either; from now on it was.
+    /// Returns true if an uncached chunk has not been seen recently, and records it as seen.
     pub(crate) fn is_first_sight(&self, name: ChunkName) -> bool {
         self.shelf.is_first_sight(name)
     }
 
-    /// Whether the chunk left the pool lately, or was seen and not taken in.
+    /// Returns true if the chunk was recently evicted, or was seen but not admitted.
     pub(crate) fn was_evicted(&self, name: ChunkName) -> bool {
         self.shelf.remembers(name)
     }
 
-    /// The segment of a slot, and which one of it, for messages.
+    /// Returns a slot's segment number and its index in that segment, for log messages.
     pub(crate) fn place_of(slot: &Slot) -> (u32, u32) {
         let number = slot.number();
         (
@@ -383,7 +387,7 @@ impl Pool {
         )
     }
 
-    /// A place that the kernel does not send from any more.
+    /// Takes a slot that can be overwritten, skipping slots that the kernel is still sending from.
     fn take_free_place(&self) -> io::Result<Option<Place>> {
         let mut busy = Vec::new();
         let found = loop {
@@ -407,20 +411,20 @@ impl Pool {
         found
     }
 
-    /// A place to write to: a free one, a new one, or that of a chunk that has to leave.
+    /// Takes a free slot. If there is none, grows the pool or, failing that, evicts a chunk.
     fn take_place(&self) -> Option<Place> {
         self.shelf.take(|| self.grow() || self.evict())
     }
 
-    /// Makes another segment. `false`: the bound is reached, or the disk has no room that need not
-    /// stay free.
+    /// Adds a segment. Returns `false` if the size limit is reached, the disk has no space to spare, or a recent
+    /// failure is still in backoff.
     fn grow(&self) -> bool {
         let Some(Disk { layout, .. }) = &self.disk else {
             return false;
         };
         let mut growth = self.growth.lock();
         if self.shelf.has_free() {
-            // Another did while we waited.
+            // Another thread made room while we waited for the lock.
             return true;
         }
         let segment = growth.next_segment;
@@ -452,23 +456,23 @@ impl Pool {
         }
     }
 
-    /// Makes the chunk that is worth least leave. `false`: all are pinned.
+    /// Evicts the least valuable chunk. Returns `false` if all chunks are pinned.
     fn evict(&self) -> bool {
         let number = self.shelf.evict();
         number.inspect(|number| self.touch(*number)).is_some()
     }
 }
 
-/// A segment that was there.
+/// A segment that existed when the pool was opened.
 struct Segment {
     places: Vec<Place>,
-    /// It could not be opened and was made anew: nothing that the index says of it is true.
+    /// The file could not be opened and was recreated, so its index entries are invalid.
     lost: bool,
 }
 
-/// Opens the segments that are there, up to the first that is missing or has no room, and removes
-/// the others but for those above the bound. An error that will pass costs no segment: it is returned. `open` is
-/// [`open_segment_of`] the layout.
+/// Opens the existing segments, up to the first that is missing or has no room. Removes the remaining ones, except
+/// those beyond the size limit. A transient error is returned, so that it never causes a segment to be discarded.
+/// `open` is [`open_segment_of`] applied to `layout`.
 fn open_segments(
     layout: &Layout,
     open: impl Fn(u32, bool, u32) -> io::Result<Vec<Place>>,

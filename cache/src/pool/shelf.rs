@@ -1,8 +1,8 @@
-//! Slots that hold chunks, whatever their bytes lie in: which is where, and who leaves.
+//! The slot table used by both tiers. It maps digests to slots and drives eviction, regardless of what backs the slots.
 //!
-//! A slot is free, or it holds a chunk, or it is being filled, and only its one [`Place`] can write
-//! it. The place lies in the free list, or in a [`Slot`] that all readers of the chunk share. The last
-//! who lets go of a slot, be it the shelf or a reader, returns the place to the free list.
+//! A slot is free, being filled, or holding a chunk, and only its single [`Place`] can write to it. When the slot is
+//! not being filled, that handle is either in the free list or in a [`Slot`] shared by all readers of the chunk. The
+//! last owner to drop the slot, whether the table or a reader, returns the handle to the free list.
 
 use std::{
     collections::{HashMap, HashSet, hash_map::Entry},
@@ -27,7 +27,7 @@ use crate::{
     sync::RwLock,
 };
 
-/// The slots of one tier.
+/// The slot table of one tier.
 pub(super) struct Shelf {
     free: Arc<FreeList>,
     state: RwLock<State>,
@@ -37,20 +37,20 @@ pub(super) struct Shelf {
 
 struct State {
     by_name: HashMap<ChunkName, u32>,
-    /// Up to the last number that was ever used.
+    /// The slots indexed by number, up to the highest number used so far.
     by_number: Vec<Option<Arc<Slot>>>,
     eviction: Eviction,
-    /// Stand for names of chunks that do not leave.
+    /// Short digests of the pinned chunks, which are never evicted.
     kept: HashSet<u64>,
     stays: u32,
 }
 
-/// The stay of what was here before the start. Those that begin later count from one.
+/// Generation number of the chunks restored at startup. Later generations start at 1.
 const RESTORED: u32 = 0;
 
 impl Shelf {
-    /// Of at most so many slots; with these places, and what they are said to hold since before the
-    /// start.
+    /// Creates a table for at most `slots` slots, from the existing slot handles and the contents that the index
+    /// recorded for them.
     pub(super) fn new(slots: u32, checks: Checks, places: Vec<(Place, Option<Said>)>) -> Self {
         let numbers = places.iter().map(|(place, _)| place.number() as usize + 1);
         let numbers = numbers.max().unwrap_or(0);
@@ -82,7 +82,8 @@ impl Shelf {
         }
     }
 
-    /// The slot that holds, or is said to hold, the chunk; counts as a read.
+    /// Returns the slot recorded as holding the chunk, which may not have been verified yet. Counts as a read for
+    /// eviction.
     pub(super) fn find(&self, name: ChunkName) -> Option<Arc<Slot>> {
         let slot = {
             let state = self.state.read();
@@ -93,14 +94,14 @@ impl Shelf {
         Some(slot)
     }
 
-    /// The chunk as a slice that pins the slot. `None`: it must be verified first.
+    /// Returns the chunk as a slice that pins the slot, or `None` if it must be verified first.
     pub(super) fn bytes(&self, slot: &Arc<Slot>) -> Option<Bytes> {
         slot.is_good(&self.checks).then(|| slot.pin())
     }
 
-    /// Reads a slot whole and compares it with its name: its bytes if they are good. Blocks.
+    /// Reads a whole slot, verifies it against its digest and returns its bytes if they are intact. Blocks.
     pub(super) fn verify(&self, slot: &Arc<Slot>) -> Option<Bytes> {
-        // Until it is done nobody takes the pages that it brings in for verified ones.
+        // Keep other readers from trusting the pages that this brings into memory before they are verified.
         slot.mark_unverified();
         holds_its_name(slot).then(|| {
             slot.mark_verified(self.checks.now());
@@ -108,18 +109,18 @@ impl Shelf {
         })
     }
 
-    /// The slot with this number, if it holds a chunk. No read: it changes nothing about who leaves next.
+    /// Returns the slot with this number if it holds a chunk. Does not affect eviction order.
     pub(super) fn slot(&self, number: u32) -> Option<Arc<Slot>> {
         self.state.read().at(number).cloned()
     }
 
-    /// Numbers of slots, up to the last that was ever used.
+    /// Returns the exclusive upper bound of the slot numbers used so far.
     pub(super) fn numbers(&self) -> u32 {
         u32::try_from(self.state.read().by_number.len()).unwrap_or(u32::MAX)
     }
 
-    /// Compares a slot with its name, for no reader: whether it is good. `None`: it is out of reach.
-    /// Who reads it meanwhile does not wait, and memory has no more of it than before. Blocks.
+    /// Verifies a slot for an audit and returns whether it is intact, or `None` if `reach` excludes it. Concurrent
+    /// readers do not wait for the audit, and no more of the chunk stays in memory than before. Blocks.
     pub(super) fn audit(&self, slot: &Arc<Slot>, reach: Reach) -> Option<bool> {
         let all = match slot.residency() {
             Residency::None if reach == Reach::Memory => return None,
@@ -127,7 +128,7 @@ impl Shelf {
             Residency::All => true,
         };
         if !all {
-            // As in `verify`.
+            // Keep readers from trusting the pages that this brings into memory before they are verified.
             slot.mark_unverified();
         }
         let good = holds_its_name(slot);
@@ -136,14 +137,15 @@ impl Shelf {
         } else if all {
             slot.mark_verified(self.checks.now());
         } else if !slot.is_verified() {
-            // No reader wanted it meanwhile. Pages that stay all the same do no harm.
+            // No reader needed the chunk in the meantime, so drop its pages. A failure to do so is harmless.
             let _ = slot.drop_pages();
         }
         Some(good)
     }
 
-    /// Has a place, which was written, hold a chunk of this sum; `in_memory`: verified bytes lie there, and need
-    /// not be read from a disk first. Where another holds it already, that one stays, and is returned.
+    /// Registers a newly written slot as holding a chunk with checksum `sum`. `in_memory` means that the verified bytes
+    /// are resident and need not be read from disk. If another slot already holds the chunk, frees `place` and returns
+    /// that slot.
     pub(super) fn insert(&self, place: Place, held: Held, sum: u64, in_memory: bool) -> Arc<Slot> {
         let slot = {
             let mut state = self.state.write();
@@ -163,7 +165,7 @@ impl Shelf {
         slot
     }
 
-    /// Forgets what a slot holds, if it still is the one that holds it: its number.
+    /// Drops the chunk in `slot` and returns the slot's number, if that is still the chunk's current slot.
     pub(super) fn remove(&self, slot: &Arc<Slot>) -> Option<u32> {
         let removed = {
             let mut state = self.state.write();
@@ -173,12 +175,12 @@ impl Shelf {
         Some(removed.number())
     }
 
-    /// Whether a slot still is the one that holds its chunk.
+    /// Returns true if `slot` is still the current slot of its chunk.
     pub(super) fn holds(&self, slot: &Arc<Slot>) -> bool {
         self.state.read().number_of(slot).is_some()
     }
 
-    /// Forgets a chunk: the number of its slot and its bytes, if it was held. Who reads it reads on.
+    /// Drops a chunk and returns its slot number and length, if it was cached. Current readers can continue to read it.
     pub(super) fn forget(&self, name: ChunkName) -> Option<(u32, u32)> {
         let removed = {
             let mut state = self.state.write();
@@ -188,7 +190,7 @@ impl Shelf {
         Some((removed.number(), removed.held().len))
     }
 
-    /// Makes the chunk that is worth least leave: the number of its slot. `None`: all are pinned.
+    /// Evicts the least valuable chunk and returns its slot number. Returns `None` if all chunks are pinned.
     pub(super) fn evict(&self) -> Option<u32> {
         let removed = {
             let mut state = self.state.write();
@@ -209,14 +211,14 @@ impl Shelf {
         Some(removed.number())
     }
 
-    /// From now on these chunks do not leave to make room, and no others stay for that reason. They are named
-    /// by what stands for them ([`ChunkName::short`]).
+    /// Replaces the set of pinned chunks, which are never evicted. The chunks are given by their short digests
+    /// ([`ChunkName::short`]).
     pub(super) fn keep(&self, kept: HashSet<u64>) {
         self.state.write().kept = kept;
     }
 
-    /// A place that holds nothing, or that holds nothing any more once `make_room` has had its way. `None`: it
-    /// found nothing more to do.
+    /// Takes a free slot, calling `make_room` until there is one. Returns `None` if `make_room` gives up and no slot is
+    /// free.
     pub(super) fn take(&self, make_room: impl Fn() -> bool) -> Option<Place> {
         let free = || self.free.take();
         loop {
@@ -225,34 +227,34 @@ impl Shelf {
                 return place;
             }
             if !make_room() {
-                // Perhaps a reader let go while we looked.
+                // A reader may have released a slot in the meantime.
                 return free();
             }
         }
     }
 
-    /// Whether there is one.
+    /// Returns true if the free list is not empty.
     pub(super) fn has_free(&self) -> bool {
         !self.free.lock().is_empty()
     }
 
-    /// Takes in places, to be used in their order, before the others.
+    /// Adds slots to the free list. They are used in the given order, before the slots already there.
     pub(super) fn add_free(&self, places: Vec<Place>) {
         self.free.lock().extend(places.into_iter().rev());
     }
 
-    /// Gives a place back that could not be used now: others are tried first.
+    /// Returns a slot that could not be used to the free list, where it is tried last.
     pub(super) fn put_off(&self, place: Place) {
         self.free.lock().push_front(place);
     }
 
-    /// What the slot with this number holds.
+    /// Returns the digest and length of the chunk in the slot with this number.
     pub(super) fn held(&self, number: u32) -> Option<Held> {
         let state = self.state.read();
         state.at(number).map(|slot| slot.held())
     }
 
-    /// By slot what its chunk is worth, as in [`Said`].
+    /// Returns the eviction priority of each slot's chunk, as stored in [`Said`], indexed by slot number.
     pub(super) fn worths(&self) -> Vec<u8> {
         let state = self.state.read();
         let worth = |slot: &Arc<Slot>| match state.kept.contains(&slot.name().short()) {
@@ -263,7 +265,7 @@ impl Shelf {
         slots.map(|slot| slot.as_ref().map_or(0, worth)).collect()
     }
 
-    /// Those of the chunks that are not held, repeated ones as often as they stand there.
+    /// Returns the digests in `names` that are not in this tier, keeping duplicates.
     pub(super) fn missing(&self, names: &[ChunkName]) -> Vec<ChunkName> {
         let state = self.state.read();
         let missing = names
@@ -272,32 +274,32 @@ impl Shelf {
         missing.copied().collect()
     }
 
-    /// The names of all chunks that are held.
+    /// Returns the digests of all chunks in this tier.
     pub(super) fn names(&self) -> Vec<ChunkName> {
         self.state.read().by_name.keys().copied().collect()
     }
 
-    /// Whether it was not heard of lately; from now on it counts as one that left.
+    /// Returns true if the chunk has not been seen recently, and records it as recently evicted.
     pub(super) fn is_first_sight(&self, name: ChunkName) -> bool {
         self.state.write().eviction.is_first_sight(name.short())
     }
 
-    /// Whether the chunk left lately.
+    /// Returns true if the chunk is recorded as recently evicted.
     pub(super) fn remembers(&self, name: ChunkName) -> bool {
         self.state.read().eviction.remembers(name.short())
     }
 
-    /// Slots that hold a chunk.
+    /// Returns the number of occupied slots.
     pub(super) fn used(&self) -> u64 {
         self.state.read().by_name.len() as u64
     }
 
-    /// Slots that are not used because their bytes did not stay what they were.
+    /// Returns the number of slots that are quarantined because their contents became corrupt.
     pub(super) fn aside(&self) -> u64 {
         self.free.count_aside() as u64
     }
 
-    /// Slots reused so far.
+    /// Returns the number of evictions so far.
     pub(super) fn evictions(&self) -> u64 {
         self.evictions.load(Ordering::Relaxed)
     }
@@ -308,12 +310,13 @@ impl Shelf {
     }
 }
 
-/// Reads a slot whole and compares it with its name, or with the sum of the bytes that had that name. One that is not
-/// what it was is set aside once it is free.
+/// Reads a whole slot and returns true if it matches its digest, or the checksum of bytes that matched the digest
+/// earlier. A slot whose verified contents have changed is quarantined once it is free.
 fn holds_its_name(slot: &Slot) -> bool {
     let compare = || {
         let bytes = slot.bytes();
-        // The sum first: of bytes that change between the two it is never one that the name was not seen with.
+        // Compute the checksum first. If the bytes change between the two steps, this order never records a checksum
+        // of bytes that did not match the digest.
         let sum = sum::of(&[bytes]);
         let good = sum == slot.sum() || ChunkName::of([bytes]) == slot.held().name;
         if good {
@@ -321,7 +324,7 @@ fn holds_its_name(slot: &Slot) -> bool {
         }
         good
     };
-    // What cannot be read is not what it should be.
+    // An unreadable slot counts as corrupt.
     let good = slot.populate().is_ok() && compare();
     if !good {
         slot.mark_wrong();
@@ -329,12 +332,12 @@ fn holds_its_name(slot: &Slot) -> bool {
     good
 }
 
-/// The one that a ticket stands for, while its stay lasts.
+/// Returns the eviction candidate for a queue entry, or `None` if the entry is stale.
 fn by_ticket(by_number: &[Option<Arc<Slot>>], ticket: Ticket) -> Option<Candidate<'_>> {
     let slot = by_number.get(ticket.slot as usize)?.as_ref()?;
     (slot.stay() == ticket.stay).then(|| Candidate {
         uses: slot.uses(),
-        // Nobody can take another handle while we have the lock.
+        // No other handle can be taken while we hold the lock.
         read: Arc::strong_count(slot) > 1,
         kept: false,
         key: slot.held().name.short(),
@@ -342,7 +345,6 @@ fn by_ticket(by_number: &[Option<Arc<Slot>>], ticket: Ticket) -> Option<Candidat
 }
 
 impl State {
-    /// The slot with this number.
     fn at(&self, number: u32) -> Option<&Arc<Slot>> {
         self.by_number.get(number as usize)?.as_ref()
     }
@@ -360,7 +362,7 @@ impl State {
         self.by_number[at] = Some(Arc::clone(&slot));
         let ticket = Ticket { slot: number, stay };
         self.eviction.insert(ticket, held.name.short());
-        // Of slots that were forgotten, not evicted, the tickets are still there.
+        // Chunks that were dropped rather than evicted leave stale queue entries behind.
         if self.eviction.len() > 2 * self.by_number.len() {
             let Self {
                 eviction,
@@ -372,8 +374,8 @@ impl State {
         slot
     }
 
-    /// Takes in what the index says. Of two places said to hold one chunk, the second is as good as
-    /// free: it is given back.
+    /// Restores a slot from its index entry. If another slot already holds the same chunk, returns `place` so that it
+    /// can be freed.
     fn restore(&mut self, place: Place, said: Said, free: &Arc<FreeList>) -> Option<Place> {
         let Said { held, worth } = said;
         let number = place.number();
@@ -394,14 +396,14 @@ impl State {
         None
     }
 
-    /// The number of a slot, if it still is the one that holds its chunk.
+    /// Returns the number of `slot`, if that is still the current slot of its chunk.
     fn number_of(&self, slot: &Arc<Slot>) -> Option<u32> {
         let number = *self.by_name.get(&slot.held().name)?;
         self.at(number).filter(|at| Arc::ptr_eq(at, slot))?;
         Some(number)
     }
 
-    /// The slot's place is free once the last who has the slot lets go of it.
+    /// Removes a slot from the table. It becomes free when its last owner drops it.
     fn remove(&mut self, number: u32) -> Option<Arc<Slot>> {
         let slot = self.by_number.get_mut(number as usize)?.take()?;
         self.by_name.remove(&slot.held().name);

@@ -1,9 +1,11 @@
-//! A pool that was larger: what is worth most stays, wherever it lay.
+//! Shrinks a pool that exceeds its configured size, keeping the most valuable chunks wherever they are stored.
 //!
-//! At a start with a smaller bound the slots below it are used as they are. Chunks above it for which there is room below,
-//! or that are worth more than others there, are copied down beside everything else, one at a time, from the last segment on.
-//! A segment gives its room back once none of its chunks is to move. Until then the index has them at their old places, so
-//! that the next start goes on where a stop or a crash broke off. Who reads one before it has moved fills it anew.
+//! After a start with a lower limit, the slots within the limit are used as they are. A chunk beyond the limit is
+//! copied to one of them if there is room, or if it has a higher eviction priority than a chunk there. Copying runs in
+//! the background, one chunk at a time, starting with the last segment.
+//!
+//! A segment's space is released once it has no more chunks to move. Until then the index keeps their old locations, so
+//! that the next start resumes after a shutdown or crash. Reading a chunk that has not been moved yet is a miss.
 
 use std::{
     cmp::Reverse,
@@ -22,29 +24,30 @@ use super::{
 };
 use crate::chunk::{CHUNK_SIZE, ChunkName};
 
-/// What a pool has above its bound.
+/// The part of a pool that exceeds its size limit.
 #[derive(Default)]
 pub(super) struct Surplus {
-    /// Those that are to be cut; none once that has begun. The one in which the bound lies may be among them.
+    /// The segments to truncate or remove, possibly including the one that contains the limit. Empty once shrinking has
+    /// started.
     segments: Range<u32>,
-    /// By slot, the chunks that are to stay, until their segment is cut.
+    /// The chunks to keep, by slot number. An entry remains until its segment is truncated or removed.
     stay: BTreeMap<u32, Said>,
 }
 
 impl Surplus {
-    /// Of segments that are too large, and of all that the pool is said to hold.
+    /// Chooses which chunks beyond the limit of `slots` to keep, given the oversized segments and all index entries.
     pub(super) fn of(segments: Range<u32>, slots: u32, said: &[Option<Said>]) -> Self {
         if segments.is_empty() {
             return Self::default();
         }
         let said = (0..).zip(said);
         let said = said.filter_map(|(slot, said)| Some((slot, (*said)?)));
-        // What has moved already stands there twice.
+        // A chunk that has already been moved has two index entries.
         let mut seen = HashSet::new();
         let mut all: Vec<_> = said
             .filter(|(_, said)| seen.insert(said.held.name))
             .collect();
-        // Those below the bound stand before others that are worth as much.
+        // The sort is stable, so chunks within the limit win ties.
         all.sort_by_key(|(_, said)| Reverse(said.worth));
         all.truncate(slots as usize);
         all.retain(|(slot, _)| *slot >= slots);
@@ -52,7 +55,7 @@ impl Surplus {
         Self { segments, stay }
     }
 
-    /// What a slot above the bound holds that is to stay.
+    /// Returns the chunk in a slot beyond the limit, if that chunk is to be kept.
     pub(super) fn held(&self, slot: u32) -> Option<Held> {
         self.stay.get(&slot).map(|said| said.held)
     }
@@ -64,7 +67,7 @@ impl Pool {
         !self.surplus.lock().segments.is_empty()
     }
 
-    /// Makes the pool as small as its bound, unless [`Pool::stop_shrinking`] comes first. Blocks.
+    /// Shrinks the pool to its size limit, unless interrupted by [`Pool::stop_shrinking`]. Blocks.
     pub(crate) fn shrink(&self) {
         let (segments, moving) = {
             let mut surplus = self.surplus.lock();
@@ -92,7 +95,7 @@ impl Pool {
         }
     }
 
-    /// Ends [`Pool::shrink`] after the chunk that is being moved.
+    /// Makes [`Pool::shrink`] return after the chunk that it is currently moving.
     pub(crate) fn stop_shrinking(&self) {
         self.stops_shrinking.store(true, Ordering::Relaxed);
     }
@@ -101,8 +104,8 @@ impl Pool {
         self.stops_shrinking.load(Ordering::Relaxed)
     }
 
-    /// Copies the chunks of a segment that are to stay to slots below the bound. One that cannot be read or written
-    /// holds up no other; the first error is returned.
+    /// Copies the chunks to keep from a segment into slots within the limit. Continues past chunks that cannot be read
+    /// or written, and returns the first error.
     fn move_down(&self, disk: &Disk, segment: u32) -> io::Result<()> {
         let slots = slots_of(segment);
         let stay: BTreeMap<_, _> = {
@@ -129,7 +132,7 @@ impl Pool {
     }
 
     fn move_chunk(&self, from: &Place, Said { held, worth }: Said) -> io::Result<()> {
-        // Somebody may have filled it anew.
+        // A reader may already have filled the chunk again.
         if self.shelf.missing(&[held.name]).is_empty() {
             return Ok(());
         }
@@ -139,7 +142,7 @@ impl Pool {
         if ChunkName::of([bytes]) != held.name {
             return Ok(());
         }
-        // It is no newcomer.
+        // Record the chunk as seen, so that it enters the main eviction queue.
         self.shelf.is_first_sight(held.name);
         if let Some(slot) = self.fill(held, sum, |to| to.copy_from(from, held.len))? {
             slot.uses().set(worth);
@@ -147,15 +150,15 @@ impl Pool {
         Ok(())
     }
 
-    /// Gives back what a segment has above the bound.
+    /// Releases the part of a segment that is beyond the size limit.
     fn cut(&self, disk: &Disk, segment: u32) -> io::Result<()> {
-        // First the index has the new places of what has moved. Without them a crash costs misses; on a full disk, which
-        // does not take them, room is what is needed.
+        // First record the new locations of the moved chunks, or a crash would cost misses. Continue if that fails: on
+        // a full disk, releasing space is exactly what is needed.
         if let Err(error) = self.checkpoint() {
             tracing::warn!(%error, segment, "the cache's pool is made smaller, and its index does not know");
         }
         disk.layout.cut(segment)?;
-        // And then no more what lay there.
+        // Then remove the old locations from the index.
         let slots = slots_of(segment);
         self.surplus.lock().stay.split_off(&slots.start);
         slots.for_each(|slot| disk.index.touch(slot));
@@ -163,7 +166,7 @@ impl Pool {
     }
 }
 
-/// The numbers of the slots that a segment can have.
+/// Returns the range of slot numbers that a full segment covers.
 fn slots_of(segment: u32) -> Range<u32> {
     let first = segment.saturating_mul(SEGMENT_SLOTS);
     first..first.saturating_add(SEGMENT_SLOTS)

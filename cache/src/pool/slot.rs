@@ -1,22 +1,24 @@
-//! One slot that holds a chunk: who may read it, and when its bytes were verified.
+//! A slot that holds a chunk: shared ownership by its readers, and tracking of when its bytes were verified.
 //!
-//! The promise: bytes leave the pool only if they were compared with the chunk's name since the program started (a
-//! fill counts), and with it or with their sum at that time (`sum`)
+//! The guarantee: bytes are served only if they have been verified against the chunk's digest since the process started
+//! (a fill counts). They must also have been verified against the digest, or against the checksum taken at that time
+//! (`sum`):
 //!
-//! - within the audit interval, which bounds how long damage can go unseen that comes while the
-//!   pages are in memory (another process that writes the file, a bad DIMM), and
-//! - since the pages were last found missing from memory, that is since they were read from disk.
+//! - within the audit interval, which limits how long corruption of resident pages can go undetected (another process
+//!   writing the file, a bad DIMM), and
+//! - since their pages were last found missing from memory, that is, since they were last read from disk.
 //!
-//! The last is looked up with mincore(2), at most once per slot within the residency interval,
-//! because the call costs more than all the rest of a hit. The limits: pages that leave memory and
-//! come back within one residency interval, and those of bytes that are already on their way to a
-//! slow client, are read again unseen, until the audit interval is over. A disk that fails while
-//! the kernel takes them for a socket is an error of that write, which ends the connection. Where
-//! this program itself reads the mapping it would be a SIGBUS, which ends the process; so
-//! [`Slot::populate`] brings all pages in first, and gets an error instead.
+//! Residency is checked with mincore(2), at most once per slot per residency interval, because that call costs more
+//! than the rest of a hit. This leaves two gaps in which pages can be reread from disk and go unverified until the
+//! audit interval ends: pages that leave memory and return within one residency interval, and pages of data that is
+//! already being sent to a slow client.
 //!
-//! Reads see to all that. Damage that nobody reads is found by the audit ([`crate::Cache::audit`]), in what is in
-//! memory: what is not is verified when it is read back.
+//! If the disk fails while the kernel reads pages for a socket, the write fails and the connection ends. If it fails
+//! while this process reads the mapping, SIGBUS would kill the process. [`Slot::populate`] therefore faults in all
+//! pages first, which reports the failure as an error.
+//!
+//! Reads perform all of these checks. Corruption in resident chunks that are not being read is found by the audit
+//! ([`crate::Cache::audit`]). Other chunks are verified when they are read back from disk.
 
 use std::{
     collections::VecDeque,
@@ -40,24 +42,24 @@ use crate::{
     },
 };
 
-/// Places that hold nothing.
+/// The slots that hold no chunk.
 pub(super) struct FreeList {
-    /// Taken at the back; those that a write failed on go to the front.
+    /// Usable slots, taken from the back. A slot whose write failed goes to the front.
     places: Mutex<VecDeque<Place>>,
-    /// Those whose bytes did not stay what they were, the oldest first: the disk may be bad there.
+    /// Quarantined slots, oldest first. Their contents became corrupt, so the disk may be bad there.
     aside: Mutex<VecDeque<Place>>,
-    /// Of those. Where there are more, the oldest is tried again.
+    /// Maximum number of quarantined slots. Beyond it, the oldest is put back into use.
     most_aside: usize,
 }
 
-/// The memory for so many free places is not worth giving back.
+/// Capacity up to which shrinking the free list's allocation is not worthwhile.
 const FEW: usize = 1024;
 
-/// One slot of so many can be set aside.
+/// At most one in this many slots can be quarantined.
 const ASIDE_PART: usize = 64;
 
 impl FreeList {
-    /// Of at most so many slots.
+    /// Creates an empty free list for a tier of at most `slots` slots.
     pub(super) fn new(slots: u32) -> Self {
         Self {
             places: Mutex::default(),
@@ -66,11 +68,11 @@ impl FreeList {
         }
     }
 
-    /// One that can be used.
+    /// Takes a usable slot, if there is one.
     pub(super) fn take(&self) -> Option<Place> {
         let mut places = self.lock();
         let place = places.pop_back();
-        // A pool begins with all of its places here.
+        // The list starts with all of the pool's slots, so release its memory as it drains.
         if places.capacity() > FEW && places.len() < places.capacity() / 4 {
             let left = places.len() * 2;
             places.shrink_to(left);
@@ -78,12 +80,12 @@ impl FreeList {
         place
     }
 
-    /// Those that can be used.
+    /// Locks and returns the list of usable slots.
     pub(super) fn lock(&self) -> MutexGuard<'_, VecDeque<Place>> {
         self.places.lock()
     }
 
-    /// Those that are not, for now.
+    /// Returns the number of quarantined slots.
     pub(super) fn count_aside(&self) -> usize {
         self.aside.lock().len()
     }
@@ -100,37 +102,38 @@ impl FreeList {
     }
 }
 
-/// Milliseconds after the pool was opened, plus one; 0: never.
+/// Milliseconds since the pool was opened, plus one. 0 means never.
 type Moment = u64;
 
-/// How often slots are looked after.
+/// The audit and residency intervals of a tier, and the clock that they are measured with.
 pub(crate) struct Checks {
     opened: Instant,
     audit: Moment,
     residency: Moment,
 }
 
-/// A slot that holds a chunk; who has one may read it.
+/// A slot that holds a chunk. Any owner of a reference may read it.
 pub(crate) struct Slot {
     place: Option<Place>,
     free: Arc<FreeList>,
     held: Held,
     stay: u32,
     uses: Uses,
-    /// When its bytes were compared with its name.
+    /// When the bytes were last verified.
     verified: AtomicU64,
-    /// When its pages were last known to be in memory.
+    /// When the pages were last known to be in memory.
     resident: AtomicU64,
-    /// Of its bytes, when they were last compared with its name; 0: never, and only the index says what it holds.
+    /// Checksum of the bytes, taken when they matched the digest. 0 if they were never verified, so that only the index
+    /// says what the slot holds.
     sum: AtomicU64,
-    /// Its reads, up to the one by which it is hot (`cache/hot.rs`). Of two at once one may be lost.
+    /// Number of reads, counted up to the hot threshold (`cache/hot.rs`). A concurrent increment may be lost.
     reads: AtomicU8,
-    /// Its bytes are not any more what they were.
+    /// Whether the bytes became corrupt after they had been verified.
     damaged: AtomicBool,
 }
 
 impl Checks {
-    /// From now on.
+    /// Starts the clock, with the given intervals.
     pub(crate) fn new(audit: Duration, residency: Duration) -> Self {
         let milliseconds = |time: Duration| Moment::try_from(time.as_millis()).unwrap_or(u64::MAX);
         Self {
@@ -146,7 +149,7 @@ impl Checks {
 }
 
 impl Slot {
-    /// One whose bytes nobody has verified yet.
+    /// Creates a slot whose bytes have not been verified.
     pub(super) fn new(place: Place, free: Arc<FreeList>, held: Held, stay: u32) -> Self {
         Self {
             place: Some(place),
@@ -166,12 +169,12 @@ impl Slot {
         self.held
     }
 
-    /// Of the chunk that it holds.
+    /// Returns the digest of the slot's chunk.
     pub(crate) fn name(&self) -> ChunkName {
         self.held.name
     }
 
-    /// Bytes of the chunk.
+    /// Returns the length of the slot's chunk.
     pub(crate) fn len(&self) -> u32 {
         self.held.len
     }
@@ -184,7 +187,7 @@ impl Slot {
         &self.uses
     }
 
-    /// The chunk's bytes; of a slot that was not verified, whatever lies there.
+    /// Returns the slot's bytes. They can be anything if the slot has not been verified.
     pub(super) fn bytes(&self) -> &[u8] {
         match &self.place {
             Some(place) => place.bytes(self.held.len),
@@ -199,7 +202,7 @@ impl Slot {
         }
     }
 
-    /// Writes the chunk to another place; whether it is in that one's memory after it.
+    /// Copies the chunk to another slot, and returns whether the copy is resident in memory.
     pub(super) fn copy_to(&self, other: &mut Place) -> io::Result<bool> {
         match &self.place {
             Some(place) => other.copy_from(place, self.held.len),
@@ -207,7 +210,7 @@ impl Slot {
         }
     }
 
-    /// The bytes as a slice of the mapping that pins this slot.
+    /// Returns the bytes as a slice of the mapping that pins this slot.
     pub(super) fn pin(self: &Arc<Self>) -> Bytes {
         Bytes::from_owner(Pin(Arc::clone(self)))
     }
@@ -223,8 +226,8 @@ impl Slot {
         if resident != 0 && now.saturating_sub(resident) < checks.residency {
             return true;
         }
-        // Pages may be here because another reader has just begun to verify them; then the first
-        // thing it did was to withdraw what we read above.
+        // The pages may be resident only because another reader has just started to verify them. That reader clears
+        // `verified` first, so read it again after the residency check.
         if self.residency() != Residency::All || self.verified.load(Ordering::Acquire) != verified {
             return false;
         }
@@ -232,7 +235,7 @@ impl Slot {
         true
     }
 
-    /// Counts a read; whether it is number `hot`, the last that is counted.
+    /// Counts a read, up to `hot`. Returns true for the read that reaches `hot`.
     pub(crate) fn count_read(&self, hot: u8) -> bool {
         let reads = self.reads.load(Ordering::Relaxed);
         if reads >= hot {
@@ -242,22 +245,22 @@ impl Slot {
         reads + 1 == hot
     }
 
-    /// As if it had been read so often.
+    /// Overwrites the read count.
     pub(crate) fn set_reads(&self, reads: u8) {
         self.reads.store(reads, Ordering::Relaxed);
     }
 
-    /// Whether it was read, or is taken to have been read, `hot` times.
+    /// Returns true if the read count has reached `hot`.
     pub(crate) fn is_hot(&self, hot: u8) -> bool {
         self.reads.load(Ordering::Relaxed) >= hot
     }
 
-    /// Whether all of the chunk is in memory now.
+    /// Returns true if the whole chunk is resident in memory.
     pub(crate) fn is_in_memory(&self) -> bool {
         self.residency() == Residency::All
     }
 
-    /// How much of the chunk is in memory now.
+    /// Returns how much of the chunk is resident in memory.
     pub(super) fn residency(&self) -> Residency {
         match &self.place {
             Some(place) => place.residency(self.held.len),
@@ -265,7 +268,7 @@ impl Slot {
         }
     }
 
-    /// Takes it out of memory but for the pages that are in use.
+    /// Drops the slot's pages from memory, except those in use.
     pub(super) fn drop_pages(&self) -> io::Result<()> {
         match &self.place {
             Some(place) => place.drop_pages(),
@@ -273,12 +276,12 @@ impl Slot {
         }
     }
 
-    /// It holds what its name says, though that may be on the disk alone; with the sum of that.
+    /// Records that the slot's contents match its digest and have checksum `sum`. The contents may be on disk only.
     pub(super) fn mark_proved(&self, sum: u64) {
         self.sum.store(sum, Ordering::Relaxed);
     }
 
-    /// Of the bytes that it holds or should hold; 0 if that is not known.
+    /// Returns the expected checksum of the slot's bytes, or 0 if it is unknown.
     pub(super) fn sum(&self) -> u64 {
         self.sum.load(Ordering::Relaxed)
     }
@@ -288,7 +291,7 @@ impl Slot {
         self.verified.store(now, Ordering::Release);
     }
 
-    /// It does not hold what its name says. If it once did, its place is set aside.
+    /// Records that the slot does not match its digest. If it matched earlier, it is quarantined when dropped.
     pub(super) fn mark_wrong(&self) {
         self.damaged.store(self.is_proved(), Ordering::Relaxed);
     }
@@ -297,7 +300,7 @@ impl Slot {
         self.sum() != 0
     }
 
-    /// In the whole pool.
+    /// Returns the slot's number in the pool.
     pub(super) fn number(&self) -> u32 {
         self.place.as_ref().map_or(u32::MAX, Place::number)
     }
@@ -333,7 +336,7 @@ impl Drop for Slot {
     }
 }
 
-/// What keeps a slot while bytes of it are on their way.
+/// Keeps a slot from being reused while a slice of it exists.
 struct Pin(Arc<Slot>);
 
 impl AsRef<[u8]> for Pin {

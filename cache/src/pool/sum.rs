@@ -1,7 +1,7 @@
-//! A quick sum over a chunk's bytes, taken when they are known to be what the chunk's name says. Until the process
-//! ends it shows whether they still are, at a fifth of the cost of the name.
+//! A fast checksum of a chunk, taken when its bytes are known to match the digest. For the rest of the process's life,
+//! it shows whether they still do, at a fifth of the digest's cost.
 //!
-//! It begins with a number that nobody else knows: bytes that fit it by intent cannot be made.
+//! The seed is random and private to the process, so that colliding data cannot be crafted.
 
 use std::{
     hash::{BuildHasher as _, Hasher as _, RandomState},
@@ -12,7 +12,7 @@ use twox_hash::XxHash3_64;
 
 static SEED: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(()));
 
-/// Never 0, which stands for none.
+/// Computes the checksum of `pieces`. Never returns 0, which means "no checksum".
 pub(super) fn of<T: AsRef<[u8]>>(pieces: &[T]) -> u64 {
     let mut sum = XxHash3_64::with_seed(*SEED);
     for piece in pieces {

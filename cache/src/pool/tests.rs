@@ -1,4 +1,4 @@
-//! The pool by itself: the index at its size, and a disk without room.
+//! Tests of the pool in isolation, including a large index and a full disk.
 
 use std::{fs, os::fd::AsRawFd as _, time::Duration};
 
@@ -49,7 +49,7 @@ fn an_index_of_100_000_entries_is_read_whole() {
     index
         .write(|number| (number % 7 != 0).then(|| held(number)))
         .unwrap();
-    // As after kill -9.
+    // A copy of the open file is what `kill -9` would leave.
     let copy = dir.path().join("copy.redb");
     fs::copy(&path, &copy).unwrap();
     let begun = Instant::now();
@@ -80,7 +80,7 @@ fn a_later_write_of_the_index_replaces_an_earlier_one() {
     assert_eq!(found[5], Some(said(5)));
     assert!(found[64..].iter().all(Option::is_none));
     drop(index);
-    // A smaller pool: what lies beyond it is not read.
+    // With a smaller pool, entries beyond its size are not loaded.
     let (_, found) = Index::open(&path, 5).unwrap();
     assert_eq!(
         found,
@@ -104,7 +104,7 @@ fn chunks_from_before_a_start_are_found_pinned_evicted_and_forgotten_like_others
     pool.checkpoint().unwrap();
     drop(pool);
 
-    // A row that is written again holds those too that nobody has asked for.
+    // A rewritten row keeps the restored chunks that have not been read yet.
     let pool = open(dir.path(), 4 << 20);
     disk(&pool).index.touch(0);
     pool.checkpoint().unwrap();
@@ -117,7 +117,7 @@ fn chunks_from_before_a_start_are_found_pinned_evicted_and_forgotten_like_others
     assert!(pool.bytes(&slot).is_none(), "served unverified");
     let bytes = pool.verify(&slot).unwrap();
     drop(slot);
-    // Room is made for another, which then turns out to be there already.
+    // This evicts a chunk to make room, and then finds that the new chunk is already cached.
     store(&pool, 3);
     assert_eq!((pool.usage(), pool.evictions()), ((3, 4), 1));
     pool.remove(&pool.find(chunk(3).0).unwrap());
@@ -132,7 +132,7 @@ fn chunks_from_before_a_start_are_found_pinned_evicted_and_forgotten_like_others
 #[test]
 fn a_disk_without_room_for_a_segment_stops_growth_and_no_more() {
     let dir = tempfile::tempdir().unwrap();
-    // Two segments; the second cannot be made.
+    // The pool has two segments, and the second cannot be created.
     let slots = layout::SEGMENT_SLOTS + 1;
     let size = u64::from(slots) * u64::from(crate::CHUNK_SIZE);
     let pool = open(dir.path(), size);
@@ -198,7 +198,7 @@ fn a_removed_chunk_stays_with_its_readers_and_then_frees_its_slot() {
     drop(slot);
     let others: Vec<_> = (2..5).filter_map(store).collect();
     assert_eq!(others.len(), 3);
-    // The fourth place is still the reader's.
+    // The reader still holds the fourth slot.
     assert!(store(9).is_none());
     assert_eq!(reader, [1; 3][..]);
     drop(reader);
@@ -228,7 +228,7 @@ fn pages_that_left_memory_are_verified_before_they_are_served_again() {
     assert!(pool.verify(&slot).unwrap() == data);
     assert!(pool.bytes(&slot).unwrap() == data);
     out();
-    // Of all pages this one only comes back by itself.
+    // This write brings only the one page back into memory.
     let segment = fs::OpenOptions::new()
         .write(true)
         .open(disk(&pool).layout.segment(0));
@@ -292,7 +292,7 @@ fn a_passing_error_costs_no_segment_and_another_sets_it_aside_until_the_next_sta
         false => errno(rustix::io::Errno::MFILE),
     });
     assert!(refused.is_err() && !aside.exists());
-    // Another is not to be had either.
+    // A replacement segment cannot be created either.
     let refused = open_segments(&first, |_, new, _| {
         errno(if new {
             rustix::io::Errno::MFILE
@@ -336,7 +336,7 @@ fn what_lies_behind_a_segment_that_is_not_whole_is_found_after_a_start() {
         segment.set_len(1 << 20).unwrap();
     }
     drop(empty);
-    // No room for the rest of the first one.
+    // There is no room to extend the first segment.
     let pool = open(u64::MAX);
     let names = [1_u8, 2].map(|number| {
         let data = Bytes::from(vec![number; 10]);
@@ -385,12 +385,12 @@ fn a_pool_is_made_smaller_though_its_index_cannot_be_written() {
         assert!(pool.store(name, &[data]).unwrap().is_some());
         name
     });
-    // What is left lies in the upper half.
+    // Leave chunks only in the upper half.
     let (lower, upper) = names.split_at(4);
     assert!(lower.iter().all(|name| pool.forget(*name).is_some()));
     pool.checkpoint().unwrap();
     drop(pool);
-    // In memory that can be sealed, as if its disk were full from then on.
+    // Move the index to a memfd. Sealing it simulates a disk that has become full.
     let path = dir.path().join("index.redb");
     let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
     let mut sealed = fs::File::from(memfd_create("index", flags).unwrap());
@@ -408,7 +408,7 @@ fn a_pool_is_made_smaller_though_its_index_cannot_be_written() {
     assert!(pool.missing(upper).is_empty());
 }
 
-/// Has the kernel keep a part of a chunk, as for a client that takes nothing, until the pipe goes.
+/// Makes the kernel hold part of a chunk until the pipe is dropped, as it would for a stalled client.
 fn send(mappings: &Mappings, chunk: &Bytes) -> io::PipeReader {
     let (file, mut offset) = mappings.file_of(chunk).expect("target/ is on a disk");
     let (receiver, sender) = io::pipe().unwrap();
@@ -431,11 +431,11 @@ fn a_slot_is_not_filled_anew_while_the_kernel_sends_from_it() {
     let mut sent: Vec<_> = (0..4)
         .map(|byte| send(pool.mappings(), &store(byte).unwrap()))
         .collect();
-    // Nobody reads any slot, and the kernel sends from all.
+    // No slot has a reader, but the kernel is sending from all of them.
     assert!(store(4).is_none());
     assert_eq!((pool.usage(), pool.busy_slots()), ((0, 4), 4));
     assert!(store(5).is_none());
-    // From one of them no more.
+    // Finish the send from one slot.
     let mut received = Vec::new();
     io::Read::read_to_end(&mut sent.swap_remove(2), &mut received).unwrap();
     assert!(!received.is_empty() && received.iter().all(|byte| *byte == 2));
@@ -455,7 +455,7 @@ fn a_slot_is_not_filled_anew_while_the_kernel_sends_from_it() {
 
 #[test]
 fn the_memory_tier_is_locked() {
-    // Within what every user may lock.
+    // Stay within the amount of memory that any user may lock.
     let memory = Memory::open(CHUNK_SIZE.into(), Checks::new(Duration::MAX, Duration::MAX));
     let data = Bytes::from_static(b"stays");
     let (_, bytes) = memory.store(ChunkName::of([&data]), &[data]).unwrap();
@@ -509,7 +509,7 @@ fn segments_are_sent_from_as_long_as_they_are_open_and_only_on_a_disk() {
         fs::read_dir(dir.path().join("segments")).unwrap().count(),
         1
     );
-    // Nothing leaves what is memory itself, so that no slot could be used twice.
+    // Pages cannot be dropped on tmpfs, so with `sendfile` no slot could ever be reused.
     let memory = std::path::Path::new("/dev/shm");
     let kind = rustix::fs::statfs(memory).unwrap().f_type;
     assert_eq!(kind, 0x0102_1994, "/dev/shm is no tmpfs");
@@ -527,7 +527,7 @@ fn a_slot_is_good_by_its_sum_or_by_its_name_and_wrong_by_neither() {
     let slot = stored.unwrap().unwrap();
     let sum = slot.sum();
     assert_eq!(sum, sum::of(&[&data]));
-    // As if the sum had been taken while another wrote there.
+    // Simulate a checksum that was taken while another process wrote to the slot.
     slot.mark_proved(sum ^ 1);
     assert_eq!(pool.verify(&slot).unwrap(), data);
     assert_eq!(slot.sum(), sum);
@@ -550,7 +550,7 @@ fn a_slot_whose_bytes_did_not_stay_what_they_were_is_set_aside_within_a_bound() 
     let mut seen: Vec<u32> = (1..4).map(spoiled).collect();
     seen.dedup();
     assert_eq!((seen.len(), pool.aside()), (3, 2));
-    // Nothing else is missing: the oldest is as good as free again.
+    // All other slots are usable, and the oldest quarantined slot is free again.
     let mut kept = Vec::new();
     for number in 0..126_u32 {
         let data = Bytes::from(number.to_le_bytes().repeat(99));

@@ -1,4 +1,4 @@
-//! Damage that nobody reads.
+//! Tests that the audit finds corruption in chunks that are not being read.
 
 use super::*;
 
@@ -19,7 +19,7 @@ async fn damage_is_found_without_a_reader_and_the_next_one_gets_good_bytes() {
     assert_eq!(cache.stats().corrupt_slots, 0);
     let (name, data) = whole(1);
     flip(dir.path(), &data);
-    // By its last check it is still good.
+    // The chunk is still served, because its last verification is recent.
     assert!(cache.get(name).is_some());
     audit(&cache);
     let stats = cache.stats();
@@ -79,7 +79,7 @@ async fn an_audit_is_no_read_to_the_eviction() {
     }
     audit(&cache);
     audit(&cache);
-    // The oldest leaves, but for one that was read.
+    // The oldest chunk is evicted, unless it was read. Audits do not count as reads.
     fill(&cache, 4).await;
     assert_eq!(cache.count_held(&[whole(0).0]), 0);
     assert!(cache.get(whole(1).0).is_some());

@@ -1,4 +1,4 @@
-//! Bytes that changed on the disk are found by whoever reads them.
+//! Tests that reads detect bytes that changed on disk.
 
 use super::*;
 
@@ -47,7 +47,7 @@ async fn a_byte_flipped_while_the_cache_runs_is_not_served_past_the_audit_interv
     let stats = cache.stats();
     assert_eq!((stats.corrupt_slots, stats.used_slots), (1, 1));
     assert_eq!(source.reads(), 2);
-    // A good one is found good, without its source.
+    // An intact chunk passes verification without a read of its source.
     until("the check is due", || cache.get(name).is_none()).await;
     let checks = cache.stats().checks;
     assert!(chunk().await.unwrap() == data);

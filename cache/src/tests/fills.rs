@@ -1,4 +1,4 @@
-//! One fill for all who wait, and what becomes of it when they leave or their source fails.
+//! Tests of shared fills, including readers that cancel and sources that fail.
 
 use super::*;
 
@@ -94,10 +94,10 @@ async fn a_queued_fill_that_nobody_waits_for_is_not_begun() {
     assert!(caller.await.unwrap_err().is_cancelled());
     slow.gate.add_permits(1);
     blocker.await.unwrap().unwrap();
-    // One that comes after it in the queue passes.
+    // A fill that was queued later completes.
     fill(&cache, 3).await;
     assert_eq!(queued.reads(), 0);
-    // And the chunk can still be had.
+    // The abandoned chunk can still be fetched.
     fill(&cache, 2).await;
 }
 

@@ -1,5 +1,7 @@
-//! Faults on what lies on the disks, those of the pool and those of the store, by seeds: whatever they are, no wrong
-//! byte comes out, and what has a good copy is served and held again. `GLIMPSE_FAULTS` and `GLIMPSE_CRASH_POINTS` say how many, `GLIMPSE_SEED` which first.
+//! Seeded fault injection into the files of the pool and of the store. Whatever the fault, no wrong byte may be served,
+//! and a chunk that has a good copy must be served and cached again.
+//!
+//! `GLIMPSE_FAULTS` and `GLIMPSE_CRASH_POINTS` set the number of faults and crash points. `GLIMPSE_SEED` sets the seed.
 
 use std::{
     collections::HashSet,
@@ -13,11 +15,11 @@ use super::*;
 use crate::tests::numbers::Numbers;
 
 const SLOTS: u64 = 6;
-/// Slots of the memory tier at most; how many there are is drawn.
+/// Maximum number of slots in the memory tier. The actual number is random.
 const MOST_MEMORY: u64 = 3;
-/// Chunks that there are; not all of them fit.
+/// Number of distinct chunks. They do not all fit in the pool.
 const CHUNKS: u64 = 9;
-/// Bytes of a chunk: more than a block of the disk, and few, so that many rounds take little time.
+/// Length of a chunk: more than a disk block, but small enough to run many rounds quickly.
 const LEN: usize = 4 * BLOCK + 100;
 const BLOCK: usize = 4 << 10;
 
@@ -26,7 +28,7 @@ fn asked(name: &str, usual: u64) -> u64 {
     asked.map_or(usual, |text| text.parse().expect("a number"))
 }
 
-/// What the chunks come from: a file of all of them, one after the other, which faults hit too.
+/// The source of the chunks: one file that holds them back to back. Faults are injected into it too.
 struct Store(PathBuf);
 
 impl Store {
@@ -35,14 +37,14 @@ impl Store {
         fs::write(&self.0, all.concat()).unwrap();
     }
 
-    /// What it gives now.
+    /// Reads the current, possibly corrupt, contents of a chunk.
     fn chunk(&self, number: u64) -> io::Result<Vec<u8>> {
         let mut data = vec![0; LEN];
         File::open(&self.0)?.read_exact_at(&mut data, number * LEN as u64)?;
         Ok(data)
     }
 
-    /// One fault; says which.
+    /// Injects one random fault and returns its description.
     fn fail(&self, numbers: &mut Numbers) -> String {
         let mut all = fs::read(&self.0).unwrap();
         let mut chunk = || numbers.below(CHUNKS) as usize * LEN;
@@ -71,11 +73,11 @@ impl Store {
     }
 }
 
-/// One chunk of it.
+/// A source for one chunk of the store.
 struct Stored {
     store: Arc<Store>,
     number: u64,
-    /// The next answer is damaged on its way.
+    /// Whether the next read is corrupted in transit.
     damaged: AtomicBool,
 }
 
@@ -90,11 +92,11 @@ impl Source for Stored {
     }
 }
 
-/// A cache that is open, and what it has to have.
+/// An open cache, and what the test expects it to contain.
 struct Opened {
     cache: Arc<Cache>,
     store: Arc<Store>,
-    /// Read since it was opened: each copy that it has of them is good.
+    /// Chunks read since the cache was opened. Every cached copy of them must be intact.
     good: HashSet<u64>,
 }
 
@@ -109,18 +111,19 @@ impl Opened {
         }
     }
 
-    /// Waits for what is still to be written to the disk.
+    /// Waits until all background writes to disk have finished.
     async fn is_quiet(&self) {
         until("the disk has all", || Arc::strong_count(&self.cache) == 1).await;
     }
 
-    /// Reads a chunk. Nothing else comes out, and it does if the store or the cache has a good copy.
+    /// Reads a chunk. Asserts that any bytes returned are correct, and that the read succeeds if the store or the cache
+    /// has a good copy.
     async fn read(&mut self, number: u64, damaged: bool) {
         let data = data(number, LEN);
         let name = ChunkName::of([&data]);
         let mut has_copy = self.store.chunk(number).is_ok_and(|stored| stored == data);
         if !has_copy && self.good.contains(&number) {
-            // Or it might leave between this look and the next.
+            // Wait first, or the chunk could be evicted between this check and the read.
             self.is_quiet().await;
             has_copy = self.cache.count_held(&[name]) == 1;
         }
@@ -141,15 +144,15 @@ impl Opened {
         }
     }
 
-    /// With a good store each chunk is served; then each slot can be used, so that none was lost.
+    /// Repairs the store, then asserts that every chunk is served and that no slot was leaked.
     async fn is_whole(&mut self) {
         self.store.restore();
         for number in 0..CHUNKS {
-            // Or what is still to be written might take its slot.
+            // Wait first, or a pending write could take the chunk's slot.
             self.is_quiet().await;
             self.read(number, false).await;
             let (data, nothing) = (data(number, LEN), Arc::new(Nothing));
-            // It is held again.
+            // The chunk is cached again.
             let name = ChunkName::of([&data]);
             let held = self.cache.read(name, LEN as u32, nothing).await;
             assert!(held.unwrap() == data);
@@ -184,7 +187,7 @@ impl Media {
         }
     }
 
-    /// A place where something lies: the first bytes of a slot, or anywhere in the index.
+    /// Picks a random offset that holds data: in the used part of a slot, or anywhere in the index.
     fn place(path: &Path, numbers: &mut Numbers) -> u64 {
         let len = fs::metadata(path).map_or(0, |found| found.len()).max(1);
         match path.ends_with("index.redb") {
@@ -193,7 +196,7 @@ impl Media {
         }
     }
 
-    /// One fault; says which. `old` is an index from before.
+    /// Injects one random fault and returns its description. `old` is an earlier copy of the index.
     fn fail(&self, numbers: &mut Numbers, old: &[u8]) -> String {
         let path = self.any(numbers);
         let at = Self::place(&path, numbers);
@@ -249,14 +252,14 @@ impl Media {
         format!("{}: {what} at {at}", path.display())
     }
 
-    /// Writes over the beginning of a slot, past the page cache, while the pool is open.
+    /// Overwrites the start of a slot while the pool is open, bypassing the page cache.
     fn strike(&self, numbers: &mut Numbers) {
         #[repr(align(4096))]
         struct Block([u8; BLOCK]);
         let mut options = File::options();
         options.write(true).custom_flags(libc::O_DIRECT);
         let at = numbers.below(SLOTS) * MIB as u64;
-        // It may not be there yet.
+        // The segment may not exist yet.
         if let Ok(file) = options.open(self.segment()) {
             file.write_all_at(&Block([3; BLOCK]).0, at).unwrap();
         }
@@ -293,7 +296,7 @@ async fn no_fault_of_the_disks_lets_a_wrong_byte_out() {
             faults += 1;
         }
         let memory = numbers.below(MOST_MEMORY + 1);
-        // What the panic of a failure says first.
+        // Print this context if an assertion fails.
         let _said = tell_if_it_fails(format!(
             "seed {seed}, after {faults} faults, with {memory} slots in memory: {said:?}"
         ));
@@ -314,7 +317,7 @@ async fn no_fault_of_the_disks_lets_a_wrong_byte_out() {
                 _ => {}
             }
             if struck {
-                // It may have hit any copy on the disk.
+                // The overwrite may have hit any copy on disk.
                 opened.good.clear();
             }
             let damaged = numbers.below(4) == 0;
@@ -332,7 +335,7 @@ async fn no_fault_of_the_disks_lets_a_wrong_byte_out() {
     open(MOST_MEMORY).is_whole().await;
 }
 
-/// Says something where a panic passes by.
+/// Returns a guard that prints `what` if it is dropped during a panic.
 fn tell_if_it_fails(what: String) -> impl Drop {
     struct Tell(String);
     impl Drop for Tell {
@@ -345,7 +348,7 @@ fn tell_if_it_fails(what: String) -> impl Drop {
     Tell(what)
 }
 
-/// What lies on the disks, without the parts of slots that are never written.
+/// A snapshot of the pool's files, without the parts of slots that are never written.
 struct Contents {
     index: Vec<u8>,
     slots: Vec<Vec<u8>>,
@@ -367,9 +370,10 @@ impl Contents {
         }
     }
 
-    /// What a power cut leaves while `self` becomes `later`: of each block the one or the other.
+    /// Writes what a power failure between the snapshots `self` and `later` could leave: each block comes from one or
+    /// the other.
     fn cut(&self, later: &Self, numbers: &mut Numbers, media: &Media) {
-        // Few or many of them.
+        // Vary the share of blocks that keep their old contents.
         let share = 1 + numbers.below(15);
         let mut mix = |before: &[u8], after: &[u8]| {
             let mut mixed = after.to_vec();
@@ -394,7 +398,7 @@ impl Contents {
 
 #[tokio::test]
 async fn a_power_cut_costs_misses_and_nothing_else() {
-    // In memory, where that is possible: what is synced is not what is tested.
+    // Use tmpfs if possible, since this test does not depend on real syncs.
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
     let dir = dir.unwrap();
     let [work, left] = ["work", "left"].map(|name| Media {

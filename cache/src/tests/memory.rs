@@ -1,11 +1,11 @@
-//! The memory tier before the disk tier.
+//! Tests of the memory tier in front of the disk tier.
 
 use std::os::unix::fs::MetadataExt as _;
 
 use super::*;
 use crate::Whereabouts;
 
-/// What a file system may take beside a file's bytes to note where they are.
+/// Allowance for the metadata blocks that a file system uses to locate a file's data.
 const NOTES: u64 = 64 << 10;
 
 fn with_memory(dir: &Path, memory: u64, slots: u64) -> Config {
@@ -54,7 +54,7 @@ async fn what_is_forgotten_does_not_come_back_from_memory() {
         for number in 0..4 {
             fill(&cache, 4 * round + number).await;
         }
-        // Perhaps before the disk has them.
+        // The chunks may not have reached the disk yet.
         assert_eq!(cache.forget(names.iter().copied()), 4 * MIB as u64);
         until("no fill is under way", || Arc::strong_count(&cache) == 1).await;
         assert_eq!(cache.count_held(&names), 0);
@@ -75,7 +75,7 @@ async fn damage_in_memory_is_found_once_the_last_check_is_too_old() {
     until("it is on the disk", || cache.stats().used_slots == 1).await;
     let (name, data) = whole(1);
     cache.spoil_memory(name);
-    // Without reads, by which it would become hot.
+    // Sleep instead of polling, because reads would make the chunk hot.
     tokio::time::sleep(interval).await;
     assert!(cache.get(name).is_none());
     // The disk has a good copy.
@@ -100,7 +100,7 @@ async fn what_memory_gives_out_again_and_again_is_served_from_the_disk_tier() {
         cache.stats().used_memory_slots == 1
     })
     .await;
-    // What the disk has lost it gets again from memory, and what memory has lost is not written.
+    // A corrupt disk copy is rewritten from memory, and a corrupt memory copy is not written to disk.
     cache.spoil_on_disk(spoiled);
     until("it moved", || from(spoiled) == Some(Whereabouts::Disk)).await;
     assert!(cache.get(spoiled).unwrap() == good);
@@ -143,7 +143,7 @@ async fn a_hot_chunk_whose_pages_leave_memory_comes_back_to_stay() {
         let bytes = cache.read(name, CHUNK_SIZE, Arc::new(Nothing)).await;
         assert!(bytes.unwrap() == data);
     }
-    // Memory has it, however often it is read.
+    // The chunk stays in the memory tier, however often it is read.
     assert_eq!(cache.stats().used_memory_slots, 1);
     cache.page_out(name);
     for _ in 0..100 {
@@ -162,7 +162,7 @@ async fn what_a_running_pool_cannot_read_comes_from_its_source_and_is_counted() 
         until("it is written", || Arc::strong_count(&cache) == 1).await;
     }
     assert_eq!(cache.whereabouts(whole(0).0), Whereabouts::Disk);
-    // To a mapping that is what a disk with errors is: who touches it gets SIGBUS.
+    // Truncating the file simulates disk errors: accessing the mapping raises SIGBUS.
     for segment in fs::read_dir(dir.path().join("pool/segments")).unwrap() {
         fs::File::create(segment.unwrap().path()).unwrap();
     }
@@ -170,12 +170,12 @@ async fn what_a_running_pool_cannot_read_comes_from_its_source_and_is_counted() 
     assert_eq!(cache.stats().corrupt_slots, 1);
 }
 
-/// What files really take of the disk, or of memory, whatever their length.
+/// Returns the space allocated to the files, on disk or in memory, regardless of their length.
 fn taken(files: impl IntoIterator<Item = fs::Metadata>) -> u64 {
     files.into_iter().map(|file| file.blocks() * 512).sum()
 }
 
-/// The open file that bytes of the memory tier are mapped from.
+/// Finds the open file that a slice of the memory tier is mapped from.
 fn file_behind(bytes: &[u8]) -> std::path::PathBuf {
     let maps = fs::read_to_string("/proc/self/maps").unwrap();
     let address = |hex| usize::from_str_radix(hex, 16).unwrap();
@@ -214,7 +214,7 @@ async fn stay_within(memory: u64, slots: u64, lens: Vec<usize>) {
         ..with_memory(dir.path(), memory, slots)
     });
     let cache = cache.unwrap();
-    // The first chunk lies in memory, and so says which of the open files that is.
+    // The first chunk is in the memory tier, so its address identifies that tier's file.
     let first = fill(&cache, 1_000).await;
     let memory_file = (memory > 0).then(|| file_behind(&first));
     drop(first);
@@ -254,7 +254,7 @@ async fn stay_within(memory: u64, slots: u64, lens: Vec<usize>) {
     }
     until("all is written", || Arc::strong_count(&cache) == 1).await;
     let (on_disk, in_memory) = within();
-    // It was the right files that were looked at.
+    // Confirm that the test measured the right files.
     assert!(on_disk >= slots * MIB as u64 && (in_memory > 0) == (memory > 0));
     assert_eq!(cache.stats().behind, 0);
 }

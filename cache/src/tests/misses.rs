@@ -1,4 +1,4 @@
-//! What a miss costs and tells: memory beside the pool, causes, damage, a lost segment.
+//! Tests of cache misses: the budget for unpooled chunks, miss causes, corruption reports and a lost segment.
 
 use std::{fs, sync::Arc, time::Duration};
 
@@ -29,7 +29,7 @@ async fn chunks_beside_the_pool_are_bounded_and_one_more_waits_until_there_is_ro
     }
     let stats = cache.stats();
     assert_eq!((stats.unpooled, stats.refused_unpooled), (3, 3));
-    // What is let go, in memory or in the pool, is free for the next one.
+    // Releasing a chunk, whether unpooled or in a slot, makes room for the next one.
     for freed in [6, 0] {
         held.remove(freed);
         held.push(fill(&cache, 10 + freed as u64).await);
@@ -75,7 +75,7 @@ async fn what_is_fetched_ahead_takes_no_memory_beside_the_pool_unless_another_ne
     assert_eq!(source.reads(), 1, "it waited for room");
     let stats = cache.stats();
     assert_eq!((stats.unpooled, stats.refused_unpooled), (0, 0));
-    // One who needs it now joins the fill of one who does not.
+    // An urgent reader joins the fill of a prefetch.
     let source = Held::gated(data.clone(), 0);
     let ahead = tokio::spawn({
         let (cache, source) = (Arc::clone(&cache), Arc::clone(&source));
@@ -93,7 +93,7 @@ async fn what_is_fetched_ahead_takes_no_memory_beside_the_pool_unless_another_ne
     source.gate.add_permits(1);
     assert!(due.await.unwrap().unwrap().bytes == data);
     assert_eq!(ahead.await.unwrap(), Err(Error::NoRoom));
-    // Nor does it wait while another has that memory, which is free again by now.
+    // A prefetch does not wait either while another reader holds the unpooled budget, which has just been released.
     let beside = fill(&cache, 8).await;
     let source = Held::new(data);
     let refused = cache.chunk(name, CHUNK_SIZE, source, Turn::Ahead).await;
@@ -101,7 +101,7 @@ async fn what_is_fetched_ahead_takes_no_memory_beside_the_pool_unless_another_ne
     drop((beside, held));
 }
 
-/// Tells what it was told of damage.
+/// A source that records the corruption reported to it.
 struct Told {
     source: Arc<Held>,
     damage: parking_lot::Mutex<Vec<Damage>>,
@@ -141,7 +141,7 @@ async fn a_chunk_comes_with_the_cause_of_its_miss_and_damage_is_told_with_its_pl
     for number in 1..5 {
         assert_eq!(cause(&cache, number).await.0, Cause::Absent);
     }
-    // The first was read again, and stayed.
+    // The first chunk was read again, so the second was evicted instead.
     assert_eq!(cause(&cache, 1).await.0, Cause::Evicted);
     cache.checkpoint().unwrap();
     drop(cache);
@@ -184,7 +184,7 @@ async fn a_segment_that_cannot_be_opened_is_set_aside_and_costs_misses_only() {
     assert_eq!(cache.stats().corrupt_slots, 0);
     assert!(segment.is_file());
     assert!(dir.path().join("pool/lost-00000000/note").exists());
-    // It is no reason to take the pool for something else.
+    // The set-aside entry does not stop the directory from being recognized as a pool.
     drop(cache);
     fs::write(dir.path().join("pool/FORMAT"), "?").unwrap();
     fill(&Cache::open(config(dir.path(), 4)).unwrap(), 1).await;
@@ -195,7 +195,7 @@ async fn pinned_chunks_stay_whatever_else_is_read_until_they_are_unpinned() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 8)).unwrap();
     let names = [0, 1].map(|number| whole(number).0);
-    // Before they are there.
+    // Pin the chunks before they are cached.
     cache.pin(names);
     fill(&cache, 0).await;
     fill(&cache, 1).await;
@@ -205,7 +205,7 @@ async fn pinned_chunks_stay_whatever_else_is_read_until_they_are_unpinned() {
     }
     assert_eq!(cache.whereabouts(names[0]), Whereabouts::Disk);
     cache.pin([]);
-    // They leave to others that are read again.
+    // Once unpinned, they are evicted in favor of chunks that are read repeatedly.
     for number in 40..70 {
         for _ in 0..3 {
             fill(&cache, number).await;

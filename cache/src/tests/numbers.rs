@@ -1,4 +1,4 @@
-//! Numbers from a seed (SplitMix64).
+//! A seeded pseudo-random number generator (SplitMix64).
 
 pub(crate) struct Numbers(pub(crate) u64);
 

@@ -1,4 +1,4 @@
-//! Many readers of a small pool: its bound holds, and nobody sees another chunk.
+//! Tests with many readers of a small pool: the size limit holds, and no reader sees another chunk's bytes.
 
 use super::*;
 
@@ -10,7 +10,7 @@ async fn the_bound_holds_while_readers_pin_every_slot() {
     for number in 0..6 {
         pinned.push(fill(&cache, number).await);
     }
-    // Served, but kept by nobody.
+    // These chunks are served but not cached.
     for number in 10..14 {
         pinned.push(fill(&cache, number).await);
         assert!(cache.get(whole(number).0).is_none());
@@ -31,7 +31,7 @@ async fn the_bound_holds_while_readers_pin_every_slot() {
         .map(|entry| entry.unwrap().metadata().unwrap().len())
         .sum();
     assert_eq!(on_disk, 6 * MIB as u64);
-    // One reader ends: its slot, and no other, is reused.
+    // When one reader finishes, only its slot is reused.
     pinned.remove(3);
     fill(&cache, 20).await;
     assert!(cache.get(whole(20).0).is_some());
@@ -39,7 +39,7 @@ async fn the_bound_holds_while_readers_pin_every_slot() {
     assert_eq!(cache.stats().evictions, 1);
 }
 
-/// Readers on many threads keep slices of a small pool whose slots change hands all the time.
+/// Readers on many threads hold slices of a small pool while its slots are constantly reused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn under_many_readers_every_byte_stays_what_it_was() {
     let dir = tempfile::tempdir().unwrap();
@@ -55,7 +55,7 @@ async fn under_many_readers_every_byte_stays_what_it_was() {
                     let (name, data) = &chunks[number];
                     let source = Held::new(data.clone());
                     let bytes = cache.read(*name, CHUNK_SIZE, source).await.unwrap();
-                    // The one before has been held while other readers filled slots.
+                    // The previous slice was held while other readers filled slots.
                     if let Some((number, bytes)) = before.replace((number, bytes)) {
                         assert!(bytes == chunks[number].1);
                     }
@@ -73,7 +73,7 @@ async fn under_many_readers_every_byte_stays_what_it_was() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
 
-    /// Any mix of readers, some of which keep what they read: every byte is right, to the end.
+    /// For any mix of readers, some of which hold on to their slices, every byte stays correct.
     #[test]
     fn readers_never_see_another_chunk(
         reads in prop::collection::vec((0..12_u64, 0..4_usize, any::<bool>()), 1..60),
@@ -96,7 +96,7 @@ proptest! {
     }
 }
 
-/// `cargo test --profile dist -p glimpse-cache -- --ignored --nocapture hit`
+/// Measures the cost of a hit. Run with `cargo test --profile dist -p glimpse-cache -- --ignored --nocapture hit`.
 #[tokio::test]
 #[ignore = "a measurement"]
 async fn what_a_hit_costs() {

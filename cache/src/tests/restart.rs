@@ -1,4 +1,4 @@
-//! What a start finds of the pool, after whatever end.
+//! Tests of reopening the pool after a clean shutdown, a crash or corruption.
 
 use super::*;
 use crate::Keep;
@@ -34,7 +34,7 @@ async fn a_killed_cache_finds_what_its_index_had_gathered() {
         fill(&cache, number).await;
     }
     cache.checkpoint().unwrap();
-    // After the last write of the index: this costs a miss, and a stale entry for the slot of 0.
+    // This fill comes after the last index write. It costs a miss and leaves a stale entry for the slot of chunk 0.
     fill(&cache, 9).await;
     assert!(cache.get(whole(0).0).is_none());
     let killed = dir.path().join("killed");
@@ -53,9 +53,9 @@ async fn a_killed_cache_finds_what_its_index_had_gathered() {
     }
     let stats = after.stats();
     assert_eq!(stats.used_slots, 4);
-    // No damage, and not taken for any.
+    // The stale entry is not counted as corruption.
     assert_eq!((stats.stale_slots, stats.corrupt_slots), (1, 0));
-    // After that a slot that does not match is damaged.
+    // After a clean shutdown, a mismatch counts as corruption.
     drop(after);
     let (name, data) = whole(3);
     flip(&killed, &data);
@@ -125,7 +125,7 @@ async fn bytes_outlive_the_cache_and_keep_the_pool_locked() {
 #[tokio::test]
 async fn without_a_disk_for_the_pool_the_memory_tier_serves_and_nothing_is_on_the_disk() {
     let dir = tempfile::tempdir().unwrap();
-    // What a disk that is gone leaves of a pool that lies on it.
+    // A dangling symlink simulates a pool whose disk is gone.
     std::os::unix::fs::symlink(dir.path().join("gone/pool"), dir.path().join("pool")).unwrap();
     for memory in [0, 2] {
         let cache = Cache::open(Config {
@@ -174,7 +174,7 @@ async fn a_pool_of_an_unknown_format_is_refused_untouched() {
         assert_eq!(refused, Err(Error::Format { found: 2, known: 1 }));
         assert_eq!(entries(), before);
     }
-    // Nor is a directory of something else taken, whatever a file FORMAT in it says.
+    // A directory with unrelated files is rejected too, whatever its `FORMAT` file contains.
     fs::write(pool.join("thesis.txt"), "dear").unwrap();
     for text in [None, Some("ISO 216"), Some("")] {
         fs::remove_file(pool.join("FORMAT")).unwrap();

@@ -1,8 +1,8 @@
-//! Slots and fills under many orders of their steps: a scheduler (shuttle) runs all threads and tasks of a test in
-//! one thread, and chooses at each lock and atomic who goes on.
+//! Tests slots and fills under many interleavings. The shuttle scheduler runs all threads and tasks of a test on one
+//! thread, and chooses which runs next at each lock and atomic operation.
 //!
-//! `cargo test -p glimpse-cache --features shuttle schedules` tries `GLIMPSE_SCHEDULES` of them for each test, which
-//! `GLIMPSE_SEED` decides. What fails prints both, and they repeat it.
+//! `cargo test -p glimpse-cache --features shuttle schedules` tries `GLIMPSE_SCHEDULES` schedules per test, derived
+//! from `GLIMPSE_SEED`. A failing test prints both values, which reproduce the failure.
 
 mod fills;
 mod slots;
@@ -18,14 +18,14 @@ use shuttle::{
 
 use super::*;
 
-/// Without a budget.
+/// Default number of schedules, used if `GLIMPSE_SCHEDULES` is not set.
 const SCHEDULES: u64 = 200;
 
-/// Threads that are passed over for long, which a schedule of the second kind has at most.
+/// Depth of the PCT scheduler, which limits how many threads a schedule delays for a long time.
 const DEPTH: usize = 3;
 
-/// Runs a test under so many schedules: in half of them anybody may go on at each step, in the others one thread goes
-/// on as far as it can but for a few moments.
+/// Runs a test under many schedules. In half of them, any thread may run at each step. In the other half (PCT), a
+/// thread runs as far as it can, except at a few preemption points.
 fn explore(test: impl Fn() + Send + Sync + 'static) {
     let given = |name: &str| env::var(name).ok().map(|number| number.parse().unwrap());
     let seed = given("GLIMPSE_SEED").unwrap_or(1);
@@ -40,12 +40,12 @@ fn explore(test: impl Fn() + Send + Sync + 'static) {
     Runner::new(PctScheduler::new_from_seed(seed, DEPTH, half), config).run(move || again());
 }
 
-/// A number below this one, of the schedule's seed.
+/// Returns a random number less than `below`, determined by the schedule's seed.
 fn any(below: u8) -> u8 {
     thread_rng().gen_range(0..below)
 }
 
-/// A short chunk that no other number gives.
+/// Returns a short chunk that is unique to `number`.
 fn short(number: u8) -> (ChunkName, Bytes) {
     let data = Bytes::from(vec![number + 1; 10]);
     (ChunkName::of([&data]), data)

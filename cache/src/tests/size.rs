@@ -1,8 +1,8 @@
-//! What the pool takes of its disk, also when its size changes from one start to the next.
+//! Tests of the pool's disk usage, including size changes between starts.
 
 use super::*;
 
-/// Slots that the files of the pool have room for.
+/// Returns the total size of the segment files, in slots.
 fn room(dir: &Path) -> u64 {
     let files = fs::read_dir(dir.join("pool/segments")).unwrap();
     let bytes = files.map(|file| file.unwrap().metadata().unwrap().len());
@@ -13,7 +13,7 @@ fn open(dir: &Path, slots: u64) -> Arc<Cache> {
     Cache::open(config(dir, slots)).unwrap()
 }
 
-/// Which of these chunks are there, by what they are verified to be.
+/// Returns which of these chunks the cache can serve, asserting that their bytes are correct.
 async fn held(cache: &Arc<Cache>, numbers: std::ops::Range<u64>) -> Vec<u64> {
     let mut held = Vec::new();
     for number in numbers {
@@ -56,10 +56,11 @@ async fn a_half_full_pool_that_is_cut_to_half_keeps_all_though_it_is_stopped_mea
     for number in 0..24 {
         fill(&cache, number).await;
     }
-    // What is left lies in the upper half.
+    // Leave chunks only in the upper half.
     cache.forget((0..12).map(|number| whole(number).0));
     drop(cache);
-    // Once it is cut off before anything has moved but something has changed below, and a few times somewhere on the way.
+    // Interrupt shrinking once before any chunk has moved but after a slot within the limit has changed, and then at
+    // several later points.
     let cache = Arc::new(Cache::without_indexer(config(dir.path(), 12)).unwrap());
     fill(&cache, 24).await;
     cache.forget([whole(24).0]);
@@ -76,7 +77,7 @@ async fn a_half_full_pool_that_is_cut_to_half_keeps_all_though_it_is_stopped_mea
     assert_eq!(held(&cache, 0..24).await, Vec::from_iter(12..24));
     assert_eq!(cache.stats().corrupt_slots, 0);
     drop(cache);
-    // Also after the next start.
+    // The moved chunks survive another restart.
     let cache = open(dir.path(), 12);
     assert_eq!(held(&cache, 0..24).await, Vec::from_iter(12..24));
 }
@@ -92,7 +93,7 @@ async fn a_pool_that_is_killed_while_it_is_cut_has_no_wrong_byte_and_each_of_its
     drop(cache);
     let cache = open(dir.path(), 8);
     for round in 0..5 {
-        // It works on while its files are copied one after the other: what is there is of several moments.
+        // The cache keeps shrinking while its files are copied one by one, so the copy mixes several points in time.
         let killed = dir.path().join(format!("killed-{round}"));
         copy_as_if_killed(&dir.path().join("pool"), &killed.join("pool"));
         let after = open(&killed, 8);
@@ -145,7 +146,7 @@ async fn the_pool_leaves_room_on_the_disk_and_serves_without_it() {
     assert_eq!((stats.used_slots, stats.slots), (0, 8));
     assert_eq!(fs::read_dir(&segments).unwrap().count(), 0);
     drop(cache);
-    // What it has it keeps and uses, and takes no more.
+    // The pool keeps and uses the space that it already has, but does not grow.
     let cache = Cache::open(config(dir.path(), 5)).unwrap();
     for number in 0..5 {
         fill(&cache, number).await;

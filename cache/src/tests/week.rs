@@ -1,4 +1,4 @@
-//! A week of reads in a few seconds: what is held stays within its bounds, day after day.
+//! Simulates a week of reads in a few seconds, and checks after each day that the cache stays within its limits.
 
 use super::{numbers::Numbers, *};
 
@@ -6,10 +6,10 @@ const LEN: usize = 10_000;
 const CHUNKS: u64 = 60;
 const SLOTS: u64 = 12;
 const MEMORY: u64 = 3;
-/// Bytes of the index at most, however often it is written.
+/// Maximum size of the index in bytes, however often it is written.
 const INDEX: u64 = 256 << 10;
 
-/// Reads of a day by several clients at once, some of which keep what they got for a while; images come and go.
+/// Simulates a day of concurrent reads. Some clients hold their chunks for a while, and images are added and removed.
 async fn day(cache: &Arc<Cache>, numbers: &mut Numbers) {
     let mut kept = std::collections::VecDeque::new();
     for _ in 0..400 {
@@ -44,8 +44,8 @@ async fn day(cache: &Arc<Cache>, numbers: &mut Numbers) {
     }
 }
 
-/// After a day: nothing is left under way, each slot can be had at the same time, and the files are as large as they
-/// may be.
+/// Asserts after a simulated day that no work is pending, that all slots can be held at once, and that the files are
+/// within their size limits.
 async fn is_in_order(cache: &Arc<Cache>, dir: &Path) {
     let quiet = || Arc::strong_count(cache) == 1;
     until("nothing is under way", quiet).await;

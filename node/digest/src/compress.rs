@@ -1,9 +1,8 @@
-//! Whole blocks into both states, interleaved.
+//! The combined MD5 and SHA-512 compression function, which interleaves the two over whole blocks.
 //!
-//! A step of MD5 waits for the one before, and a round of SHA-512 nearly so: each alone leaves most
-//! of a core idle. Here the steps of MD5 go through the vector units beside the rounds of SHA-512 in
-//! the scalar ones, and both together take about as long as either alone. RFC 1321 and FIPS 180-4;
-//! the tables are theirs.
+//! Each MD5 step depends on the previous one, and SHA-512 rounds are nearly as serial, so either alone leaves most of a
+//! core idle. Here the MD5 steps run on the vector units while the SHA-512 rounds run on the scalar units, and both
+//! together take about as long as either alone. The algorithms and their tables are from RFC 1321 and FIPS 180-4.
 
 use std::{
     arch::x86_64::{
@@ -18,14 +17,14 @@ use std::{
 
 use bytemuck::cast;
 
-/// Bytes that are taken at once: one block of SHA-512, two of MD5.
+/// Bytes processed at a time: one SHA-512 block, which is two MD5 blocks.
 pub(crate) const BLOCK: usize = 128;
 
-/// Rounds of SHA-512 in a block, and steps of MD5 beside them.
+/// Number of SHA-512 rounds per block, and the number of MD5 steps interleaved with them.
 const ROUNDS: usize = 80;
 const STEPS: usize = 128;
 
-/// Whether the processor can.
+/// Returns true if the CPU supports the required instructions.
 pub(crate) fn is_possible() -> bool {
     is_x86_feature_detected!("avx512f")
         && is_x86_feature_detected!("avx512vl")
@@ -34,13 +33,13 @@ pub(crate) fn is_possible() -> bool {
         && is_x86_feature_detected!("bmi2")
 }
 
-/// Of three bits: the parity, the first's choice between the others, and what MD5's last round
-/// makes of them (`y ^ (x | !z)`); as `vpternlog` takes a function of three.
+/// `vpternlog` truth tables for MD5's functions of three bits: parity, choice (the first bit selects between the other
+/// two), and the last round's `y ^ (x | !z)`.
 const PARITY: i32 = 0x96;
 const CHOICE: i32 = 0xca;
 const LAST: i32 = 0x39;
 
-/// Step `at` of MD5. Each word of the state fills a vector; `words` are of [`md5_words`].
+/// Performs step `at` of MD5. Each state word has its own vector, and `words` comes from [`md5_words`].
 #[inline]
 #[target_feature(enable = "avx512f,avx512vl")]
 fn step([a, b, c, d]: [__m128i; 4], words: &[[i32; 16]; 4], at: usize) -> [__m128i; 4] {
@@ -50,7 +49,8 @@ fn step([a, b, c, d]: [__m128i; 4], words: &[[i32; 16]; 4], at: usize) -> [__m12
         2 => _mm_ternarylogic_epi32::<PARITY>(b, c, d),
         _ => _mm_ternarylogic_epi32::<LAST>(b, c, d),
     };
-    // Subtracted, since the compiler would put a sum of three into an order that waits longer.
+    // Subtract the negated word, because the compiler would reorder a sum of three terms into a longer dependency
+    // chain.
     let word = _mm_set1_epi32(words[at / 16][md5_word(at)]);
     let sum = _mm_add_epi32(_mm_sub_epi32(a, word), function);
     macro_rules! turned {
@@ -65,7 +65,7 @@ fn step([a, b, c, d]: [__m128i; 4], words: &[[i32; 16]; 4], at: usize) -> [__m12
     [d, _mm_add_epi32(turned, b), b, c]
 }
 
-/// The word of the block that a step of MD5 takes.
+/// Returns the index of the block word that MD5 step `at` uses.
 const fn md5_word(at: usize) -> usize {
     let word = match at / 16 {
         0 => at,
@@ -76,7 +76,7 @@ const fn md5_word(at: usize) -> usize {
     word % 16
 }
 
-/// The constants of MD5, negative, by round and by the word that each goes with.
+/// The negated MD5 constants, indexed by round and by the block word that each is added to.
 const BY_WORD: [[u32; 16]; 4] = {
     let mut ordered = [[0; 16]; 4];
     let mut at = 0;
@@ -87,7 +87,7 @@ const BY_WORD: [[u32; 16]; 4] = {
     ordered
 };
 
-/// The words of a block of MD5 with the constants of each round added, negative.
+/// Returns, for each round, the negated sums of an MD5 block's words and that round's constants.
 #[inline]
 #[target_feature(enable = "avx2")]
 fn md5_words([low, high]: [__m256i; 2]) -> [[i32; 16]; 4] {
@@ -100,8 +100,8 @@ fn md5_words([low, high]: [__m256i; 2]) -> [[i32; 16]; 4] {
     words!(0 1 2 3)
 }
 
-/// A round of SHA-512; `word` is the schedule's, with the round's constant added. `bc` is `b ^ c`,
-/// which the round before has computed as its `a ^ b`.
+/// Performs one SHA-512 round. `word` is the message schedule word plus the round constant. `bc` is `b ^ c`, which the
+/// previous round computed as its `a ^ b`.
 #[inline(always)]
 fn round([a, b, c, d, e, f, g, h]: [u64; 8], bc: &mut u64, word: u64) -> [u64; 8] {
     let ab = a ^ b;
@@ -118,7 +118,7 @@ fn round([a, b, c, d, e, f, g, h]: [u64; 8], bc: &mut u64, word: u64) -> [u64; 8
     [a_next, a, b, c, e_next, e, f, g]
 }
 
-/// The next four words of SHA-512's schedule after sixteen.
+/// Computes the next four words of the SHA-512 message schedule from the previous sixteen.
 #[inline]
 #[target_feature(enable = "avx512f,avx512vl,avx2")]
 fn schedule([a, b, c, d]: [__m256i; 4]) -> __m256i {
@@ -130,7 +130,7 @@ fn schedule([a, b, c, d]: [__m256i; 4]) -> __m256i {
     );
     let seventh = _mm256_alignr_epi64::<1>(d, c);
     let sum = _mm256_add_epi64(_mm256_add_epi64(a, seventh), sigma);
-    // The upper two words need the lower two.
+    // The upper two words depend on the lower two.
     let second = |words| {
         _mm_ternarylogic_epi64::<PARITY>(
             _mm_ror_epi64::<19>(words),
@@ -146,18 +146,18 @@ fn schedule([a, b, c, d]: [__m256i; 4]) -> __m256i {
     _mm256_set_m128i(upper, lower)
 }
 
-/// Takes whole blocks into both states.
+/// Updates both hash states with whole blocks.
 #[target_feature(enable = "avx512f,avx512vl,avx2,bmi1,bmi2")]
 pub(crate) fn compress(md5: &mut [u32; 4], sha512: &mut [u64; 8], blocks: &[[u8; BLOCK]]) {
-    // The first byte of each word last.
+    // Shuffle mask that reverses the bytes of each 64-bit word.
     let swap = cast(0x0706_0504_0302_0100_0f0e_0d0c_0b0a_0908_u128.to_be_bytes());
     let swap = _mm256_set_m128i(swap, swap);
     let added = |a: [__m128i; 4], b: [__m128i; 4]| [0, 1, 2, 3].map(|i| _mm_add_epi32(a[i], b[i]));
     let mut before = md5.map(|word| _mm_cvtsi32_si128(word.cast_signed()));
     for block in blocks {
         let [a, b, c, d]: [__m256i; 4] = cast(*block);
-        // The boxes keep these in memory: taken from there by the step itself they cost nothing,
-        // taken out of a vector one by one they cost more than the step.
+        // `black_box` keeps these arrays in memory. As memory operands of a step the words cost nothing, whereas
+        // extracting them from a vector one by one costs more than the step.
         let (first, second) = (md5_words([a, b]), md5_words([c, d]));
         let (first, second) = (black_box(&first), black_box(&second));
         let mut words = [a, b, c, d].map(|four| _mm256_shuffle_epi8(four, swap));
@@ -165,7 +165,7 @@ pub(crate) fn compress(md5: &mut [u32; 4], sha512: &mut [u64; 8], blocks: &[[u8;
         let mut sums: [[u64; 4]; 4] =
             std::array::from_fn(|i| cast(_mm256_add_epi64(words[i], constants(i * 4))));
         let (mut five, mut sha, mut bc) = (before, *sha512, sha512[1] ^ sha512[2]);
-        // Four rounds, while the words of four later ones are made.
+        // Runs four rounds while computing the schedule words for four later rounds.
         macro_rules! rounds {
             ($($first:literal)*) => {$({
                 let group = $first / 4 % 4;
@@ -182,7 +182,7 @@ pub(crate) fn compress(md5: &mut [u32; 4], sha512: &mut [u64; 8], blocks: &[[u8;
                 }
             })*};
         }
-        // One round, and the step of MD5 that falls on it, or the two.
+        // Runs one SHA-512 round and the one or two MD5 steps interleaved with it.
         macro_rules! one {
             ($round:expr, $sum:expr) => {
                 sha = round(sha, &mut bc, $sum);

@@ -1,10 +1,11 @@
-//! MD5 and SHA-512 of the same bytes in one pass on one core, 0.62 GB/s where the libraries take
-//! 0.32 GB/s one after the other and 0.6 GB/s side by side on two cores: these hashes are most of
-//! what an upload costs. Only on x86-64 with AVX-512 (VL); elsewhere there is no [`OnePass`], and the
-//! caller takes the libraries. They also do the last blocks here, and the tests compare all of it
-//! with them.
+//! Computes MD5 and SHA-512 of the same bytes in one pass on one core.
 //!
-//! A crate of its own, so that its one `unsafe` call stands alone and debug builds optimize it.
+//! These hashes are most of the cost of an upload. This crate reaches 0.62 GB/s, while the library implementations
+//! reach 0.32 GB/s in sequence and 0.6 GB/s in parallel on two cores. It requires x86-64 with AVX-512 (VL). Elsewhere
+//! [`OnePass`] is unavailable and the caller uses the libraries. The libraries also process the final blocks here, and
+//! the tests compare all results with them.
+//!
+//! This is a separate crate so that its single `unsafe` call is isolated and so that debug builds can optimize it.
 #![cfg(target_arch = "x86_64")]
 #![expect(
     unsafe_code,
@@ -17,18 +18,18 @@ use bytemuck::cast;
 
 use compress::{BLOCK, compress, is_possible};
 
-/// Both hashes of a stream.
+/// An incremental hasher that computes both MD5 and SHA-512.
 pub struct OnePass {
     md5: [u32; 4],
     sha512: [u64; 8],
-    /// The start of a block.
+    /// Buffered bytes that do not yet fill a block.
     rest: Vec<u8>,
-    /// Bytes in all.
+    /// Total number of bytes received.
     length: u64,
 }
 
 impl OnePass {
-    /// Nothing hashed yet; none where the processor lacks the instructions.
+    /// Creates a hasher, or returns `None` if the CPU lacks the required instructions.
     pub fn new() -> Option<Self> {
         is_possible().then(|| Self {
             md5: [0x6745_2301, 0xefcd_ab89, 0x98ba_dcfe, 0x1032_5476],
@@ -47,7 +48,7 @@ impl OnePass {
         })
     }
 
-    /// Goes on with `data`.
+    /// Adds `data` to both hashes.
     pub fn update(&mut self, mut data: &[u8]) {
         self.length = self.length.wrapping_add(data.len() as u64);
         if !self.rest.is_empty() {
@@ -68,7 +69,7 @@ impl OnePass {
         self.rest.extend_from_slice(rest);
     }
 
-    /// MD5 and SHA-512.
+    /// Returns the MD5 and SHA-512 digests.
     pub fn finish(self) -> ([u8; 16], [u8; 64]) {
         let Self {
             mut md5,
@@ -94,7 +95,7 @@ impl OnePass {
     }
 
     fn compress(&mut self, blocks: &[[u8; BLOCK]]) {
-        // SAFETY: there is no `Self` but by `new`, which asked the processor for all that it needs.
+        // SAFETY: `Self` can only be created by `new`, which checks that the CPU has all required features.
         unsafe { compress(&mut self.md5, &mut self.sha512, blocks) }
     }
 }

@@ -1,4 +1,5 @@
-//! Against the libraries. Where the processor cannot, there is nothing to compare.
+//! Compares the results with the library implementations. On a CPU without the required instructions there is nothing
+//! to compare.
 
 use md5::Md5;
 use proptest::{collection::vec, prelude::*};

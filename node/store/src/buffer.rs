@@ -1,19 +1,21 @@
-//! The memory of one upload, going round: filled from the network, read by hashes and store, free
-//! again when the last of them has dropped it. So aligned that a direct write needs no copy of its
-//! own, and reused, since fresh memory costs a page fault for every 4 KiB.
+//! Reusable buffers for one upload. A buffer is filled from the network, read by the hashers and the store, and returns
+//! to its pool when the last of them drops it.
+//!
+//! Buffers are aligned so that a direct write needs no extra copy. They are reused because fresh memory costs a page
+//! fault for every 4 KiB.
 
 use bytes::{Buf, Bytes};
 use tokio::sync::mpsc;
 
-/// Addresses, lengths and offsets of direct reads and writes are multiples of this.
+/// Required alignment, in bytes, of the addresses, lengths and offsets of direct I/O.
 pub const DIRECT_ALIGNMENT: usize = 4096;
 
-/// Bytes written at once: direct writes of this size cost a third of buffered ones.
+/// Bytes per write. At this size, direct writes cost a third as much as buffered writes.
 pub const BLOCK: usize = 1 << 20;
 
-/// Memory at an aligned address, filled from the front.
+/// A fixed-size buffer at an aligned address, filled from the front.
 pub(crate) struct Block {
-    /// Longer than its size by one alignment; never reallocated, so that `start` stays right.
+    /// The allocation, with one extra alignment unit of padding. It is never reallocated, so `start` stays aligned.
     memory: Vec<u8>,
     start: usize,
     len: usize,
@@ -21,7 +23,7 @@ pub(crate) struct Block {
 }
 
 impl Block {
-    /// Of `size` bytes. Allocates nothing before the first byte.
+    /// Creates a block of `size` bytes. Memory is allocated on the first fill.
     pub(crate) fn new(size: usize) -> Self {
         Self {
             memory: Vec::new(),
@@ -48,7 +50,7 @@ impl Block {
         self.memory.get(self.start..end).unwrap_or_default()
     }
 
-    /// Takes from the front of `data` what fits.
+    /// Moves as many bytes as fit from the front of `data` into the block.
     pub(crate) fn fill(&mut self, data: &mut Bytes) {
         if self.memory.is_empty() {
             self.memory = vec![0; self.size + DIRECT_ALIGNMENT];
@@ -65,19 +67,19 @@ impl Block {
     }
 }
 
-/// A fixed number of buffers, each in one hand at a time.
+/// A pool with a fixed number of buffers, each lent to one user at a time.
 pub struct Buffers {
     size: usize,
-    /// Those that were not made yet.
+    /// Number of buffers that have not been created yet.
     unmade: usize,
     free: mpsc::UnboundedReceiver<Block>,
     back: mpsc::UnboundedSender<Block>,
 }
 
 impl Buffers {
-    /// At most `count` buffers of `size` bytes; made when they are first needed.
+    /// Creates a pool of at most `count` buffers of `size` bytes, which are created on demand.
     pub fn new(count: usize, size: usize) -> Self {
-        // Not more messages than buffers.
+        // The channel never holds more messages than there are buffers.
         let (back, free) = mpsc::unbounded_channel();
         Self {
             size: size.max(1),
@@ -87,7 +89,7 @@ impl Buffers {
         }
     }
 
-    /// An empty buffer; waits until one is free.
+    /// Returns an empty buffer, waiting until one is free.
     pub async fn take(&mut self) -> Buffer {
         let block = match self.free.try_recv() {
             Ok(block) => Some(block),
@@ -104,25 +106,25 @@ impl Buffers {
     }
 }
 
-/// One buffer, being filled. Dropped, it is lost to its [`Buffers`]; [`Buffer::freeze`] is the way
-/// back.
+/// A buffer that is being filled. It returns to its [`Buffers`] only through [`Buffer::freeze`]. Dropping it removes it
+/// from the pool for good.
 pub struct Buffer {
     block: Block,
     back: mpsc::UnboundedSender<Block>,
 }
 
 impl Buffer {
-    /// Takes from the front of `data` what fits.
+    /// Moves as many bytes as fit from the front of `data` into the buffer.
     pub fn fill(&mut self, data: &mut Bytes) {
         self.block.fill(data);
     }
 
-    /// Nothing fits any more.
+    /// Returns true if the buffer has no room left.
     pub fn is_full(&self) -> bool {
         self.block.is_full()
     }
 
-    /// What it was filled with. The buffer is free again when the last clone is dropped.
+    /// Converts the buffer's contents into `Bytes`. The buffer returns to its pool when the last clone is dropped.
     pub fn freeze(self) -> Bytes {
         let block = Some(self.block);
         let back = self.back;
@@ -130,7 +132,7 @@ impl Buffer {
     }
 }
 
-/// A block in other hands, which comes back by itself.
+/// A block that is on loan and returns to its pool when dropped.
 struct Lent {
     block: Option<Block>,
     back: mpsc::UnboundedSender<Block>,
@@ -145,7 +147,7 @@ impl AsRef<[u8]> for Lent {
 impl Drop for Lent {
     fn drop(&mut self) {
         if let Some(block) = self.block.take() {
-            // Nobody waits for it when the upload has ended.
+            // The receiver is gone once the upload has ended.
             let _ = self.back.send(block);
         }
     }

@@ -1,4 +1,4 @@
-//! Runs calls that block off the async threads: at most so many at once, and with a time limit.
+//! Runs blocking calls outside the async threads, with a concurrency limit and an optional timeout.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -6,7 +6,7 @@ use tokio::sync::Semaphore;
 
 use crate::{Result, StoreError};
 
-/// The gate that every such call of one store passes.
+/// The limiter that all blocking calls of one store go through.
 #[derive(Clone)]
 pub(crate) struct Calls {
     permits: Arc<Semaphore>,
@@ -22,8 +22,8 @@ impl Calls {
         }
     }
 
-    /// Runs `work` on a blocking thread. Past the time limit the caller gets an error, while the
-    /// call keeps its place: a hung file system holds `threads` threads and no more.
+    /// Runs `work` on a blocking thread. After a timeout the caller gets an error, but the call keeps its permit until
+    /// it returns, so a hung file system ties up at most `threads` threads.
     pub(crate) async fn run<T, F>(&self, work: F) -> Result<T>
     where
         T: Send + 'static,

@@ -1,57 +1,58 @@
-//! Why a store call failed: one enum for all drivers, shaped by what the caller will do.
+//! The error type shared by all store drivers. Its variants are grouped by how the caller reacts.
 
 use std::{io, time::Duration};
 
 use rustix::io::Errno;
 
-/// Why a store call failed, shaped by what the caller will do. Messages hold no secret and no path.
+/// An error from a store, classified by how the caller reacts. Messages never contain secrets or paths.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
-    /// No such object: 404 or 204.
+    /// The object does not exist (HTTP 404 or 204).
     #[error("the store has no such object")]
     NotFound,
-    /// An object with this key exists: 409.
+    /// An object with this key already exists (HTTP 409).
     #[error("the store already holds an object with this key")]
     Exists,
-    /// No room: 413.
+    /// The store has no space left (HTTP 413).
     #[error("the store is full")]
     Full,
-    /// What room there is stays free for the node's own needs: 413.
+    /// The remaining space is reserved for the node's own use (HTTP 413).
     #[error(
         "the store is full: the room left on its disk is kept free for the node (node.keep_free)"
     )]
     KeptFree,
-    /// Writing is denied: 503.
+    /// The store denies write access (HTTP 503).
     #[error("the store denies access: {0}")]
     Denied(String),
-    /// Cannot be reached or does not answer: 503, may be retried.
+    /// The store is unreachable or does not respond (HTTP 503). The call may be retried.
     #[error("the store is unavailable: {0}")]
     Unavailable(String),
-    /// The driver cannot do this (write to http, read at an offset): 410 or 400.
+    /// The driver does not support the operation, such as writing to an `http` store or reading at an offset (HTTP 410
+    /// or 400).
     #[error("the store cannot do this: {0}")]
     Unsupported(&'static str),
-    /// In use by others (clones): 409.
+    /// The object is still in use, for example by clones (HTTP 409).
     #[error("the data is in use")]
     InUse,
-    /// The location URL is not of this driver's form, or leaves its root: 400.
+    /// The location URL does not have this driver's format, or points outside the store's root (HTTP 400).
     #[error("not a location of this store")]
     BadLocation,
-    /// The object ended before the range did, or is not what the record says: never served.
+    /// The object ends before the requested range does, or does not match its record. Such data is never served.
     #[error("the stored object is damaged: {0}")]
     Damaged(String),
 }
 
-/// What an I/O error carries when there is room that must not be taken.
+/// The payload of an I/O error that means that the remaining space is reserved.
 #[derive(Debug, thiserror::Error)]
 #[error("kept free")]
 pub(crate) struct KeptFree;
 
-/// Shorthand.
+/// A result whose error type defaults to `StoreError`.
 pub type Result<T, E = StoreError> = std::result::Result<T, E>;
 
-/// For calls where it is no error that nothing is there.
+/// Extension for calls where a missing object is not an error.
 pub(crate) trait Found<T> {
-    /// `None` for `NotFound`.
+    /// Maps `NotFound` to `Ok(None)`.
     fn found(self) -> Result<Option<T>>;
 }
 
@@ -65,12 +66,12 @@ impl<T> Found<T> for Result<T> {
 }
 
 impl StoreError {
-    /// [`StoreError::Unavailable`] for this reason.
+    /// Creates a [`StoreError::Unavailable`] with the given reason.
     pub fn unavailable(why: impl ToString) -> Self {
         Self::Unavailable(why.to_string())
     }
 
-    /// No answer came for so long.
+    /// Creates the error for a store that did not respond within `time`.
     pub fn silent(time: Duration) -> Self {
         Self::Unavailable(format!("it was silent for {time:?}"))
     }
@@ -79,17 +80,17 @@ impl StoreError {
         Self::Damaged(format!("it ends at byte {size}, not at {wanted}"))
     }
 
-    /// It is not the data that [`crate::Stat::parts`] named any more.
+    /// Creates the error for an object that no longer matches what [`crate::Stat::parts`] reported.
     pub fn changed() -> Self {
         Self::Damaged("it was changed meanwhile".to_owned())
     }
 
-    /// What an error of the operating system means to the caller (image-api 7.3, file).
+    /// Converts an operating system error into a store error.
     pub fn from_io(error: &io::Error) -> Self {
         if error.get_ref().is_some_and(|cause| cause.is::<KeptFree>()) {
             return Self::KeptFree;
         }
-        // The error's own text could name a path; the system's text of the number cannot.
+        // The error's own message could contain a path. The system's message for the error number cannot.
         let text = || match error.raw_os_error() {
             Some(number) => io::Error::from_raw_os_error(number).to_string(),
             None => error.kind().to_string(),
@@ -99,14 +100,14 @@ impl StoreError {
             Some(Errno::EXIST) => Self::Exists,
             Some(Errno::NOSPC | Errno::DQUOT | Errno::FBIG) => Self::Full,
             Some(Errno::ACCESS | Errno::PERM | Errno::ROFS) => Self::Denied(text()),
-            // O_NOFOLLOW met a symbolic link, or something else that is no file lies there.
+            // `O_NOFOLLOW` hit a symbolic link, or the entry is otherwise not a regular file.
             Some(Errno::LOOP | Errno::ISDIR) => Self::BadLocation,
             _ => Self::Unavailable(text()),
         }
     }
 }
 
-/// Whether a read of a file that is open has failed for a bad sector, or for a checksum of the file system.
+/// Returns true if a read of an open file failed because of a bad sector or a file system checksum error.
 pub(crate) fn is_of_the_medium(error: &io::Error) -> bool {
     let errno = Errno::from_io_error(error);
     matches!(errno, Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN))

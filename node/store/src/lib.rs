@@ -1,5 +1,6 @@
-//! The repositories that hold image data, behind one trait: put a stream, get a range, stat,
-//! delete, list. One folder per driver with the same file names in each, one conformance suite.
+//! The stores that hold image data, behind one trait: put a stream, get a range, stat, delete and list.
+//!
+//! Each driver has its own directory, with the same file names in each. All drivers share one conformance suite.
 
 pub mod buffer;
 mod calls;
@@ -26,127 +27,129 @@ use futures_util::stream::BoxStream;
 pub use errors::{Result, StoreError};
 pub use secret::Secret;
 
-/// The bytes of a range, in their order.
+/// A stream of the bytes of a range, in order.
 pub type Pieces = BoxStream<'static, Result<Bytes>>;
 
 /// What a driver can do.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Capabilities {
-    /// Takes uploads.
+    /// The store accepts uploads.
     pub writable: bool,
-    /// Reads at an offset.
+    /// The store can read at an offset.
     pub random_access: bool,
-    /// Leaves holes for runs of zeros.
+    /// The store leaves holes for runs of zeros.
     pub thin: bool,
-    /// All of it lies with one service on the network, which is the same for every node, and can be away as a whole.
+    /// All data is held by one network service, which is the same for every node and can be down as a whole.
     pub one_server: bool,
-    /// Others can make clones of its objects ([`Store::has_clones`]).
+    /// Other services can clone the store's objects ([`Store::has_clones`]).
     pub clones: bool,
-    /// A request costs it more than a MiB does: it is best read in long ranges.
+    /// The overhead of a request exceeds the cost of transferring a MiB, so the store is best read in long ranges.
     pub long_ranges: bool,
 }
 
 impl Capabilities {
-    /// Whether it lies on servers, where others may put data too, and not in directories of the nodes.
+    /// Returns true if the data is on servers, where others may also put data, rather than in directories of the nodes.
     pub fn is_remote(self) -> bool {
         self.one_server || !self.writable
     }
 }
 
-/// What is known of a stored object.
+/// Metadata of a stored object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stat {
-    /// Bytes.
+    /// The object's size in bytes.
     pub size: u64,
-    /// It was there before the store took the place: nothing that the store was given to put.
+    /// Whether the object was there before this store took over its location, and so was not written by this store.
     pub foreign: bool,
-    /// Several parts of it come sooner at once than one after the other ([`Store::get_part`]). This names its data: it
-    /// changes whenever that does.
+    /// A version tag that changes whenever the object's data does. It is present if fetching several parts in parallel
+    /// ([`Store::get_part`]) is faster than fetching them in sequence.
     pub parts: Option<String>,
 }
 
 /// One object of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listed {
-    /// The key it was put under; empty for the driver's own temporary objects.
+    /// The key that the object was stored under. Empty for the driver's own temporary objects.
     pub key: String,
-    /// Its location URL.
+    /// The object's location URL.
     pub url: String,
-    /// Bytes.
+    /// The object's size in bytes.
     pub size: u64,
 }
 
-/// What a finished write left in the store; durable.
+/// The object that a finished upload has durably stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stored {
-    /// The location URL (image-api 7.3).
+    /// The object's location URL.
     pub url: String,
-    /// Bytes.
+    /// The object's size in bytes.
     pub size: u64,
 }
 
-/// A location that somebody has named.
+/// A client-supplied location that a store has recognized as its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Located {
-    /// As it is to be kept: without credentials of the store.
+    /// The URL to record, without the store's credentials.
     pub url: String,
-    /// Of the object among the store's own, which is the key of what was put; `None`: it lies with others.
+    /// The object's name among the store's own objects, which for an uploaded object is its key. `None` if the object
+    /// is stored elsewhere.
     pub name: Option<String>,
 }
 
-/// What a server holds of a put that has not ended: parts, segments, an image without its snapshot. Whether it still goes
-/// on is known only to who gives out the keys.
+/// What a server holds of an unfinished upload: parts, segments, or an image without its snapshot. Only the caller that
+/// assigns the keys knows whether the upload is still running.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Attempt {
-    /// Under which the object was to be.
+    /// The key that the object was being uploaded to.
     pub key: String,
-    /// Tells it from every other put under that key.
+    /// An ID that distinguishes this upload from all others to the same key.
     pub id: String,
 }
 
 /// A repository of image data.
 #[async_trait]
 pub trait Store: Send + Sync + 'static {
-    /// The driver: `file`, `swift`, ...
+    /// Returns the driver's name, such as `file` or `swift`.
     fn kind(&self) -> &'static str;
-    /// What it can do.
+    /// Returns what the store can do.
     fn capabilities(&self) -> Capabilities;
-    /// What more it can and needs, if it keeps each object with the project that owns it.
+    /// Returns the multi-tenant interface, if the store keeps each object in the project that owns it.
     fn projects(&self) -> Option<&dyn projects::Projects> {
         None
     }
-    /// What an operator must mend before the store can be used; until then calls are
-    /// `Unavailable`. The text is not for users: it may hold paths. Blocks as long as the disk does.
+    /// Describes a problem that an operator must fix before the store can be used. Until then, calls fail with
+    /// `Unavailable`. The text may contain paths, so do not show it to users. May block on the disk.
     fn problem(&self) -> Option<String> {
         None
     }
-    /// The location URLs that an object put under `key` can have, whether there is one or not: one for
-    /// most drivers. `BadLocation` for what is no key.
+    /// Returns the location URLs that an object stored under `key` could have, whether or not it exists. Most drivers
+    /// return one. Fails with `BadLocation` if the key is invalid.
     fn urls(&self, key: &str) -> Result<Vec<String>>;
-    /// What a URL stands for, if it is a location of this store in a form that a client may name. Asks nobody.
+    /// Parses `url` if it is a location of this store in a form that clients may supply. Makes no requests.
     fn locate(&self, _url: &str) -> Option<Located> {
         None
     }
-    /// Starts writing an object under `key` (an image id). `size` is the declared size, if known.
-    /// Nothing is visible under the key before [`Write::finish`]. A key has one writer at a time, which the caller
-    /// sees to: where it is taken there is `Exists`, here or at the end, but not every server tells which of two that
-    /// end at the same moment was first.
+    /// Starts writing an object under `key` (an image ID). `size` is the declared size, if known. Nothing is visible
+    /// under the key before [`Write::finish`].
+    ///
+    /// The caller must ensure that a key has one writer at a time. An existing key fails with `Exists`, either here or
+    /// at the end, but not every server can detect the conflict when two uploads finish at the same moment.
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>>;
-    /// Streams `range` of the object; errors in the stream when the object is shorter.
+    /// Streams `range` of the object. The stream yields an error if the object is too short.
     async fn get(&self, url: &str, range: Range<u64>) -> Result<Pieces>;
-    /// The same of the data that [`Stat::parts`] names alone; `Damaged` if there is other data by now. For stores that
-    /// name it.
+    /// Streams a range of the object, provided that it still has the version tag from [`Stat::parts`]. Fails with
+    /// `Damaged` if the data has changed. Only stores that report a tag support this.
     async fn get_part(&self, _url: &str, _range: Range<u64>, _data: &str) -> Result<Pieces> {
         Err(StoreError::Unsupported("it does not name its data"))
     }
-    /// What is known of the object.
+    /// Returns the object's metadata.
     async fn stat(&self, url: &str) -> Result<Stat>;
-    /// `NotFound` where its bucket or container is missing and no put would make it: that an object is missing looks the
-    /// same either way.
+    /// Fails with `NotFound` if the store's bucket or container is missing and an upload would not create it. A lookup
+    /// of an object cannot tell that from a missing object.
     async fn find_place(&self) -> Result<()> {
         Ok(())
     }
-    /// Whether others depend on the object, so that [`Store::delete`] would be `InUse`.
+    /// Returns true if clones depend on the object, so that [`Store::delete`] would fail with `InUse`.
     async fn has_clones(&self, _url: &str) -> Result<bool> {
         Ok(false)
     }
@@ -155,26 +158,28 @@ pub trait Store: Send + Sync + 'static {
     async fn link(&self, _url: &str, _key: &str) -> Result<()> {
         Err(StoreError::Unsupported("it has no links"))
     }
-    /// Removes the object; a missing one is `NotFound`.
+    /// Removes the object. Fails with `NotFound` if it does not exist.
     async fn delete(&self, url: &str) -> Result<()>;
-    /// Everything in the store, temporary objects included but for [`Store::attempts`]: for auditor and reaper.
+    /// Lists everything in the store, for the auditor and the reaper. This includes temporary objects, except those
+    /// that [`Store::attempts`] reports.
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>>;
-    /// Removes what an unfinished [`Store::put`] of an earlier process left behind, where the driver itself can tell that
-    /// its writer is gone.
+    /// Removes the leftovers of an unfinished [`Store::put`] by an earlier process, if the driver itself can tell that
+    /// the writer is gone. Returns how many were removed.
     async fn remove_unfinished(&self) -> Result<u64> {
         Ok(0)
     }
-    /// Where it cannot: the puts that have not ended, under one key or all.
+    /// Lists the unfinished uploads to one key, or to all keys. Implemented by drivers that cannot tell whether a
+    /// writer is gone.
     async fn attempts(&self, _key: Option<&str>) -> Result<Vec<Attempt>> {
         Ok(Vec::new())
     }
-    /// Removes what there is of one whose writer is gone; nothing where it has become an object.
+    /// Removes the leftovers of an upload whose writer is gone. Does nothing if the upload has completed.
     async fn discard(&self, _attempt: &Attempt) -> Result<()> {
         Ok(())
     }
 }
 
-/// Removes what unfinished puts left under a key that nobody else writes meanwhile.
+/// Removes the leftovers of all unfinished uploads to `key`. No other writer may use the key during the call.
 pub async fn discard_attempts(store: &dyn Store, key: &str) -> Result<()> {
     for attempt in store.attempts(Some(key)).await? {
         store.discard(&attempt).await?;
@@ -185,12 +190,13 @@ pub async fn discard_attempts(store: &dyn Store, key: &str) -> Result<()> {
 /// An object being written. Dropping it without `finish` removes what was written.
 #[async_trait]
 pub trait Write: Send {
-    /// Appends. Data at an aligned address whose length is a multiple of
-    /// [`buffer::DIRECT_ALIGNMENT`] may be written from where it lies.
+    /// Appends data. If its address and length are multiples of [`buffer::DIRECT_ALIGNMENT`], it may be written without
+    /// copying.
     async fn write(&mut self, data: Bytes) -> Result<()>;
-    /// Makes the object durable and visible. After an error other than `Exists`, or when this is
-    /// dropped, the object may be visible all the same, whole, or become so: whoever holds the key
-    /// removes it.
+    /// Makes the object durable and visible.
+    ///
+    /// After an error other than `Exists`, or if this future is dropped, the complete object may still be or become
+    /// visible. The key's owner must then remove it.
     async fn finish(self: Box<Self>) -> Result<Stored>;
     /// Removes what was written.
     async fn abort(self: Box<Self>) -> Result<()>;

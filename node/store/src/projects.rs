@@ -1,4 +1,5 @@
-//! What there is besides to a store that keeps each object with the project that owns it, where users can get at it too.
+//! The extra interface of multi-tenant stores, which keep each object in the project that owns it, where users can also
+//! access it directly.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -6,45 +7,47 @@ use async_trait::async_trait;
 
 use crate::{Result, Secret};
 
-/// Such a store ([`crate::Store::projects`]).
+/// A multi-tenant store ([`crate::Store::projects`]).
 #[async_trait]
 pub trait Projects: Send + Sync {
-    /// Tells it whose the keys are, once. Until then all are of its own project.
+    /// Sets the lookup from keys to projects. Call it once. Until then, all keys belong to the store's own project.
     fn attach(&self, owners: Arc<dyn Owners>);
-    /// Has a user let the store into his project, also for when he is not there. Asks nobody where he has done so.
+    /// Has the user grant the store access to the user's project, which also lasts while the user is absent. Makes no
+    /// requests if the user has already done so.
     async fn entrust(&self, user: &User<'_>) -> Result<()>;
-    /// Lets these, and no others beside its project, read an object straight from the server.
+    /// Sets who, besides the owning project, may read an object directly from the server, replacing any earlier
+    /// readers.
     async fn share(&self, url: &str, readers: &Readers) -> Result<()>;
 }
 
-/// Who gives out the keys.
+/// Maps keys to the projects that own them. Implemented by the component that assigns the keys.
 pub trait Owners: Send + Sync {
-    /// The project of a key; `None`: it has none, or none any more.
+    /// Returns the project that owns `key`, or `None` if it has no owner, or no longer has one.
     fn of(&self, key: &str) -> Result<Option<String>>;
-    /// The projects that may have something in the store. Blocks.
+    /// Returns the projects that may have objects in the store. Blocks.
     fn all(&self) -> Result<BTreeSet<String>>;
-    /// Whether what lies under a key would be left over. Nothing else is listed: each object costs requests, and users can
-    /// make as many as they like.
+    /// Returns true if an object under `key` would be an orphan. Only such keys are listed, because each object costs
+    /// requests and users can create any number of them.
     fn is_vacant(&self, key: &str) -> Result<bool>;
 }
 
-/// The caller of a request.
+/// The user who made a request.
 #[derive(Debug)]
 pub struct User<'a> {
-    /// His id.
+    /// The user's ID.
     pub id: &'a str,
-    /// That of the project that he acts in.
+    /// The ID of the project that the user is acting in.
     pub project: &'a str,
-    /// His roles there, in lower case.
+    /// The user's roles in that project, in lower case.
     pub roles: &'a [String],
-    /// What proves it.
+    /// The user's authentication token.
     pub token: Secret,
 }
 
-/// Who may read an object.
+/// The users that may read an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Readers {
-    /// Whoever can log in.
+    /// Every authenticated user.
     All,
     /// The users of the projects with these ids.
     Projects(Vec<String>),

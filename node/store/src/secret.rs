@@ -1,23 +1,23 @@
-//! Passwords and keys in a configuration.
+//! A wrapper for passwords and keys in the configuration.
 
 use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
-/// Text that is never shown: neither `Debug` nor serialization gives it away.
+/// A string that is redacted in both `Debug` output and serialization.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Secret(String);
 
 impl Secret {
-    /// Keeps a text secret.
+    /// Wraps a secret string.
     pub fn new(text: impl Into<String>) -> Self {
         Self(text.into())
     }
-    /// The text, for the one place that must send it.
+    /// Returns the secret. Call this only where it has to be sent.
     pub fn reveal(&self) -> &str {
         &self.0
     }
-    /// Whether there is none.
+    /// Returns true if the secret is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

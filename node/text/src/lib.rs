@@ -8,7 +8,7 @@ use std::{
     path::Path,
 };
 
-/// The size limit of [`read`].
+/// The size limit of [`read`], in bytes.
 pub const MAX_BYTES: u64 = 4 << 20;
 
 /// Reads a text file of at most [`MAX_BYTES`]. See [`read_at_most`].

@@ -17,7 +17,7 @@ use x509_cert::{
     ext::pkix::{BasicConstraints, ExtendedKeyUsage, NameConstraints, SubjectAltName},
 };
 
-/// Says why rustls refuses this certificate for a server although OpenSSL accepts it, if that is so.
+/// Returns the reason if this server certificate has a property that rustls rejects but OpenSSL accepts.
 pub(crate) fn defect(certificate: &Certificate) -> Option<&'static str> {
     let fields = certificate.tbs_certificate();
     let constraints = fields.get_extension::<BasicConstraints>();
@@ -56,7 +56,7 @@ pub(crate) fn is_signed_by(
         })
 }
 
-/// Whether `signature` is that of `key` over `message`.
+/// Returns true if `signature` is a valid signature of `message` by `key`.
 pub(crate) fn verifies(
     algorithm: &dyn SignatureVerificationAlgorithm,
     key: &SubjectPublicKeyInfo,
@@ -68,7 +68,7 @@ pub(crate) fn verifies(
         && algorithm.verify_signature(bits, message, signature).is_ok()
 }
 
-/// Compares an identifier with one of rustls, which is DER without the outer tag and length.
+/// Compares an algorithm identifier with one from rustls, which is DER without the outer tag and length.
 fn is_algorithm(identifier: &AlgorithmIdentifier, wanted: &[u8]) -> bool {
     Any::encode_from(identifier).is_ok_and(|encoded| encoded.value() == wanted)
 }
@@ -109,7 +109,8 @@ fn lacks_alt_names(fields: &TbsCertificate) -> bool {
     matches!(fields.get_extension::<SubjectAltName>(), Ok(None))
 }
 
-/// Compares a common name with a host. A wildcard stands for the first label of a DNS name that has at least three.
+/// Matches a common name against a host. A wildcard matches the first label of a DNS name that has at least three
+/// labels.
 fn matches_host(common_name: &str, host: &str) -> bool {
     let (pattern, host) = match (common_name.strip_prefix("*."), host.split_once('.')) {
         (Some(domain), Some((_, rest)))

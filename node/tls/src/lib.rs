@@ -22,7 +22,7 @@ pub enum Trust<'a> {
     System,
     /// The certificates of a PEM file, or of a directory of PEM files.
     File(&'a Path),
-    /// No certificate. For clients that speak only plain HTTP.
+    /// No certificate is accepted. For clients that use only plain HTTP.
     Nothing,
     /// Every certificate, without any check.
     Anything,
@@ -58,21 +58,22 @@ impl<'a> Trust<'a> {
     }
 }
 
-/// A setting that cannot be used. The text names the file and never quotes it.
+/// An unusable TLS setting. The message names the file but never quotes its contents.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The trusted certificates.
+    /// The trusted certificates cannot be used.
     #[error("{0}")]
     Trust(String),
-    /// The client's certificate.
+    /// The client's certificate cannot be used.
     #[error("{0}")]
     Certificate(String),
-    /// The client's private key.
+    /// The client's private key cannot be used.
     #[error("{0}")]
     Key(String),
 }
 
-/// Builds the settings of a client. `identity` is the PEM file of its certificate and that of its key, which may be one file. Blocks.
+/// Builds a TLS client configuration. `identity` holds the PEM files of the client's certificate and key, which may be
+/// the same file. Blocks.
 pub fn client_config(
     trust: Trust<'_>,
     identity: Option<(&Path, &Path)>,

@@ -56,7 +56,7 @@ impl Verifier {
         verify_server_name(&parsed, name)
     }
 
-    /// Returns `strict_error` for a certificate to which the lenient rules do not apply.
+    /// Verifies a certificate by the lenient rules. Returns `strict_error` if they do not apply to it.
     fn verify_leniently(
         &self,
         der: &CertificateDer<'_>,

@@ -1,4 +1,4 @@
-//! Which server certificates a client accepts, by handshakes in memory with TLS 1.2 and 1.3.
+//! Tests which server certificates a client accepts, using in-memory handshakes with TLS 1.2 and 1.3.
 
 // Clippy's exemption covers test functions only, not what they call.
 #![allow(clippy::unwrap_used)]

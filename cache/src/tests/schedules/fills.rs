@@ -1,4 +1,4 @@
-//! Fills that are shared, abandoned, refused and forgotten at once.
+//! Interleavings in which fills are shared, abandoned, refused for lack of room, or race with dropping the chunk.
 
 use std::sync::atomic::AtomicBool;
 
@@ -14,7 +14,7 @@ use crate::{
     sync::Mutex,
 };
 
-/// Returns after a few turns of others, or never.
+/// Simulates a reader's timeout: randomly completes after a few yields, or never.
 async fn patience() {
     match any(8) {
         0..4 => std::future::pending().await,
@@ -26,7 +26,7 @@ async fn patience() {
     }
 }
 
-/// One of those who need the same chunk now, or may.
+/// Randomly chooses between an urgent read and a prefetch.
 fn any_turn() -> Turn {
     match any(2) {
         0 => Turn::Ahead,
@@ -34,7 +34,7 @@ fn any_turn() -> Turn {
     }
 }
 
-/// Fills of one chunk.
+/// A minimal model of a cache that holds one chunk.
 #[derive(Default)]
 struct Work {
     fills: Arc<Fills>,
@@ -67,7 +67,7 @@ impl Work {
         }
     }
 
-    /// As the cache does it: it queues, and may find no room.
+    /// Runs a fill the way the cache does: it first waits in a queue, and may then find no room.
     async fn fill(self: Arc<Self>, fill: Fill) {
         let queue = async {
             for _ in 0..any(4) {
@@ -111,9 +111,9 @@ fn who_joins_a_fill_gets_its_outcome_whoever_else_leaves_and_there_is_one_at_a_t
     });
 }
 
-/// A cache with room for so many chunks in memory and four on the disk, whose sources are read one at a time.
+/// Creates a cache with `memory` slots in memory and four on disk, which reads one source at a time.
 fn cache(memory: u64) -> (tempfile::TempDir, Arc<Cache>) {
-    // In memory, since each schedule makes an index anew.
+    // Use tmpfs, since each schedule creates a new index.
     let dir = tempfile::tempdir_in("/dev/shm").unwrap();
     let cache = Cache::without_indexer(Config {
         memory: memory * MIB as u64,
@@ -123,17 +123,17 @@ fn cache(memory: u64) -> (tempfile::TempDir, Arc<Cache>) {
     (dir, Arc::new(cache.unwrap()))
 }
 
-/// Waits for the work that nobody waits for.
+/// Waits until all background tasks of the cache have finished.
 fn end_of_work(cache: &Arc<Cache>) {
     while Arc::strong_count(cache) > 1 {
         thread::yield_now();
     }
 }
 
-/// A source that is not to be read twice at once, and may fail.
+/// A source that asserts that its chunk is never read concurrently, and that can be set to fail.
 struct Alone {
     data: Bytes,
-    /// Of all sources of the chunk.
+    /// Set during a read. Shared by all sources of the same chunk.
     busy: Arc<AtomicBool>,
     fails: bool,
 }
@@ -155,7 +155,7 @@ impl Source for Alone {
 fn every_reader_of_a_missing_chunk_gets_it_or_is_told_why_not_whatever_others_hold() {
     explore(|| {
         let (_dir, cache) = cache(any(2).into());
-        // Sometimes the others have every slot.
+        // In some schedules, other readers hold every slot.
         let others = if any(2) == 0 { 10..15 } else { 10..10 };
         let others = others.map(|number| {
             let (name, data) = short(number);
@@ -205,7 +205,7 @@ fn what_is_forgotten_while_it_is_written_behind_does_not_come_back() {
         let (_dir, cache) = cache(1);
         let source = |number| Held::new(short(number).1);
         let (name, data) = short(0);
-        // The disk is still to get it.
+        // The chunk may still be waiting to be written to disk.
         drop(block_on(cache.read(name, 10, source(0))).unwrap());
         let other = spawn({
             let cache = Arc::clone(&cache);

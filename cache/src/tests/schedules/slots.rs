@@ -1,4 +1,4 @@
-//! Slots of a tier whose chunks are read, evicted, forgotten, audited and damaged at once.
+//! Interleavings in which a tier's chunks are concurrently read, evicted, dropped, audited and corrupted.
 
 use shuttle::thread;
 
@@ -12,7 +12,7 @@ fn memory() -> Arc<Memory> {
     Arc::new(Memory::open(u64::from(SLOTS) * MIB as u64, checks))
 }
 
-/// The chunk as readers get it; `None`: there is no slot for it.
+/// Reads a chunk as a reader would, storing it on a miss. Returns `None` if no slot is available.
 fn read(memory: &Memory, number: u8) -> Option<Bytes> {
     let (name, data) = short(number);
     let held = memory.find(name).and_then(|slot| {
@@ -22,7 +22,7 @@ fn read(memory: &Memory, number: u8) -> Option<Bytes> {
     held.or_else(|| Some(memory.store(name, &[data])?.1))
 }
 
-/// Every slot holds a chunk or is free; all can be had at once, and not one more.
+/// Asserts that no slot was leaked: each is occupied or free, and exactly the configured number can be held at once.
 fn none_is_lost(memory: &Memory) {
     let names = memory.names();
     for number in (50..50 + SLOTS).skip(names.len()) {

@@ -1,4 +1,4 @@
-//! Settings of the `file` driver (image-api 7.2) and their defaults.
+//! Configuration of the `file` driver, and its defaults.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -7,28 +7,29 @@ use super::Owner;
 /// Settings of the `file` driver.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// The directory.
+    /// The directory that holds the objects.
     pub path: PathBuf,
-    /// Whose it must be whenever it is used; `None`: anybody's, and it is made if it is missing.
+    /// The owner that the directory's marker must name whenever the store is used. With `None`, ownership is not
+    /// checked and a missing directory is created.
     pub owner: Option<Owner>,
-    /// Where the directory was before, or how else it was spelled: locations below these name the
-    /// objects of this store, and are looked up below `path`.
+    /// Earlier paths, or other spellings, of the directory. Locations under them also refer to this store's objects,
+    /// which are looked up under `path`.
     pub earlier_roots: Vec<PathBuf>,
-    /// All-zero blocks of 64 KiB become holes.
+    /// Whether to store all-zero blocks of 64 KiB as holes.
     pub thin_provisioning: bool,
-    /// Mode of the files, as in 0o640; `None`: as the process's umask says.
+    /// Permission bits for new files, such as 0o640. With `None`, the process's umask decides.
     pub file_mode: Option<u32>,
-    /// Bytes of the file system that puts leave free; a put that would take them is `KeptFree`.
+    /// Bytes that uploads must leave free on the file system. An upload that would use them fails with `KeptFree`.
     pub keep_free: u64,
-    /// File system calls at once at most.
+    /// Maximum number of concurrent file system calls.
     pub threads: usize,
-    /// A file system call (with its wait for a thread) that takes longer fails the request with
-    /// 503; `None`: wait for ever.
+    /// Timeout for a file system call, including its wait for a thread. Exceeding it fails the request with 503. `None`
+    /// means no timeout.
     pub timeout: Option<Duration>,
 }
 
 impl Config {
-    /// The defaults, for a directory.
+    /// Returns the default configuration for a directory.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self {
             path: path.into(),

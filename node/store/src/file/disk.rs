@@ -1,5 +1,7 @@
-//! The seam to the file system under the `file` driver: one directory of flat files. The real one
-//! is below; the tests' one forgets unsynced writes and runs out of room when told to.
+//! The file system abstraction under the `file` driver: one flat directory of files.
+//!
+//! This module has the real implementation. The tests use a simulated one that can lose unsynced writes and run out of
+//! space on demand.
 
 use std::{
     fs,
@@ -20,100 +22,102 @@ use rustix::{
 
 use crate::buffer::DIRECT_ALIGNMENT;
 
-/// One directory of flat files.
+/// A directory of files without subdirectories.
 pub trait Disk: Send + Sync + 'static {
-    /// Makes a file that must not exist, locked against [`File::try_lock`] where the file system
-    /// has locks; `EAGAIN`: somebody locked it first, and may remove it. `direct` asks that its writes
-    /// bypass the page cache where the file system can do that.
+    /// Creates a file that must not exist yet, and locks it against [`File::try_lock`] if the file system supports
+    /// locks. `EAGAIN` means that another caller locked it first and may remove it. `direct` requests that writes
+    /// bypass the page cache, if the file system supports that.
     fn create(&self, name: &str, direct: bool) -> io::Result<Arc<dyn File>>;
-    /// Opens a regular file for reading; a symbolic link is `ELOOP`. `direct` as for `create`.
+    /// Opens a regular file for reading. A symbolic link fails with `ELOOP`. `direct` requests that reads bypass the
+    /// page cache.
     fn open(&self, name: &str, direct: bool) -> io::Result<Arc<dyn File>>;
-    /// Gives a file another name, which must be free (`EEXIST`); durable after [`Disk::sync`].
+    /// Renames a file, failing with `EEXIST` if the new name exists. Durable after [`Disk::sync`].
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
-    /// Gives a file a second name, which must be free; durable after [`Disk::sync`].
+    /// Creates a hard link, whose name must not exist yet. Durable after [`Disk::sync`].
     fn link(&self, _from: &str, _to: &str) -> io::Result<()> {
         Err(ErrorKind::Unsupported.into())
     }
     /// Removes a file; durable after [`Disk::sync`].
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// All regular files.
+    /// Lists all regular files.
     fn list(&self) -> io::Result<Entries>;
     /// Makes renames and removals durable.
     fn sync(&self) -> io::Result<()>;
-    /// Bytes of the file system that can still be written.
+    /// Returns the number of bytes available on the file system.
     fn free(&self) -> io::Result<u64>;
 }
 
-/// A listing under way.
+/// An iterator over a directory listing.
 pub type Entries = Box<dyn Iterator<Item = io::Result<Entry>> + Send>;
 
 /// One file of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Its name.
+    /// The file name.
     pub name: String,
-    /// Bytes.
+    /// The file size in bytes.
     pub size: u64,
 }
 
 /// An open file.
 pub trait File: Send + Sync + 'static {
-    /// Bytes.
+    /// Returns the file size in bytes.
     fn size(&self) -> io::Result<u64>;
     /// Reads `len` bytes at `offset`, fewer only at the end of the file.
     fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes>;
     /// Writes at `offset`.
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()>;
-    /// Reserves room for `len` bytes at `offset` without changing the size.
+    /// Reserves space for `len` bytes at `offset` without changing the file size.
     fn allocate(&self, offset: u64, len: u64) -> io::Result<()>;
-    /// Cuts or extends to `len` bytes; what is added reads as zeros.
+    /// Truncates or extends the file to `len` bytes. Added bytes read as zeros.
     fn set_size(&self, len: u64) -> io::Result<()>;
     /// Sets the permission bits.
     fn set_mode(&self, mode: u32) -> io::Result<()>;
-    /// Takes a lock that conflicts with that of [`Disk::create`], until the file is dropped.
+    /// Tries to take a lock that conflicts with the one from [`Disk::create`]. The lock is held until the file is
+    /// dropped.
     fn try_lock(&self) -> io::Result<Lock>;
     /// Makes data and size durable.
     fn sync(&self) -> io::Result<()>;
 }
 
-/// What became of an attempt to lock a file.
+/// The result of trying to lock a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lock {
-    /// It is ours.
+    /// The caller has acquired the lock.
     Taken,
-    /// A living writer has it.
+    /// A live writer holds the lock.
     Held,
-    /// There are no locks here, so nobody can tell whether a writer lives.
+    /// The file system has no locks, so it is unknown whether a writer is still alive.
     Unsupported,
 }
 
-/// A directory of the operating system.
+/// A directory on the real file system.
 pub(super) struct RealDisk {
     root: PathBuf,
 }
 
 impl RealDisk {
-    /// A name that leads elsewhere is resolved once, here; a directory that is not there yet is one
-    /// by its name.
+    /// Opens the directory, resolving symbolic links once. If it does not exist yet, its absolute path is used
+    /// unresolved.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let root = path.canonicalize();
         let root = root.or_else(|_| std::path::absolute(path))?;
         Ok(Self { root })
     }
 
-    /// The directory's real path.
+    /// Returns the directory's resolved path.
     pub(super) fn root(&self) -> &Path {
         &self.root
     }
 }
 
-/// Makes a directory durably, if it is missing. Not those above it: where one of them is missing, a
-/// disk is that was to be mounted there. `mode` is subject to the umask.
+/// Durably creates a directory if it is missing. Does not create its parents, because a missing parent suggests a disk
+/// that was not mounted. `mode` is subject to the umask.
 pub fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
     make_level(path, mode, &mut |folder| fs::File::open(folder)?.sync_all())
 }
 
-/// Like [`make_folder`], but makes missing parents too, as Glance does for a store.
+/// Like [`make_folder`], but also creates missing parents, as Glance does for a store.
 pub(super) fn make_folder_and_parents(path: &Path, mode: u32) -> io::Result<()> {
     let is_missing = |level: &&Path| !level.as_os_str().is_empty() && !level.exists();
     let parents: Vec<&Path> = path.ancestors().skip(1).take_while(is_missing).collect();
@@ -138,17 +142,17 @@ fn make_level(
     let parent = match path.parent() {
         Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
         Some(parent) => parent,
-        // The root of the file system.
+        // The path is the root of the file system.
         None => return Ok(()),
     };
     match fs::DirBuilder::new().mode(mode).create(path) {
         Ok(()) => {
             sync(path)?;
-            // Its entry is in the directory above.
+            // Also make the new entry in the parent directory durable.
             sync(parent)
         }
-        // Made before, perhaps by a start that was cut before this. Who may not read the directory
-        // above did not make this one.
+        // The directory may come from a start that was interrupted before it synced the parent. If we cannot read the
+        // parent, we did not create the directory, and no sync is needed.
         Err(error) if error.kind() == ErrorKind::AlreadyExists && path.is_dir() => {
             match sync(parent) {
                 Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
@@ -162,7 +166,7 @@ fn make_level(
 impl Disk for RealDisk {
     fn free(&self) -> io::Result<u64> {
         let found = rustix::fs::statvfs(&self.root)?;
-        // Some file systems do not know.
+        // Some file systems do not report their size.
         if found.f_blocks == 0 {
             return Ok(u64::MAX);
         }
@@ -179,12 +183,12 @@ impl Disk for RealDisk {
                 .open(&path)
         };
         let file = open_direct(direct, open, || match fs::remove_file(&path) {
-            // Some file systems notice only after they made the file.
+            // Some file systems reject `O_DIRECT` only after creating the file.
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         })?;
         match file.try_lock()? {
-            // It may also have been locked, removed and unlocked before.
+            // A cleanup may also have locked, removed and unlocked the file before we locked it.
             Lock::Taken if file.file.metadata()?.nlink() == 0 => Err(Errno::AGAIN.into()),
             Lock::Held => Err(Errno::AGAIN.into()),
             Lock::Taken | Lock::Unsupported => Ok(Arc::new(file)),
@@ -194,7 +198,7 @@ impl Disk for RealDisk {
     fn open(&self, name: &str, direct: bool) -> io::Result<Arc<dyn File>> {
         let path = self.root.join(name);
         let open = |flags: OFlags| {
-            // NONBLOCK: a fifo must not hang the call.
+            // `NONBLOCK` keeps a FIFO from hanging the call.
             let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK;
             fs::OpenOptions::new()
                 .read(true)
@@ -211,7 +215,7 @@ impl Disk for RealDisk {
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let (from, to) = (self.root.join(from), self.root.join(to));
         match rustix::fs::renameat_with(CWD, &from, CWD, &to, RenameFlags::NOREPLACE) {
-            // Not every file system can; a hard link never replaces either.
+            // Not every file system supports `NOREPLACE`. A hard link never replaces its target either.
             Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
                 rustix::fs::linkat(CWD, &from, CWD, &to, AtFlags::empty())?;
                 fs::remove_file(from)
@@ -236,11 +240,11 @@ impl Disk for RealDisk {
             });
             match read {
                 Ok((name, metadata)) => Some(Ok(Entry {
-                    // A name that is no text is nobody's object.
+                    // A name that is not UTF-8 cannot be an object key.
                     name: name.into_string().ok().filter(|_| metadata.is_file())?,
                     size: metadata.len(),
                 })),
-                // Removed while the listing ran.
+                // The file was removed during the listing.
                 Err(error) if error.kind() == ErrorKind::NotFound => None,
                 Err(error) => Some(Err(error)),
             }
@@ -253,7 +257,8 @@ impl Disk for RealDisk {
     }
 }
 
-/// Opens directly if asked to and possible, or else through the page cache, after `undo`.
+/// Opens a file for direct I/O if `direct` is set. If the file system rejects that, calls `undo` and falls back to
+/// buffered I/O.
 fn open_direct(
     direct: bool,
     open: impl Fn(OFlags) -> io::Result<fs::File>,
@@ -269,7 +274,7 @@ fn open_direct(
     Ok(RealFile::new(open(OFlags::empty())?, false))
 }
 
-/// A file of the operating system.
+/// An open file on the real file system.
 struct RealFile {
     file: fs::File,
     direct: AtomicBool,
@@ -285,7 +290,7 @@ impl RealFile {
         self.direct.load(Ordering::Relaxed)
     }
 
-    /// Reads into an aligned part of a longer buffer.
+    /// Reads with direct I/O into an aligned part of an oversized buffer.
     fn read_direct(&self, offset: u64, len: usize) -> io::Result<Bytes> {
         let rounded = len.next_multiple_of(DIRECT_ALIGNMENT);
         let mut data = vec![0; rounded + DIRECT_ALIGNMENT];
@@ -300,7 +305,7 @@ impl RealFile {
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
-            // Direct reads end off the alignment only where the file does.
+            // A direct read returns an unaligned length only at the end of the file.
             if !read.is_multiple_of(DIRECT_ALIGNMENT) {
                 break;
             }
@@ -308,7 +313,7 @@ impl RealFile {
         Ok(Bytes::from(data).slice(start..start + read.min(len)))
     }
 
-    /// Goes on through the page cache.
+    /// Switches the file from direct to buffered I/O.
     fn leave_direct(&self) -> io::Result<()> {
         let flags = rustix::fs::fcntl_getfl(&self.file)?;
         rustix::fs::fcntl_setfl(&self.file, flags - OFlags::DIRECT)?;
@@ -325,7 +330,7 @@ impl File for RealFile {
     fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
         if self.is_direct() && offset.is_multiple_of(DIRECT_ALIGNMENT as u64) {
             match self.read_direct(offset, len) {
-                // A device with stricter rules than ours.
+                // The device needs stricter alignment than ours, so fall back to buffered I/O.
                 Err(error) if Errno::from_io_error(&error) == Some(Errno::INVAL) => {
                     self.leave_direct()?;
                 }
@@ -345,7 +350,7 @@ impl File for RealFile {
                 Err(error) => return Err(error.into()),
             }
         }
-        // The allocator may have given more room than was asked for.
+        // The allocator may have provided more capacity than requested.
         data.truncate(len);
         Ok(data.into())
     }
@@ -365,7 +370,7 @@ impl File for RealFile {
                     data = data.get(written..).unwrap_or_default();
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                // A device with stricter rules than ours.
+                // The device needs stricter alignment than ours, so fall back to buffered I/O.
                 Err(error)
                     if self.is_direct() && Errno::from_io_error(&error) == Some(Errno::INVAL) =>
                 {
@@ -379,7 +384,7 @@ impl File for RealFile {
 
     fn allocate(&self, offset: u64, len: u64) -> io::Result<()> {
         match rustix::fs::fallocate(&self.file, FallocateFlags::KEEP_SIZE, offset, len) {
-            // Only a saving: the file grows as it is written.
+            // Preallocation is only an optimization. Without it, the file grows as it is written.
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
             other => Ok(other?),
         }

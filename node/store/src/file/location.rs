@@ -1,10 +1,10 @@
-//! Location URLs of the `file` driver, `file:///<dir>/<key>` (image-api 7.3), and the keys in them.
+//! Location URLs of the `file` driver, `file:///<dir>/<key>`, and the keys that they contain.
 //!
-//! A location can come from a user. It names a file only if, decoded, it is the root, one slash and
-//! a key; everything that could lead elsewhere (`..`, another slash, a host) is not of that form.
+//! A location can come from a user. It is accepted only if, after decoding, it consists of the root, one slash and a
+//! key. This excludes everything that could lead elsewhere, such as `..`, another slash or a host.
 //!
-//! A store that was moved or spelled otherwise is still the same store: a location below a root that
-//! it had before names the same key, and the key is looked up below the present root only.
+//! A store keeps its identity if its directory is moved or spelled differently. A location under an earlier root refers
+//! to the same key, which is always looked up under the current root.
 
 use std::{
     os::unix::ffi::OsStrExt,
@@ -15,7 +15,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_e
 
 use crate::{Result, StoreError, key::is_key};
 
-/// What stays as it is in a URL path.
+/// The characters that are percent-encoded in a URL path.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'/')
     .remove(b'-')
@@ -23,17 +23,17 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'_')
     .remove(b'~');
 
-/// Makes and reads the URLs of one store.
+/// Builds and parses the location URLs of one store.
 pub(super) struct Locations {
-    /// As configured, made absolute: what new URLs are made of.
+    /// The configured directory, made absolute. New URLs use this root.
     root: PathBuf,
-    /// Locations below these name keys of this store as well.
+    /// Other roots whose locations also refer to keys of this store.
     others: Vec<PathBuf>,
 }
 
 impl Locations {
     pub(super) fn new(root: &Path, others: impl IntoIterator<Item = PathBuf>) -> Self {
-        // Without a trailing slash. Only an absolute directory can be in a URL.
+        // Collecting the components removes a trailing slash. Only absolute paths can appear in a URL.
         let others = others.into_iter().filter(|other| other.is_absolute());
         Self {
             root: root.components().collect(),
@@ -41,7 +41,7 @@ impl Locations {
         }
     }
 
-    /// The URL of a file in the root.
+    /// Returns the URL of a file in the root directory.
     pub(super) fn url(&self, name: &str) -> String {
         let path = self.root.join(name);
         format!(
@@ -50,7 +50,7 @@ impl Locations {
         )
     }
 
-    /// The key that a URL names.
+    /// Extracts the key from a URL, or fails if the URL is not a location of this store.
     pub(super) fn key(&self, url: &str) -> Result<String> {
         let path = url
             .strip_prefix("file://")
@@ -66,7 +66,7 @@ impl Locations {
 
 fn key_below(root: &Path, path: &[u8]) -> Option<String> {
     let rest = path.strip_prefix(root.as_os_str().as_bytes())?;
-    // The root `/` brings its own slash.
+    // The root `/` already ends with the separator.
     let name = match rest.strip_prefix(b"/") {
         Some(name) => name,
         None if root == Path::new("/") => rest,

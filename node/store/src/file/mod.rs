@@ -1,9 +1,8 @@
-//! The `file` driver: objects are files of one directory, each named by its key.
+//! The `file` driver, which stores each object as a file named after its key.
 //!
-//! An object is written under a temporary name in the same directory, made durable, and only then
-//! given its own name, so that a name always stands for whole data. What a crash leaves behind has
-//! a temporary name and no lock, and [`Store::remove_unfinished`] removes it. A marker in the directory
-//! says whose it is. A store can have several directories (`spread`).
+//! An object is written under a temporary name in the same directory, synced, and only then renamed, so a final name
+//! always refers to complete data. A crash leaves an unlocked temporary file, which [`Store::remove_unfinished`]
+//! removes. A marker file identifies the directory's owner. A store can also span several directories (`spread`).
 
 mod config;
 pub mod disk;
@@ -44,13 +43,13 @@ pub use config::Config;
 pub use owner::{MARKER, NotOurs, Owner};
 pub use spread::SpreadStore;
 
-/// Bytes of one piece of a stream.
+/// Maximum size in bytes of each piece of a download stream.
 const PIECE: usize = 1 << 20;
-/// Ranges of this length and more bypass the page cache.
+/// Reads of ranges with at least this many bytes bypass the page cache.
 const DIRECT_READ: u64 = 128 << 10;
-/// Files that a listing looks at in one call.
+/// Number of directory entries that a listing reads per blocking call.
 const LIST_BATCH: usize = 1000;
-/// What names of unfinished objects begin with; no key can.
+/// File name prefix of unfinished uploads. No valid key starts with it.
 const TEMPORARY: &str = ".upload-";
 
 /// A store of files in a directory.
@@ -61,13 +60,13 @@ pub struct FileStore {
     config: Config,
     room: Arc<Room>,
     closed: Arc<Seldom>,
-    /// The directory as configured, made absolute; and with every symbolic link resolved.
+    /// The directory's absolute path, first as configured and then with all symbolic links resolved.
     roots: [PathBuf; 2],
 }
 
 impl FileStore {
-    /// Opens the directory. One that has an owner need not be there yet: the store is closed while
-    /// it is not. Blocks; call it at start.
+    /// Opens the store. A directory that has an owner need not exist yet, and the store is unavailable until it does.
+    /// Blocks, so call it at startup.
     pub fn open(config: Config) -> Result<Self> {
         let open = || -> io::Result<_> {
             if config.owner.is_none() {
@@ -79,12 +78,12 @@ impl FileStore {
         let (path, disk) = open().map_err(|error| StoreError::from_io(&error))?;
         let real = disk.root().to_owned();
         let store = Self::build(config, [path, real], Arc::new(disk));
-        // Told now rather than with the first upload; a disk that is not there is told of elsewhere.
+        // Report a lack of space now rather than at the first upload. A missing disk is reported elsewhere.
         drop(store.room.note(store.room.check(0)));
         Ok(store)
     }
 
-    /// Over another disk than the operating system's; `config.path` only names it in URLs.
+    /// Creates a store on a custom disk implementation. `config.path` is then used only in URLs.
     pub fn with_disk(config: Config, disk: Arc<dyn Disk>) -> Self {
         let path = config.path.clone();
         Self::build(config, [path.clone(), path], disk)
@@ -105,13 +104,13 @@ impl FileStore {
         }
     }
 
-    /// The absolute names of the directory, as configured and with symbolic links resolved: what
-    /// [`Config::earlier_roots`] must hold once the directory has another one.
+    /// Returns the directory's absolute path, as configured and with symbolic links resolved. If the directory's path
+    /// changes, [`Config::earlier_roots`] must list these.
     pub fn roots(&self) -> &[PathBuf] {
         &self.roots
     }
 
-    /// The location URL of the object of that key; `BadLocation` for what is no key.
+    /// Returns the location URL for `key`, or `BadLocation` if the key is invalid.
     pub fn url(&self, key: &str) -> Result<String> {
         if !is_key(key) {
             return Err(StoreError::BadLocation);
@@ -119,15 +118,15 @@ impl FileStore {
         Ok(self.locations.url(key))
     }
 
-    /// Bytes that are free on its disk.
+    /// Returns the number of free bytes on the store's disk.
     async fn free(&self) -> Result<u64> {
         self.owned().await?;
         let disk = Arc::clone(&self.disk);
         self.calls.run(move || disk.free()).await
     }
 
-    /// Fails while the directory is not there, or another's; says since when it is this store's. What
-    /// an unmounted disk leaves behind must not be mistaken for the store.
+    /// Fails if the directory is missing or has another owner, so that an empty mount point is never mistaken for the
+    /// store. Returns when the store claimed the directory, or `None` if no owner is configured.
     async fn owned(&self) -> Result<Option<SystemTime>> {
         let Some(owner) = self.config.owner.clone() else {
             return Ok(None);
@@ -190,8 +189,8 @@ impl Store for FileStore {
     }
 
     async fn get(&self, url: &str, range: Range<u64>) -> Result<BoxStream<'static, Result<Bytes>>> {
-        // What is read at length is kept by the cache above: it would only crowd the page cache,
-        // at twice the cost.
+        // Long reads are cached by the chunk cache. Reading them through the page cache would only pollute it, at
+        // twice the cost.
         let direct = range.end.saturating_sub(range.start) >= DIRECT_READ;
         let (file, _) = self.open_object(url, direct).await?;
         let calls = self.calls.clone();
@@ -289,8 +288,8 @@ impl Store for FileStore {
     }
 }
 
-/// The next objects of a listing, and the listing if it has more. Files that are no objects of
-/// this store are left out: nobody here may judge them.
+/// Returns the next batch of a listing, and the iterator if it may have more entries. Files that do not belong to this
+/// store are skipped, so that callers never act on them.
 fn next_batch(
     mut entries: Entries,
     locations: &Locations,
@@ -315,8 +314,8 @@ fn next_batch(
     Ok((batch, Some(entries)))
 }
 
-/// Removes temporary files that no living writer, here or on another node, has locked. Where there
-/// are no locks, none can be told from a living writer's, and all stay.
+/// Removes the temporary files that no live writer, on this node or another, has locked. On a file system without
+/// locks, abandoned files cannot be told from active uploads, so all are kept.
 fn remove_unlocked(disk: &dyn Disk) -> io::Result<u64> {
     let mut removed = 0;
     for entry in disk.list()? {
@@ -327,7 +326,7 @@ fn remove_unlocked(disk: &dyn Disk) -> io::Result<u64> {
         match remove_if_unlocked(disk, &name) {
             Ok(is_removed) => removed += u64::from(is_removed),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            // One file must not keep the others, or the search for orphans that follows.
+            // One failure must not block the removal of other files, or the orphan scan that follows.
             Err(error) => {
                 tracing::warn!(file = name, %error, "an unfinished upload cannot be removed")
             }
@@ -340,7 +339,7 @@ fn remove_unlocked(disk: &dyn Disk) -> io::Result<u64> {
 }
 
 fn remove_if_unlocked(disk: &dyn Disk, name: &str) -> io::Result<bool> {
-    // Locked until it is gone, so that a writer that has just made it notices.
+    // Hold the lock until the file is removed, so that a writer that has just created it notices.
     let file = disk.open(name, false)?;
     if file.try_lock()? != Lock::Taken {
         return Ok(false);

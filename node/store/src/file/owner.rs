@@ -1,9 +1,10 @@
-//! Whose a directory is: a marker file in it says which store of which cluster it holds.
+//! Ownership of a store's directory. A marker file records which store of which cluster the directory belongs to.
 //!
-//! An empty mount point has no marker, nor has a directory of somebody else's files. So a disk that is
-//! not mounted is told from an empty store, and nothing is put, removed or missed in its place. A
-//! directory is marked when a store has its first one, if it is empty; one with files in it, or one
-//! instead of a lost one, is taken only when an operator has put an empty marker there.
+//! Neither an empty mount point nor a directory of unrelated files has a marker. An unmounted disk is thus never
+//! mistaken for an empty store, and no object is written, removed or reported missing there.
+//!
+//! A store's first directory is marked automatically if it is empty. A directory that contains files, or that replaces
+//! a lost one, is claimed only after an operator has created an empty marker in it.
 
 use std::{
     ffi::OsStr,
@@ -15,14 +16,14 @@ use std::{
 
 use super::disk::make_folder_and_parents;
 
-/// The name of the marker; no key and no unfinished object has such a one.
+/// File name of the marker. It cannot collide with a key or a temporary upload.
 pub const MARKER: &str = ".glimpse-store";
-/// The form of the marker that this program writes and knows.
+/// The marker format version that this build writes and reads.
 const VERSION: &str = "1";
-/// How the name of one begins that is not finished.
+/// File name prefix of a marker that is still being written.
 const NEW: &str = ".glimpse-store.new";
 
-/// A store of a cluster.
+/// The owner of a directory: one store of one cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owner {
     /// The cluster's id.
@@ -31,56 +32,56 @@ pub struct Owner {
     pub store: String,
 }
 
-/// Why a directory is not used. The texts are for operators: they hold paths.
+/// Why a store cannot use a directory. The messages contain paths and are meant for operators.
 #[derive(Debug, thiserror::Error)]
 pub enum NotOurs {
-    /// It is not there, or nobody has marked it.
+    /// The directory is missing or has no marker.
     #[error("{} is missing or has no {MARKER} in it: mount its disk. To go on with another directory, new or with images in it, make an empty file {MARKER} there and start the node again", dir.display())]
     Unmarked {
         /// The directory.
         dir: PathBuf,
     },
-    /// It was to be a store's first one and is not empty.
+    /// The directory would be the store's first, but it is not empty.
     #[error("{} is not empty (it holds {found:?}): to take it with what it holds, make an empty file {MARKER} in it and start the node again", dir.display())]
     NotEmpty {
         /// The directory.
         dir: PathBuf,
-        /// A name in it.
+        /// The name of one entry in the directory.
         found: String,
     },
-    /// The marker is empty: it is filled at the next start.
+    /// The marker is empty. It is filled in at the next start.
     #[error("{} has an empty {MARKER}: start the node again to take it", dir.display())]
     Blank {
         /// The directory.
         dir: PathBuf,
     },
-    /// Another store's.
+    /// The directory belongs to another store.
     #[error("{} belongs to store {:?} of cluster {}, as its {MARKER} says: give each store of each cluster its own directory. If only the marker is damaged, empty it and start the node again", dir.display(), owner.store, owner.cluster)]
     Other {
         /// The directory.
         dir: PathBuf,
-        /// Whose it is.
+        /// The owner that the marker names.
         owner: Owner,
     },
-    /// The marker says something else.
+    /// The marker's contents are not recognized.
     #[error("{}: not a marker that this program knows. If it is damaged, empty it and start the node again", path.display())]
     Unknown {
-        /// The marker.
+        /// The path of the marker.
         path: PathBuf,
     },
-    /// The file system refuses.
+    /// A file system call failed.
     #[error("{}: {cause}", path.display())]
     Io {
-        /// Where.
+        /// The path that was accessed.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         cause: io::Error,
     },
 }
 
 impl Owner {
-    /// How old what lay in the directory before it was this store's is at least: since when it is
-    /// changed no more. Blocks.
+    /// Verifies that the directory's marker names this owner. Returns the cutoff time for foreign files: every file
+    /// that was there before the store claimed the directory was last modified at or before it. Blocks.
     pub fn check(&self, dir: &Path) -> Result<SystemTime, NotOurs> {
         let path = dir.join(MARKER);
         let read = fs::read_to_string(&path)
@@ -108,20 +109,20 @@ impl Owner {
         }
     }
 
-    /// What tells a marked directory from all others, and is the same for all who mount it. Markers of before note
-    /// none: their age stands in for it. Blocks.
+    /// Returns an ID that is unique to a marked directory and the same on every node that mounts it. For an older
+    /// marker without an ID, its modification time is used. Blocks.
     pub fn directory_id(dir: &Path) -> io::Result<String> {
         let path = dir.join(MARKER);
         if let Some(id) = value(&fs::read_to_string(&path)?, "id") {
             return Ok(id.to_owned());
         }
         let age = fs::metadata(&path)?.modified()?.duration_since(UNIX_EPOCH);
-        // Not every client of a network file system is told more than seconds.
+        // Use whole seconds, because some network file system clients see no finer timestamps.
         Ok(age.unwrap_or_default().as_secs().to_string())
     }
 
-    /// Takes the directory at a start, marking it where that is due. `known`: the store has had a
-    /// directory before, so none is made in its place. Blocks.
+    /// Claims the directory at startup, writing the marker if needed. `known` means that the store has had a directory
+    /// before, so a missing one is not created. Blocks.
     pub fn claim(&self, dir: &Path, known: bool) -> Result<(), NotOurs> {
         let claimed = match self.claimable(dir, known) {
             Ok(false) => return Ok(()),
@@ -130,11 +131,12 @@ impl Owner {
                 .and_then(|()| self.mark(dir)),
             Err(problem) => Err(problem),
         };
-        // Nodes that share it start together, and another one may have been first.
+        // Nodes that share the directory may start together, and another may have claimed it first.
         claimed.or_else(|problem| self.check(dir).map(drop).map_err(|_| problem))
     }
 
-    /// What [`Owner::claim`] would say, but nothing is touched: whether a marker is due. Blocks.
+    /// Performs the checks of [`Owner::claim`] without changing anything. Returns whether a marker needs to be written.
+    /// Blocks.
     pub fn claimable(&self, dir: &Path, known: bool) -> Result<bool, NotOurs> {
         match self.check(dir) {
             Ok(_) => Ok(false),
@@ -144,8 +146,8 @@ impl Owner {
         }
     }
 
-    /// Gives the directory to another owner, to whom all files in it are foreign: he may not know whose data they are.
-    /// Nothing happens where there is no marker. Blocks.
+    /// Transfers the directory to another owner. All existing files become foreign to the new owner, which may not know
+    /// whose data they hold. Does nothing if the marker is missing or empty. Blocks.
     pub fn pass_on(&self, dir: &Path, to: &Self) -> Result<(), NotOurs> {
         match self.check(dir) {
             Ok(_) => to.mark(dir),
@@ -154,8 +156,8 @@ impl Owner {
         }
     }
 
-    /// Whether a file was in the directory before the store was. What it puts is younger than all
-    /// that it found; should a clock or a copy make it look older, it is only not removed.
+    /// Returns true if a file was in the directory before the store claimed it, judging by its modification time. If a
+    /// clock error or a copy makes one of the store's own files look older, the only effect is that it is not removed.
     pub(super) fn is_foreign(dir: &Path, name: &str, since: SystemTime) -> io::Result<bool> {
         Ok(fs::symlink_metadata(dir.join(name))?.modified()? <= since)
     }
@@ -165,7 +167,7 @@ impl Owner {
     }
 
     fn write(&self, dir: &Path, since: Duration) -> Result<(), NotOurs> {
-        // Not another node's: time and process tell them apart.
+        // The time and process ID make the name differ from another node's.
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let unique = format!(
             "{}-{}",
@@ -209,14 +211,15 @@ fn value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     Some(value)
 }
 
-/// The age that a marker notes. Older ones do not: that of the marker itself stands in for it.
+/// Returns the cutoff time recorded in a marker. Older markers have none, and the caller then uses the marker's
+/// modification time.
 fn noted(text: &str) -> Option<SystemTime> {
     let nanoseconds = value(text, "since")?.parse().ok()?;
     UNIX_EPOCH.checked_add(Duration::from_nanos(nanoseconds))
 }
 
-/// When the youngest of what lies in a directory was changed, since the epoch: no clock need agree
-/// with another for it. 0: nothing lies there.
+/// Returns the latest modification time in the directory, since the Unix epoch, or zero if the directory is empty.
+/// Using file times means that no two clocks have to agree.
 fn newest(dir: &Path) -> io::Result<Duration> {
     let mut newest = Duration::ZERO;
     for entry in fs::read_dir(dir)? {
@@ -229,7 +232,7 @@ fn newest(dir: &Path) -> io::Result<Duration> {
     Ok(newest)
 }
 
-/// What may lie in a directory that is empty otherwise.
+/// Returns true for entries that are ignored when deciding whether a directory is empty.
 fn is_harmless(name: &OsStr) -> bool {
     name == "lost+found" || name.as_encoded_bytes().starts_with(NEW.as_bytes())
 }
@@ -242,7 +245,7 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> NotOurs {
 fn refuse_full(dir: &Path) -> Result<(), NotOurs> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
-        // It is to be made.
+        // A missing directory will be created.
         Err(cause) if cause.kind() == ErrorKind::NotFound => return Ok(()),
         Err(cause) => return Err(at(dir)(cause)),
     };
@@ -281,11 +284,11 @@ mod tests {
         owner("a").claim(&dir, false).unwrap();
         owner("a").claim(&dir, true).unwrap();
         owner("a").check(&dir).unwrap();
-        // A mount point of a file system of its own is empty, too.
+        // A freshly mounted file system counts as empty too.
         let mounted = temp.path().join("mounted");
         fs::create_dir_all(mounted.join("lost+found")).unwrap();
         owner("b").claim(&mounted, false).unwrap();
-        // Missing parents are made for a new store only.
+        // Missing parents are created only for a new store.
         let deep = temp.path().join("not/there/images");
         assert!(matches!(
             owner("c").claim(&deep, true),
@@ -373,7 +376,8 @@ mod tests {
         touch(MARKER);
         fs::write(temp.path().join("put"), "").unwrap();
         assert!(!is_foreign("put"));
-        // Taken by an empty marker from the same future: what was found counts, not the marker.
+        // Claim through an empty marker that is also dated in the future. The cutoff comes from the files found, not
+        // from the marker.
         fs::write(temp.path().join(MARKER), "").unwrap();
         touch(MARKER);
         owner("a").claim(temp.path(), true).unwrap();
@@ -383,7 +387,7 @@ mod tests {
             .set_modified(SystemTime::now() + Duration::from_secs(1))
             .unwrap();
         assert!(!is_foreign("later"));
-        // A marker that notes no age has its own.
+        // A marker without a recorded cutoff uses its own modification time.
         let text = fs::read_to_string(temp.path().join(MARKER)).unwrap();
         let (text, _) = text.split_once("since").unwrap();
         fs::write(temp.path().join(MARKER), text).unwrap();

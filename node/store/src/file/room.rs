@@ -1,4 +1,4 @@
-//! The room on a store's disk: what a write leaves of it, and a word to the operator when there is none.
+//! Free space checks for a store's disk, and a rate-limited warning to the operator when it is full.
 
 use std::{
     io,
@@ -12,10 +12,10 @@ use rustix::io::Errno;
 use super::{Config, disk::Disk};
 use crate::{StoreError, errors::KeptFree};
 
-/// The same word is said so often at most.
+/// Minimum interval between repetitions of a log message.
 const SELDOM: Duration = Duration::from_secs(60);
 
-/// The room on the disk of one store.
+/// Checks the free space on the disk of one store.
 pub(super) struct Room {
     disk: Arc<dyn Disk>,
     keep_free: u64,
@@ -36,12 +36,12 @@ impl Room {
         }
     }
 
-    /// Whether some of it is to stay free.
+    /// Returns true if some space is configured to stay free.
     pub(super) fn is_kept(&self) -> bool {
         self.keep_free > 0
     }
 
-    /// Fails if so many bytes more do not fit, or would leave too little.
+    /// Fails if `more` bytes do not fit, or would use the space that must stay free.
     pub(super) fn check(&self, more: u64) -> io::Result<()> {
         let free = self.disk.free()?;
         if free >= self.keep_free.saturating_add(more) {
@@ -53,7 +53,7 @@ impl Room {
         }
     }
 
-    /// Tells the operator if a write failed for want of room.
+    /// Logs a rate-limited warning if `written` failed for lack of space, and returns it unchanged.
     pub(super) fn note<T>(&self, written: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &written
             && matches!(
@@ -74,12 +74,12 @@ impl Room {
     }
 }
 
-/// Keeps a word that many calls have from being said by each of them.
+/// Rate-limits a log message that many calls would otherwise emit.
 #[derive(Default)]
 pub(super) struct Seldom(std::sync::Mutex<Option<Instant>>);
 
 impl Seldom {
-    /// Whether it was not said lately; then it counts as said now.
+    /// Returns true if the message has not been logged recently, and records it as logged now.
     pub(super) fn is_due(&self) -> bool {
         let mut said = self
             .0

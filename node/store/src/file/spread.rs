@@ -1,8 +1,8 @@
-//! One store in several directories, mostly of a disk each (image-api 7.2, `filesystem_store_datadirs`):
-//! an object goes whole into the first of them that has room for it.
+//! One store spread over several directories, usually one per disk, like Glance's `filesystem_store_datadirs`. Each
+//! object is stored whole in the first directory that has room for it.
 //!
-//! Each directory refuses a key that it has. Across them that is only looked at when an object is begun, so
-//! writers of one key must not begin at the same time: callers see to that, by the lease of an upload.
+//! Each directory rejects a key that it already has, but the other directories are checked only when an upload starts.
+//! Two uploads of the same key must therefore not start at the same time. Callers ensure this with the upload lease.
 
 use std::{cmp::Reverse, ops::Range};
 
@@ -16,25 +16,25 @@ use futures_util::{
 use super::FileStore;
 use crate::{Capabilities, Listed, Result, Stat, Store, StoreError, Write};
 
-/// A store in several directories.
+/// A file store that spans several directories.
 pub struct SpreadStore {
-    /// With their weights, the highest first.
+    /// The directories and their weights, highest weight first.
     directories: Vec<(i64, FileStore)>,
 }
 
 impl SpreadStore {
-    /// Over these directories, each with its weight: higher ones are filled first, those of one weight as
-    /// they have room.
+    /// Creates a store from directories and their weights. Higher weights are filled first. Among equal weights, the
+    /// directory with the most free space is preferred.
     pub fn new(mut directories: Vec<(i64, FileStore)>) -> Self {
         directories.sort_by_key(|(weight, _)| Reverse(*weight));
         Self { directories }
     }
 
-    /// In the order in which they are to be filled now.
+    /// Returns the directories in the order in which an upload should try them.
     async fn by_room(&self) -> Vec<&FileStore> {
         let mut ranked = Vec::new();
         for (weight, files) in &self.directories {
-            // One that does not answer comes last of its weight, and says why when it is asked to write.
+            // An unresponsive directory ranks last for its weight. Its error surfaces if a write is attempted.
             let free = files.free().await.unwrap_or(0);
             ranked.push((Reverse((*weight, free)), files));
         }
@@ -42,8 +42,8 @@ impl SpreadStore {
         ranked.into_iter().map(|(_, files)| files).collect()
     }
 
-    /// The directory that a URL is about. Where a store was moved, several can be meant: then the first one
-    /// that has the object, or any.
+    /// Returns the directory that a URL refers to. After a store was moved, several can match. The first that has the
+    /// object is then chosen, or else the first match.
     async fn holder(&self, url: &str) -> Result<&FileStore> {
         let all = self.directories.iter().map(|(_, files)| files);
         let meant: Vec<_> = all
@@ -100,7 +100,7 @@ impl Store for SpreadStore {
                 Err(refused @ (StoreError::Exists | StoreError::BadLocation)) => {
                     return Err(refused);
                 }
-                // The next one may have room, or be there.
+                // The next directory may have room, or be available.
                 Err(error) => failed = error,
             }
         }

@@ -188,8 +188,8 @@ async fn a_store_whose_disk_is_not_mounted_is_closed_until_it_is() {
     assert!(!open_now.stat(&url).await.unwrap().foreign);
     assert_eq!(open_now.problem(), None);
     fs::rename(&path, &aside).unwrap();
-    // One that was open, and one that is opened now; without the directory, and with what lies
-    // below a mount point.
+    // Test a store that was already open and one that is opened now, both with the directory missing and with other
+    // files under the mount point.
     for below in [false, true] {
         if below {
             fs::create_dir(&path).unwrap();
@@ -265,7 +265,7 @@ async fn a_store_that_moved_finds_its_objects_under_their_old_locations() {
     }
     fs::remove_file(&link).unwrap();
     fs::rename(&old, &new).unwrap();
-    // What lies at the old place now is none of the store's business.
+    // Files that appear at the old path do not belong to the store.
     fs::create_dir(&old).unwrap();
     fs::write(old.join("k"), "other").unwrap();
     fs::write(old.join("stranger"), "other").unwrap();
@@ -337,7 +337,7 @@ async fn without_locks_no_write_of_the_living_is_removed() {
     assert_eq!(collect(&store, &url, 0..5).await.unwrap(), b"alive");
 }
 
-/// Between the making of a file and its lock a cleaner may come, and must not be missed.
+/// A cleanup can run between the creation of a file and its locking. The writer must notice that.
 #[test]
 fn what_was_made_is_never_removed_by_a_cleaner_beside() {
     let dir = tempfile::tempdir().unwrap();
@@ -417,7 +417,7 @@ async fn a_finish_that_timed_out_never_removes_what_another_put_since() {
         Err(StoreError::Unavailable(_))
     ));
     assert_eq!(disk.renames.load(Ordering::SeqCst), 1);
-    // The holder of the key removes what became visible, and the next upload is quick.
+    // The key's owner removes the object that became visible, and the next upload does not hang.
     disk.inner.remove("k").unwrap();
     let quick = FileStore::with_disk(Config::new("/images"), Arc::new(disk.inner.clone()));
     let url = put(&quick, "k", None, &Bytes::from_static(b"second"), 6)
@@ -512,7 +512,7 @@ fn a_directory_that_may_not_be_written_denies() {
     let dir = tempfile::tempdir().unwrap();
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o500)).unwrap();
     let path = dir.path().to_owned();
-    // Root may write everywhere, but for a thread without that right, and those that it starts.
+    // Root can write anywhere, so drop that capability in one thread. Threads that it starts inherit this.
     let unprivileged = std::thread::spawn(move || {
         let mut rights = capabilities(None).unwrap();
         rights.effective.remove(CapabilitySet::DAC_OVERRIDE);
@@ -542,8 +542,8 @@ async fn a_bad_sector_is_damage_of_that_object_and_no_outage() {
     assert!(matches!(read(0..100).await, Err(StoreError::Damaged(_))));
 }
 
-/// Cuts the power at random changes of a run of puts and deletes. Afterwards an object is absent
-/// or whole, present if its put was acknowledged, absent if its delete was.
+/// Simulates a power failure at random points in a sequence of puts and deletes. Afterwards every object must be absent
+/// or complete: present if its put was acknowledged, and absent if its delete was.
 #[tokio::test]
 async fn after_a_power_cut_an_object_is_absent_or_whole() {
     let points: u64 = match std::env::var("GLIMPSE_CRASH_POINTS") {

@@ -1,5 +1,5 @@
-//! One object being written: blocks go to the disk while the next one fills, and the name comes
-//! last.
+//! The upload path of the `file` driver. Each block is written to a temporary file while the next one fills. The file
+//! gets its final name only after all data is synced.
 
 use std::{
     io,
@@ -26,24 +26,25 @@ use crate::{
     calls::Calls,
 };
 
-/// Runs of zeros of this many bytes become holes when provisioning is thin.
+/// With thin provisioning, zero blocks of this many bytes become holes.
 const HOLE: usize = 64 << 10;
-/// Bytes that are allocated ahead of those that come.
+/// Bytes preallocated ahead of the incoming data.
 const ALLOCATE_AHEAD: u64 = 64 << 20;
-/// Temporary files that may be lost to a cleaner before their lock; one at a time runs.
+/// Maximum number of retries when a cleanup takes a new temporary file before it is locked. Only one cleanup runs at a
+/// time.
 const CREATE_ATTEMPTS: u32 = 10;
 static ZEROS: [u8; HOLE] = [0; HOLE];
 
-/// A file that is removed when this is dropped, unless it was published. It travels through the blocking
-/// calls, so that whatever is cancelled or times out midway, the file goes as well.
+/// A guard that removes a temporary file when dropped, unless the file was published. It is moved into the blocking
+/// calls, so the file is also removed if they are cancelled or time out.
 struct Unkept {
     disk: Arc<dyn Disk>,
     name: Option<String>,
 }
 
 impl Unkept {
-    /// Gives the file its own name. From then on it is no longer removed with this: whoever holds
-    /// the key may have removed it meanwhile, and another object may lie there.
+    /// Renames the file to its key. The guard never removes it after that, because the key's owner may have deleted it
+    /// in the meantime and another object may have the name.
     fn publish(&mut self, key: &str) -> io::Result<()> {
         if let Some(name) = &self.name {
             self.disk.rename(name, key)?;
@@ -59,12 +60,12 @@ impl Unkept {
         }
     }
 
-    /// Removes it at once if what it was for failed.
+    /// Returns the guard if `result` is `Ok`. Otherwise removes the file immediately and returns the error.
     fn unless_failed(self, result: io::Result<()>) -> io::Result<Self> {
         match result {
             Ok(()) => Ok(self),
             Err(error) => {
-                // The first error is the one to tell.
+                // Report the original error, not one from the cleanup.
                 let _ = self.remove();
                 Err(error)
             }
@@ -72,7 +73,7 @@ impl Unkept {
     }
 }
 
-/// Tells the blocking part of a finish that its caller waits no longer, once this is dropped.
+/// A guard that, when dropped, tells the blocking part of `finish` that its caller has stopped waiting.
 #[derive(Default)]
 struct Waiting(Arc<AtomicBool>);
 
@@ -100,13 +101,13 @@ impl Drop for Unkept {
     }
 }
 
-/// How a run is written, and what room it needs first.
+/// Where and how to write a run of bytes, and what space to check or allocate first.
 struct Place {
     offset: u64,
     thin: bool,
-    /// To be allocated.
+    /// The range to preallocate before writing.
     ahead: Option<Range<u64>>,
-    /// Whether its own bytes are to be looked for.
+    /// Whether to check the free space for this run's own bytes.
     checked: bool,
 }
 
@@ -126,11 +127,11 @@ impl Place {
     }
 }
 
-/// What one call writes.
+/// The data of one write call.
 enum Run {
-    /// Collected here.
+    /// Data that was copied into an aligned block.
     Collected(Block),
-    /// Written from where it lies.
+    /// The caller's buffer, written without copying.
     Given(Bytes),
 }
 
@@ -142,14 +143,15 @@ impl Run {
         }
     }
 
-    /// Whether direct writes take the data as it lies and go on behind it.
+    /// Returns true if the address and length of `data` are aligned, so that it can be written directly and the next
+    /// write stays aligned.
     fn fits_direct(data: &Bytes) -> bool {
         data.as_ptr().addr().is_multiple_of(DIRECT_ALIGNMENT)
             && data.len().is_multiple_of(DIRECT_ALIGNMENT)
     }
 }
 
-/// An object of the `file` store being written.
+/// An upload in progress to the `file` store.
 pub(super) struct FileWrite {
     calls: Calls,
     file: Arc<dyn File>,
@@ -159,16 +161,16 @@ pub(super) struct FileWrite {
     declared: Option<u64>,
     thin: bool,
     room: Arc<Room>,
-    /// Where what is allocated ends.
+    /// End offset of the preallocated space.
     allocated: u64,
-    /// The block that is filling, and its place in the file.
+    /// The block that is being filled, and its offset in the file.
     block: Block,
     offset: u64,
-    /// What came before, on its way to the disk.
+    /// The write of the previous run, which may still be in progress.
     writing: Option<JoinHandle<Result<Run>>>,
-    /// Bytes taken.
+    /// Bytes accepted so far.
     size: u64,
-    /// A run was lost to an error or a cancelled call; there is no way on.
+    /// Set when a run was lost to an error or a cancelled call. The upload cannot continue.
     broken: bool,
 }
 
@@ -188,7 +190,7 @@ impl FileWrite {
         let room_at_first = Arc::clone(&room);
         let (file, temporary) = calls
             .run(move || {
-                // A courtesy: the name is taken only at the end, and refused there.
+                // Fail early if the key exists. The authoritative check is the final rename.
                 match disk.open(&object, false) {
                     Ok(_) => return Err(Errno::EXIST.into()),
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -201,7 +203,7 @@ impl FileWrite {
                     }
                     Err(error) => return Err(error),
                 }
-                // A courtesy, too: the bytes are not yet to be taken from anybody.
+                // Fail early if the data cannot fit. This reserves nothing, so other uploads can still use the space.
                 let whole = declared.filter(|_| !thin || room_at_first.is_kept());
                 if whole.is_some() || room_at_first.is_kept() {
                     room_at_first.note(room_at_first.check(whole.unwrap_or(0)))?;
@@ -233,7 +235,7 @@ impl FileWrite {
         })
     }
 
-    /// Sends `given`, or else the filled block, on its way, once the run before has ended.
+    /// Waits for the previous write, then starts writing `given`, or the filled block if that is `None`.
     async fn send(&mut self, given: Option<Bytes>) -> Result<()> {
         self.broken = true;
         let mut free = match self.writing.take() {
@@ -261,10 +263,10 @@ impl FileWrite {
         Ok(())
     }
 
-    /// Where the next `len` bytes go.
+    /// Plans the write of the next `len` bytes and advances the offset.
     ///
-    /// Room is allocated as the bytes come, some way ahead of them, so that a large object is not
-    /// scattered, and one that was only announced takes none.
+    /// Space is preallocated in steps ahead of the incoming data. This keeps a large object from fragmenting, while an
+    /// upload that is declared but never sent takes no space.
     fn place(&mut self, len: usize) -> Place {
         let offset = self.offset;
         self.offset += len as u64;
@@ -330,7 +332,7 @@ impl Write for FileWrite {
             }
         };
         if let Err(error) = last.await {
-            // The first error is the one to tell.
+            // Report the original error, not one from the cleanup.
             let _ = self.abort().await;
             return Err(error);
         }
@@ -345,11 +347,11 @@ impl Write for FileWrite {
             let publish = |object: &mut Unkept| {
                 room.note(place.write(&*file, &room, block.as_slice()))?;
                 if thin {
-                    // A hole at the end.
+                    // Set the size in case the file ends with a hole.
                     file.set_size(size)?;
                 }
                 file.sync()?;
-                // Timed out or cancelled: the key may be another's by now.
+                // The caller timed out or was cancelled, so the key may belong to another upload by now.
                 if abandoned.load(Ordering::Acquire) {
                     return Err(io::ErrorKind::TimedOut.into());
                 }
@@ -375,7 +377,7 @@ impl Write for FileWrite {
     }
 }
 
-/// Makes and locks a temporary file, under another name when a cleaner was quicker than the lock.
+/// Creates and locks a temporary file. Retries under a new name if a cleanup got to the file before the lock.
 fn create(disk: &dyn Disk, key: &str, direct: bool) -> io::Result<(Arc<dyn File>, String)> {
     let mut attempts = 0;
     loop {
@@ -397,7 +399,7 @@ async fn written(writing: JoinHandle<Result<Run>>) -> Result<Run> {
     ended.unwrap_or_else(|_| Err(StoreError::Unavailable("a write did not end".into())))
 }
 
-/// A file that vanishes while it is written is no "not found" to the one who writes it.
+/// Maps `NotFound` to `Unavailable`: for a writer, a file that vanishes is a store failure, not a missing object.
 fn gone_away(error: StoreError) -> StoreError {
     if matches!(error, StoreError::NotFound) {
         return StoreError::Unavailable("the store's directory or file has gone".into());
@@ -405,7 +407,7 @@ fn gone_away(error: StoreError) -> StoreError {
     error
 }
 
-/// Writes a block, or of a thin one the stretches that are not zeros.
+/// Writes a block. With thin provisioning, writes only the parts that are not zeros.
 fn write_block(file: &dyn File, offset: u64, block: &[u8], thin: bool) -> io::Result<()> {
     if !thin {
         return file.write_at(offset, block);

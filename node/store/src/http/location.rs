@@ -1,15 +1,15 @@
-//! Location URLs of the `http` driver: `http(s)://host[:port]/path[?query]` (image-api 7.3).
+//! Location URLs of the `http` driver: `http(s)://host[:port]/path[?query]`.
 //!
-//! A location comes from a user, is kept, and is shown to others: only the characters of a URI are taken
-//! (RFC 3986 2), without `;`, which shells and headers read as an end (OSSA-2014-012), and no path
-//! that climbs.
+//! A location comes from a user, is stored, and is shown to other users. It may therefore contain only URI characters
+//! (RFC 3986 2), except `;`, which shells and headers treat as a separator (OSSA-2014-012). Its path may not contain
+//! `..` segments.
 
 use crate::{Result, StoreError};
 
-/// Bytes of a location at most (image-api 2.1).
+/// Maximum length of a location URL, in bytes.
 const MAX_URL: usize = 255;
 
-/// `BadLocation` for what does not have the form.
+/// Fails with `BadLocation` if `url` is not a valid location.
 pub(super) fn check(url: &str) -> Result<()> {
     let bad = Err(StoreError::BadLocation);
     let Some((scheme, rest)) = url.split_once("://") else {

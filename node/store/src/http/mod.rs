@@ -1,8 +1,8 @@
-//! The `http` driver: objects of other servers, by their URLs; read only (image-api 7.2, 7.3).
+//! The `http` driver: read-only access to objects on other servers, by URL.
 //!
-//! How an object is fetched (which addresses may be reached, redirects, certificates, resumption) is the
-//! caller's, through [`Fetcher`]: users name these URLs, so they pass the filter of all that users name. What is left is what every driver owes: which
-//! URLs are its own, and which calls it cannot do.
+//! The caller supplies the transport as a [`Fetcher`], which decides on allowed addresses, redirects, certificates and
+//! resumption. Users choose these URLs, so they must pass the same filter as all other user-supplied URLs. The driver
+//! itself only validates locations and rejects the operations that it does not support.
 
 mod location;
 #[cfg(test)]
@@ -19,13 +19,14 @@ use futures_util::{
 
 use crate::{Capabilities, Listed, Located, Result, Stat, Store, StoreError, Write};
 
-/// Fetches by URL.
+/// The transport that fetches objects by URL.
 #[async_trait]
 pub trait Fetcher: Send + Sync + 'static {
-    /// What its server says of the object; `NotFound`, or `BadLocation` for a URL that may not be fetched.
+    /// Returns the object's metadata from its server. Fails with `NotFound` if it is missing, or `BadLocation` if the
+    /// URL may not be fetched.
     async fn stat(&self, url: &str) -> Result<Stat>;
-    /// Streams a range, which is not empty; errors in the stream when the object is shorter. With `data` of that which
-    /// [`Stat::parts`] names so, or it is `Damaged`.
+    /// Streams a non-empty range. The stream yields an error if the object is too short. If `data` is given, the object
+    /// must still have that version tag (from [`Stat::parts`]), or the result is `Damaged`.
     async fn get(
         &self,
         url: &str,
@@ -34,11 +35,11 @@ pub trait Fetcher: Send + Sync + 'static {
     ) -> Result<BoxStream<'static, Result<Bytes>>>;
 }
 
-/// Objects of other servers.
+/// A read-only store of objects on other HTTP servers.
 pub struct HttpStore(Arc<dyn Fetcher>);
 
 impl HttpStore {
-    /// Over a way to fetch.
+    /// Creates a store that fetches through `fetcher`.
     pub fn new(fetcher: Arc<dyn Fetcher>) -> Self {
         Self(fetcher)
     }
@@ -102,7 +103,7 @@ impl Store for HttpStore {
         Err(READ_ONLY)
     }
 
-    /// Nothing is ours to list.
+    /// Returns an empty listing, because the store owns no objects.
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
         Ok(stream::empty().boxed())
     }

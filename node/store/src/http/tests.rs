@@ -1,4 +1,4 @@
-//! The driver over objects in memory: that it is read-only, and which URLs are locations.
+//! Tests of the `http` driver with in-memory objects: that it is read-only, and which URLs it accepts.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
@@ -12,7 +12,7 @@ use futures_util::{
 use super::*;
 use crate::testing::read_only;
 
-/// Objects in memory, by URL: the real fetcher is the node's, and is tested there against servers.
+/// A fetcher of in-memory objects, keyed by URL. The real fetcher is in the node crate, which tests it against servers.
 struct Objects(BTreeMap<String, Bytes>);
 
 impl Objects {

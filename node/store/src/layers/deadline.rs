@@ -1,4 +1,4 @@
-//! No call waits for ever.
+//! A layer that puts a timeout on every store call.
 
 use std::time::Duration;
 
@@ -8,10 +8,11 @@ use tokio::time::timeout;
 use super::{Call, Layer, Operation};
 use crate::{Result, StoreError};
 
-/// So many times as long may take what is many requests, each of which has its driver's own timeout.
+/// Timeout multiplier for operations that consist of many requests, each of which has the driver's own timeout.
 const MANY_REQUESTS: u32 = 40;
 
-/// A store that is silent for so long is `Unavailable`.
+/// A layer that fails a call with `Unavailable` if the store does not respond within this time. Writes, deletes and
+/// listings get a multiple of it.
 #[derive(Debug, Clone, Copy)]
 pub struct Deadline(pub Duration);
 

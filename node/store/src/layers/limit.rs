@@ -1,4 +1,4 @@
-//! The bulkhead: a store that hangs holds so many connections and buffers, and no more.
+//! A concurrency limit (bulkhead), so that a hanging store ties up only a fixed number of connections and buffers.
 
 use std::{ops::Range, sync::Arc};
 
@@ -9,12 +9,13 @@ use tokio::sync::Semaphore;
 use super::{Call, Layer, Open, Operation};
 use crate::{Pieces, Result};
 
-/// Calls and ranges under way at once. Writes are not counted: who begins uploads bounds them.
+/// A layer that limits concurrent calls and open read streams. Writes are not counted, because the code that starts
+/// uploads limits them.
 #[derive(Debug)]
 pub struct Limit(Arc<Semaphore>);
 
 impl Limit {
-    /// So many at most; others wait for their turn.
+    /// Allows at most `calls` concurrent calls. Further calls wait for a permit.
     pub fn new(calls: usize) -> Self {
         Self(Arc::new(Semaphore::new(
             calls.clamp(1, Semaphore::MAX_PERMITS),

@@ -1,4 +1,4 @@
-//! Counts what a store does, for whoever shows metrics.
+//! A layer that counts a store's operations for metrics.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use super::{Call, Layer, Operation};
 use crate::{Result, StoreError};
 
-/// Each operation with its name.
+/// The metric label of each operation.
 const NAMES: [(Operation, &str); 7] = [
     (Operation::Stat, "stat"),
     (Operation::Get, "get"),
@@ -19,25 +19,25 @@ const NAMES: [(Operation, &str); 7] = [
     (Operation::List, "list"),
 ];
 
-/// The totals of one store.
+/// The operation counters of one store.
 #[derive(Debug, Default)]
 pub struct Meter(Mutex<[Reading; NAMES.len()]>);
 
-/// Those of one operation.
+/// The counters of one operation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Reading {
-    /// Calls that have ended.
+    /// Number of completed calls.
     pub calls: u64,
-    /// Those that failed. That an object is missing, there or in use is an answer.
+    /// Number of failed calls. `NotFound`, `Exists` and `InUse` are valid responses and do not count.
     pub failures: u64,
-    /// What they took.
+    /// Total duration of the calls.
     pub time: Duration,
-    /// Of image data.
+    /// Bytes of image data transferred.
     pub bytes: u64,
 }
 
 impl Meter {
-    /// By the name of each operation.
+    /// Returns the name and the counters of each operation.
     pub fn readings(&self) -> impl Iterator<Item = (&'static str, Reading)> {
         let all = *self.0.lock();
         NAMES

@@ -1,5 +1,5 @@
-//! What is done around the calls of any driver, a file each. A layer says only what it does with one call; [`around`]
-//! makes a store of it.
+//! Middleware that wraps the calls of any driver, with one layer per file. A layer defines only what happens around a
+//! single call, and [`around`] applies it to a whole store.
 
 mod deadline;
 mod limit;
@@ -29,40 +29,40 @@ use crate::{
     projects::Projects,
 };
 
-/// What a store is asked to do.
+/// The kind of a store call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
-    /// To say something of one object.
+    /// Querying one object.
     Stat,
-    /// To begin with a range.
+    /// Opening a range for reading.
     Get,
-    /// To give the next piece of it.
+    /// Reading the next piece of an open range.
     Read,
-    /// To begin with an object.
+    /// Starting an upload.
     Put,
-    /// To take the next piece of it, or to end it.
+    /// Writing the next piece of an upload, or ending the upload.
     Write,
-    /// To remove an object, or what there is of one.
+    /// Removing an object, or the remains of an unfinished upload.
     Delete,
-    /// To list.
+    /// Listing the store.
     List,
 }
 
-/// A call of the store within, which is made when this is polled.
+/// A call to the inner store. It starts when first polled.
 pub type Call<'a, T> = BoxFuture<'a, Result<T>>;
 
-/// Begins to read a range of one object of the store within.
+/// A function that opens a range of one object in the inner store.
 pub type Open = Box<dyn Fn(Range<u64>) -> Call<'static, Pieces> + Send + Sync>;
 
-/// See the module.
+/// Middleware for store calls. The default methods pass each call through unchanged.
 #[async_trait]
 pub trait Layer: Send + Sync + 'static {
-    /// Around a call that can be made once.
+    /// Wraps a call that cannot be repeated.
     async fn once<T: Send>(&self, _operation: Operation, call: Call<'_, T>) -> Result<T> {
         call.await
     }
 
-    /// Around one that can be made again.
+    /// Wraps a call that may be repeated.
     async fn call<'a, T: Send + 'a>(
         &self,
         operation: Operation,
@@ -71,7 +71,7 @@ pub trait Layer: Send + Sync + 'static {
         self.once(operation, call()).await
     }
 
-    /// Around the start of an upload to `key`.
+    /// Wraps the start of an upload to `key`.
     async fn put<'a>(
         &self,
         _key: &str,
@@ -80,12 +80,12 @@ pub trait Layer: Send + Sync + 'static {
         self.call(Operation::Put, call).await
     }
 
-    /// Around the removal of the object at `url`.
+    /// Wraps the removal of the object at `url`.
     async fn delete<'a>(&self, _url: &str, call: &(dyn Fn() -> Call<'a, ()> + Sync)) -> Result<()> {
         self.call(Operation::Delete, call).await
     }
 
-    /// Around all of the reading of a range.
+    /// Wraps the whole read of a range, from opening it to its last piece.
     async fn read(self: Arc<Self>, range: Range<u64>, open: Open) -> Result<Pieces> {
         let pieces = self.once(Operation::Get, open(range)).await?;
         let pieces = stream::try_unfold((self, pieces), |(layer, mut pieces)| async move {
@@ -98,16 +98,17 @@ pub trait Layer: Send + Sync + 'static {
         Ok(pieces.boxed())
     }
 
-    /// So many bytes were read or written.
+    /// Called with the number of bytes after each piece is read or written.
     fn moved(&self, _operation: Operation, _bytes: usize) {}
 }
 
-/// The store with a layer around it.
+/// Wraps a store in a layer.
 pub fn around<L: Layer>(within: Arc<dyn Store>, layer: Arc<L>) -> Arc<dyn Store> {
     Arc::new(Layered { within, layer })
 }
 
-/// The driver of a server as a node uses it: each try has its deadline, which the wait for its turn is a part of.
+/// Wraps a remote driver in the layers that a node uses: retry, then timeout, then concurrency limit. Each attempt has
+/// its own timeout, which includes the wait for a permit.
 pub fn guarded(
     driver: Arc<dyn Store>,
     limit: Limit,
@@ -219,7 +220,7 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
     }
 
     async fn attempts(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
-        // Drivers ask again for each page themselves.
+        // Do not retry the whole call, because drivers retry each page themselves.
         self.layer
             .once(Operation::List, self.within.attempts(key))
             .await

@@ -1,4 +1,5 @@
-//! What found the store `Unavailable` is tried again, and a range goes on at the byte where it broke off.
+//! A layer that retries calls that failed with `Unavailable`, with exponential backoff. An interrupted read resumes at
+//! the byte where it stopped.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -9,15 +10,15 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use super::{Call, Layer, Open, Operation};
 use crate::{Pieces, Result, StoreError, buffer::BLOCK, remote::web::is_throttled};
 
-/// A pause is doubled so often at most.
+/// Maximum number of times that the backoff doubles.
 const DOUBLINGS: u32 = 6;
 
-/// How often, and when.
+/// The retry policy: number of retries and backoff.
 #[derive(Debug, Clone, Copy)]
 pub struct Retry {
-    /// Tries after the first.
+    /// Maximum number of attempts after the first.
     pub retries: u32,
-    /// Before the first of them at most; twice as long before each other one.
+    /// Maximum delay before the first retry. It doubles for each further retry.
     pub pause: Duration,
 }
 
@@ -31,7 +32,7 @@ impl Default for Retry {
 }
 
 impl Retry {
-    /// Makes a call until it has an answer or is given up.
+    /// Repeats `call` until it returns something other than `Unavailable` or the retries are used up.
     pub(crate) async fn run<T, F: Future<Output = Result<T>>>(
         self,
         call: impl Fn() -> F,
@@ -65,7 +66,7 @@ impl Retry {
         }
     }
 
-    /// Waits for the next try, or gives the error back.
+    /// Sleeps before the next attempt. Returns the error instead if it is not retryable or the retries are used up.
     async fn after(self, error: StoreError, failures: &mut u32) -> Result<()> {
         if !matches!(error, StoreError::Unavailable(_)) || *failures >= self.retries {
             return Err(error);
@@ -73,7 +74,7 @@ impl Retry {
         tracing::debug!(%error, "a call of a store is made again");
         let longest = self.pause.saturating_mul(1 << DOUBLINGS.min(*failures));
         *failures += 1;
-        // Those who failed together do not come back together.
+        // Add jitter, so that calls that failed together do not retry together.
         tokio::time::sleep(longest.mul_f64(rand::random_range(0.5..1.0))).await;
         Ok(())
     }
@@ -108,7 +109,7 @@ impl Layer for Retry {
     }
 }
 
-/// [`Retry`] for the beginning of a range alone, around a driver that resumes by itself.
+/// A variant of [`Retry`] that retries only the opening of a range, for drivers that resume reads themselves.
 #[derive(Debug, Clone, Copy)]
 pub struct Reopen(pub Retry);
 
@@ -124,7 +125,7 @@ struct Resuming {
     open: Open,
     pieces: Pieces,
     rest: Range<u64>,
-    /// In a row, and where the last one was.
+    /// The number of consecutive failures, and the offset of the last one.
     failures: u32,
     failed_at: u64,
 }
@@ -139,7 +140,8 @@ impl Resuming {
                 }
                 Err(error) => error,
             };
-            // A long range may break often, but not after every few bytes.
+            // Reset the count only after real progress: a long range may be interrupted often, but not every few
+            // bytes.
             if self.rest.start - self.failed_at >= BLOCK as u64 {
                 self.failures = 0;
             }

@@ -1,4 +1,5 @@
-//! Each layer around the `file` driver with planned faults, on time that passes only when nobody has anything to do.
+//! Tests of each layer around the `file` driver, with injected faults and a paused clock that advances only when all
+//! tasks are idle.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use crate::{
     testing::{Fault, Faults, SimDisk, collect, put, sample},
 };
 
-/// What the driver gives at once.
+/// Size of the pieces that the driver returns.
 const MIB: usize = 1 << 20;
 const SIZE: u64 = 6 << 20;
 const URL: &str = "file:///images/image";
@@ -25,7 +26,7 @@ fn data() -> Bytes {
     sample(6 * MIB, 0)
 }
 
-/// A store that has [`data`] at [`URL`], and its faults.
+/// Returns a store that has [`data`] at [`URL`], and the handle for injecting faults into it.
 async fn faulty() -> (Arc<dyn Store>, Arc<Faults>) {
     let driver = FileStore::with_disk(Config::new("/images"), Arc::new(SimDisk::new()));
     put(&driver, "image", None, &data(), MIB).await.unwrap();
@@ -78,7 +79,7 @@ async fn neither_an_answer_nor_a_write_is_tried_again() {
             assert_eq!(told.to_string(), error.to_string());
         }
     }
-    // Its bytes would be there twice.
+    // A write is not retried, since that would append its bytes twice.
     faults.plan(Operation::Write, [Fault::LosesAnswer]);
     assert!(is_away(put(&*store, "other", None, &data(), MIB).await));
 }

@@ -1,5 +1,8 @@
-//! The connection to a cluster, for async code: made when it is needed, and anew when the cluster refuses it or is silent,
-//! which is how a new key is taken up. What blocks has a few threads, so a cluster that hangs holds those and no others.
+//! An async wrapper around the connection to a Ceph cluster.
+//!
+//! The connection is made on demand. It is replaced when the cluster rejects it or times out, which is also how a new
+//! key from the keyring takes effect. Blocking calls run on a limited number of threads, so a hanging cluster ties up
+//! only those.
 
 use std::{
     io,
@@ -22,10 +25,11 @@ use crate::{
     remote::{Settings, recent::Recent},
 };
 
-/// A connection, or a failure to get one, lasts so long at least: each begins a dozen threads.
+/// Minimum time before a connection, or a failed attempt to connect, is replaced. Each connection starts about a dozen
+/// threads.
 const LEAST_LIFE: Duration = Duration::from_secs(1);
 
-/// What came of connecting, and when.
+/// The result of a connection attempt, and when it finished.
 type Connected = OnceCell<(Result<Arc<Session>>, Instant)>;
 
 pub(super) struct Client {
@@ -33,18 +37,18 @@ pub(super) struct Client {
     pub(super) settings: Settings,
     calls: Calls,
     connected: Mutex<Arc<Connected>>,
-    /// Of the cluster, from the first connection on.
+    /// The cluster's ID, set by the first connection.
     fsid: OnceLock<String>,
 }
 
-/// One connection.
+/// One connection to the cluster.
 pub(super) struct Session {
     pub(super) fsid: String,
     pub(super) readers: Recent<OnceCell<Arc<Reader>>>,
     pool: Arc<Pool>,
     calls: Calls,
     timeout: Duration,
-    /// Set once another one is to be made.
+    /// Set once this connection has to be replaced.
     failed: OnceLock<()>,
 }
 
@@ -76,7 +80,8 @@ impl Client {
             Arc::clone(&connected)
         };
         let client = Arc::clone(self);
-        // In a task: when the first caller gives up, the next one does not begin another connection beside his.
+        // Connect in a separate task, so that if the first caller is cancelled, the next does not start a second
+        // connection.
         let connecting = tokio::spawn(async move {
             let connect = async || {
                 let session = client.calls.clone().run(move || Ok(client.connect())).await;
@@ -87,7 +92,7 @@ impl Client {
         connecting.await.map_err(StoreError::unavailable)?
     }
 
-    /// Blocks.
+    /// Connects to the cluster and opens the pool. Blocks.
     fn connect(&self) -> Result<Session> {
         let missing =
             || StoreError::unavailable("librbd.so.1 of Ceph 15 or later is not installed");
@@ -97,14 +102,14 @@ impl Client {
             (c"client_mount_timeout", seconds.as_str()),
             (c"rados_mon_op_timeout", &seconds),
             (c"rados_osd_op_timeout", &seconds),
-            // The node has a cache, and a write that has ended is to be durable.
+            // The node has its own cache, and a completed write must be durable.
             (c"rbd_cache", "false"),
             (c"rbd_non_blocking_aio", "true"),
-            // Standard error is the node's log. Ceph's own goes where its `log_file` says.
+            // Standard error carries the node's log. Ceph logs to its configured `log_file` instead.
             (c"log_to_stderr", "false"),
             (c"err_to_stderr", "false"),
         ];
-        // Never `NotFound`: that would be said of an image.
+        // Never return `NotFound` here, because callers would take it to mean that an image is missing.
         let refused = |(step, error): (&str, io::Error)| match error.kind()
             == io::ErrorKind::PermissionDenied
         {
@@ -131,7 +136,7 @@ impl Client {
 }
 
 impl Session {
-    /// Does what blocks, to its end also where nobody waits for it any more.
+    /// Runs blocking work on a thread. Once started, the work runs to completion even if the caller is cancelled.
     pub(super) async fn run<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Arc<Pool>) -> io::Result<T> + Send + 'static,
@@ -141,7 +146,7 @@ impl Session {
         self.calls.run(work).await?
     }
 
-    /// Waits for an asynchronous call.
+    /// Awaits an asynchronous librbd call, with the store's timeout.
     pub(super) async fn wait<T>(&self, call: impl Future<Output = io::Result<T>>) -> Result<T> {
         let ended = tokio::time::timeout(self.timeout, call).await;
         let ended = ended.unwrap_or_else(|_| Err(Errno::TIMEDOUT.into()));
@@ -151,7 +156,7 @@ impl Session {
     fn judge(&self, error: &io::Error) -> StoreError {
         match Errno::from_io_error(error) {
             Some(Errno::BUSY) => return StoreError::InUse,
-            // The last: the cluster has this client on its blocklist.
+            // These errors require a new connection. `ESHUTDOWN` means that the cluster has blocklisted this client.
             Some(Errno::ACCESS | Errno::PERM | Errno::TIMEDOUT | Errno::SHUTDOWN) => {
                 let _ = self.failed.set(());
             }
@@ -161,7 +166,7 @@ impl Session {
     }
 }
 
-/// An open image in the hands of async code: it is closed on another thread.
+/// An open image owned by async code. Closing blocks, so dropping this closes the image on another thread.
 pub(super) struct Held(Option<Image>);
 
 impl Held {
@@ -169,7 +174,7 @@ impl Held {
         Self(Some(image))
     }
 
-    /// Closes it on this one. Blocks.
+    /// Closes the image on the current thread. Blocks.
     pub(super) fn close(mut self) {
         self.0 = None;
     }
@@ -187,7 +192,8 @@ impl std::ops::Deref for Held {
 impl Drop for Held {
     fn drop(&mut self) {
         if let Some(image) = self.0.take() {
-            // Not one of the runtime's, which other stores need. Without a thread it is closed here.
+            // Use a dedicated thread, because other stores need the runtime's. If it cannot be spawned, the image is
+            // closed here.
             let thread = std::thread::Builder::new().name("rbd-close".into());
             drop(thread.spawn(move || drop(image)));
         }

@@ -1,4 +1,4 @@
-//! Settings of the `rbd` driver (image-api 7.2).
+//! Configuration of the `rbd` driver.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,17 +7,18 @@ use crate::{
     remote::{Problem, problems},
 };
 
-/// One pool.
+/// The Ceph pool that a store uses, and how to connect to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Config {
-    /// Ceph's configuration; empty: where its library looks. It is read with each connection, as the keyring is.
+    /// Path of Ceph's configuration file. If empty, the library searches its default locations. The file and the
+    /// keyring are read again for each connection.
     pub ceph_conf: String,
-    /// Without `client.`; empty: as the library says.
+    /// The Ceph user, without the `client.` prefix. If empty, the library's default is used.
     pub user: String,
-    /// Its name.
+    /// The name of the pool.
     pub pool: String,
-    /// Another one for the data of new images, which may be erasure-coded; empty: the same.
+    /// A separate pool, possibly erasure-coded, for the data of new images. If empty, `pool` is used.
     pub data_pool: String,
 }
 
@@ -33,7 +34,8 @@ impl Default for Config {
 }
 
 impl Config {
-    /// What keeps it from being used. That Ceph is not installed does not: the store is `Unavailable` until it is.
+    /// Returns the errors in this configuration. Missing Ceph libraries are not one of them: the store is `Unavailable`
+    /// until they are installed.
     pub fn problems(&self) -> Vec<Problem> {
         let name = "must be a name";
         problems([

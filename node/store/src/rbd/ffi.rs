@@ -1,13 +1,15 @@
-//! librados and librbd, loaded at run time: all `unsafe` code of the stores, and the ownership that makes it sound.
+//! Bindings to librados and librbd, which are loaded at run time. This module contains all `unsafe` code of the stores.
 //!
-//! - The libraries are never unloaded, and the signatures below are those of `librados.h` and `librbd.h`.
-//! - A handle is made once and given back once, by the `Drop` of its one owner. An [`Image`] keeps its [`Pool`]. Both
-//!   libraries may be called from several threads with one handle.
-//! - Texts are `CString`s that outlive their call, and buffers go with their true length.
-//! - The memory of an asynchronous call belongs to that call until librbd says that it has ended, whatever becomes of who
-//!   waits for it.
+//! These rules make it sound:
 //!
-//! Everything blocks, dropping an [`Image`] too, but [`Image::read`], [`Image::write`] and dropping a [`Pool`].
+//! - The libraries are never unloaded, and the signatures below match `librados.h` and `librbd.h`.
+//! - Each handle is created once and released once, by the `Drop` of its single owner. An [`Image`] keeps its [`Pool`]
+//!   alive. Both libraries allow several threads to use the same handle.
+//! - Strings are passed as `CString`s that outlive the call, and buffers are passed with their true length.
+//! - An asynchronous call owns its memory until librbd reports completion, even if the waiting future is dropped.
+//!
+//! Everything here blocks, including dropping an [`Image`]. The exceptions are [`Image::read`], [`Image::write`] and
+//! dropping a [`Pool`].
 #![expect(
     unsafe_code,
     reason = "calls of C libraries; the rules above are the proof"
@@ -25,32 +27,32 @@ use libloading::Library;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
 
-/// `rados_t`, `rados_ioctx_t`, `rbd_image_t`, `rbd_image_options_t` or `rbd_completion_t`.
+/// An opaque library handle: `rados_t`, `rados_ioctx_t`, `rbd_image_t`, `rbd_image_options_t` or `rbd_completion_t`.
 #[derive(Clone, Copy)]
 #[repr(transparent)]
 struct Handle(*mut c_void);
 
-// SAFETY: it is only ever handed to the libraries, which lock what it points to.
+// SAFETY: the pointer is only ever passed to the libraries, which synchronize access to its target.
 unsafe impl Send for Handle {}
-// SAFETY: likewise.
+// SAFETY: the libraries also allow concurrent use of one handle from several threads.
 unsafe impl Sync for Handle {}
 
 const NONE: Handle = Handle(ptr::null_mut());
 
 type Text = *const c_char;
 
-/// Declares the functions, and their loading, from one list.
+/// Generates the table of function pointers, and the code that loads it, from one list of signatures.
 macro_rules! functions {
     ($(fn $name:ident($($argument:ty),*) $(-> $result:ty)?;)*) => {
-        /// The functions of both libraries.
+        /// Function pointers into librados and librbd.
         pub(super) struct Ceph {
             $($name: unsafe extern "C" fn($($argument),*) $(-> $result)?,)*
         }
 
         fn load() -> Result<Ceph, libloading::Error> {
-            // SAFETY: what the library does when it is loaded is what it does for QEMU. It brings librados along.
+            // SAFETY: loading runs the library's initializers, as it does when QEMU loads it. It also loads librados.
             let library = Box::leak(Box::new(unsafe { Library::new("librbd.so.1") }?));
-            // SAFETY: each has the type of its header, and stays loaded.
+            // SAFETY: each symbol has the type declared in its header, and the library is never unloaded.
             unsafe { Ok(Ceph { $($name: *library.get(stringify!($name))?,)* }) }
         }
     };
@@ -98,18 +100,19 @@ functions! {
     fn rbd_aio_release(Handle);
 }
 
-/// `RBD_IMAGE_OPTION_*` and `RBD_FEATURE_LAYERING`.
+/// Values of `RBD_IMAGE_OPTION_*` and `RBD_FEATURE_LAYERING`.
 const FORMAT: c_int = 0;
 const ORDER: c_int = 2;
 const FEATURES_SET: c_int = 8;
 const DATA_POOL: c_int = 10;
 const LAYERING: u64 = 1;
 
-/// Bytes of an id or a mark at most.
+/// Buffer size, in bytes, for an ID or an ownership mark.
 const SHORT: usize = 512;
 
 impl Ceph {
-    /// `None`: they are not installed, or older than Ceph 15; that is looked at anew each time.
+    /// Loads the libraries once. Returns `None` if they are not installed or are older than Ceph 15, in which case the
+    /// next call tries again.
     pub(super) fn load() -> Option<&'static Self> {
         static LOADED: OnceLock<Ceph> = OnceLock::new();
         LOADED.get().or_else(|| {
@@ -119,8 +122,9 @@ impl Ceph {
     }
 }
 
-/// Has the process end without the destructors of the libraries: they take away what Ceph's threads still use, and a
-/// connection to a cluster that hangs cannot be shut down before. Handlers run last first, so this comes after theirs.
+/// Makes the process exit without running the libraries' destructors. They free state that Ceph's threads still use,
+/// and a connection to a hanging cluster cannot be shut down first. Exit handlers run in reverse order, so this must be
+/// called after the libraries have registered theirs.
 fn skip_destructors() {
     #[cfg(target_env = "gnu")]
     {
@@ -135,7 +139,7 @@ fn skip_destructors() {
     }
 }
 
-/// Errors are negative numbers of the system.
+/// Converts a library return value, in which errors are negative errno values, to a `Result`.
 fn check(result: c_int) -> io::Result<()> {
     match result {
         0.. => Ok(()),
@@ -143,12 +147,12 @@ fn check(result: c_int) -> io::Result<()> {
     }
 }
 
-/// Whether the room for an answer was too small.
+/// Returns true if a call failed because its output buffer was too small.
 fn lacks_room(result: c_int) -> bool {
     result == -Errno::RANGE.raw_os_error()
 }
 
-/// The null pointer for an empty text: the library's default.
+/// Returns a pointer to `text`, or null if it is empty, which selects the library's default.
 fn or_null(text: &CStr) -> Text {
     if text.is_empty() {
         ptr::null()
@@ -157,7 +161,7 @@ fn or_null(text: &CStr) -> Text {
     }
 }
 
-/// The text that a call writes into [`SHORT`] bytes.
+/// Passes a buffer of [`SHORT`] bytes to `call` and returns the string that it writes there.
 fn short_text(call: impl FnOnce(*mut u8) -> c_int) -> io::Result<String> {
     let mut room = [0; SHORT];
     check(call(room.as_mut_ptr()))?;
@@ -165,16 +169,17 @@ fn short_text(call: impl FnOnce(*mut u8) -> c_int) -> io::Result<String> {
     Ok(text.to_string_lossy().into_owned())
 }
 
-/// A pool, with a connection of its own to its cluster.
+/// An open pool, with its own connection to the cluster.
 pub(super) struct Pool {
     ceph: &'static Ceph,
     cluster: Handle,
-    /// Null only while [`Pool::connect`] runs.
+    /// The I/O context. It is null only during [`Pool::connect`].
     io: Handle,
 }
 
 impl Pool {
-    /// With `options` laid over Ceph's configuration. An error comes with what was being done.
+    /// Connects to the cluster and opens the pool. `options` override Ceph's configuration file. An error includes the
+    /// name of the step that failed.
     pub(super) fn connect(
         ceph: &'static Ceph,
         config: &super::Config,
@@ -188,7 +193,8 @@ impl Pool {
             text(&config.pool)?,
         );
         let mut cluster = NONE;
-        // SAFETY: see the module. From the second line on `pool` owns the handles that there are.
+        // SAFETY: all strings outlive their calls, and the output pointers are valid. From the second statement on,
+        // `pool` owns every handle that has been created.
         unsafe {
             at(
                 "starting",
@@ -217,24 +223,25 @@ impl Pool {
                 "opening its pool",
                 (ceph.rados_ioctx_create)(cluster, name.as_ptr(), &raw mut pool.io),
             )?;
-            // A full pool is an error, where it would be waited for; and images can be removed from it.
+            // Make writes to a full pool fail instead of waiting. This also allows removing images from a full pool.
             (ceph.rados_set_pool_full_try)(pool.io);
             Ok(pool)
         }
     }
 
-    /// The id of its cluster.
+    /// Returns the cluster's ID.
     pub(super) fn fsid(&self) -> io::Result<String> {
-        // SAFETY: see the module.
+        // SAFETY: the handle is live, and the buffer is passed with its true length.
         short_text(|room| unsafe { (self.ceph.rados_cluster_fsid)(self.cluster, room, SHORT) })
     }
 
-    /// Makes an empty image that can be cloned, of objects of 2^`order` bytes, which lie in `data_pool` if that has a name.
+    /// Creates an empty image that supports cloning, with objects of 2^`order` bytes. The objects are stored in
+    /// `data_pool` unless that is empty.
     pub(super) fn create(&self, name: &str, order: u32, data_pool: &str) -> io::Result<()> {
         let (ceph, name, data_pool) = (self.ceph, CString::new(name)?, CString::new(data_pool)?);
         let mut options = NONE;
-        // SAFETY: see the module. Nothing returns between the making of the options and their end; setting one fails only
-        // where it has another type.
+        // SAFETY: the pool handle is live, and the strings outlive their calls. Nothing returns between creating and
+        // destroying the options. Setting an option fails only if its type is wrong.
         unsafe {
             (ceph.rbd_image_options_create)(&raw mut options);
             for (option, value) in [(FORMAT, 2), (ORDER, order.into()), (FEATURES_SET, LAYERING)] {
@@ -249,28 +256,28 @@ impl Pool {
         }
     }
 
-    /// Makes the object that lists the trash, unless it is there. Each image is removed by way of it, and a pool that is
-    /// full takes no new object: Ceph 16 then says that the image is missing, and keeps it.
+    /// Creates the object that lists the trash, unless it exists. Every image removal goes through that object, and a
+    /// full pool accepts no new objects. Without it, Ceph 16 reports the image as missing but keeps it.
     pub(super) fn make_trash(&self) -> io::Result<()> {
-        // SAFETY: see the module.
+        // SAFETY: the handle is live, the strings are static, and the length is 0.
         check(unsafe { (self.ceph.rados_append)(self.io, c"rbd_trash".as_ptr(), c"".as_ptr(), 0) })
     }
 
-    /// `ENOENT` unless the name of an image is taken, which is the first step of making one.
+    /// Fails with `ENOENT` unless the image name is reserved, which is the first step of creating an image.
     pub(super) fn find_name(&self, name: &str) -> io::Result<()> {
         let (object, mut size) = (CString::new(format!("rbd_id.{name}"))?, 0);
-        // SAFETY: see the module. The time may be left out.
+        // SAFETY: the handle is live, and the name and `size` outlive the call. The time pointer may be null.
         check(unsafe {
             (self.ceph.rados_stat)(self.io, object.as_ptr(), &raw mut size, ptr::null_mut())
         })
     }
 
-    /// Of all images, half removed ones too.
+    /// Returns the names of all images, including partially removed ones.
     pub(super) fn names(&self) -> io::Result<Vec<String>> {
         let mut needed = 64 << 10;
         loop {
             let mut room = vec![0; needed];
-            // SAFETY: see the module; `needed` is the length of `room`.
+            // SAFETY: the handle is live, and `needed` is the length of `room`.
             let listed =
                 unsafe { (self.ceph.rbd_list)(self.io, room.as_mut_ptr(), &raw mut needed) };
             if !lacks_room(listed) {
@@ -287,22 +294,24 @@ impl Pool {
 
     pub(super) fn remove(&self, name: &str) -> io::Result<()> {
         let name = CString::new(name)?;
-        // SAFETY: see the module.
+        // SAFETY: the handle is live, and the name outlives the call.
         check(unsafe { (self.ceph.rbd_remove)(self.io, name.as_ptr()) })
     }
 
     pub(super) fn move_to_trash(&self, name: &str) -> io::Result<()> {
         let name = CString::new(name)?;
-        // SAFETY: see the module.
+        // SAFETY: the handle is live, and the name outlives the call.
         check(unsafe { (self.ceph.rbd_trash_move)(self.io, name.as_ptr(), 0) })
     }
 
-    /// An image, to change it. Nobody can remove it meanwhile, nor for half a minute after this process was killed.
+    /// Opens an image for writing. The image cannot be removed while it is open, nor for half a minute after this
+    /// process is killed.
     pub(super) fn edit(self: &Arc<Self>, name: &str) -> io::Result<Image> {
         self.open(self.ceph.rbd_open, name, None)
     }
 
-    /// An image or a snapshot of it, to read it. That keeps nobody from anything, and is told of no change.
+    /// Opens an image, or one of its snapshots, read-only. Such a handle blocks no other client and is not notified of
+    /// changes.
     pub(super) fn view(self: &Arc<Self>, name: &str, snapshot: Option<&str>) -> io::Result<Image> {
         self.open(self.ceph.rbd_open_read_only, name, snapshot)
     }
@@ -318,7 +327,7 @@ impl Pool {
             CString::new(snapshot.unwrap_or_default())?,
         );
         let mut handle = NONE;
-        // SAFETY: see the module.
+        // SAFETY: the pool handle is live, and the strings and the output pointer outlive the call.
         check(unsafe { open(self.io, name.as_ptr(), &raw mut handle, or_null(&snapshot)) })?;
         Ok(Image {
             ceph: self.ceph,
@@ -331,14 +340,14 @@ impl Pool {
 impl Drop for Pool {
     fn drop(&mut self) {
         let Self { ceph, cluster, io } = *self;
-        // SAFETY: no image is left, and nobody else has the handles.
+        // SAFETY: no image of this pool is still open, and nothing else owns the handles.
         let close = move || unsafe {
             if !{ io }.0.is_null() {
                 (ceph.rados_ioctx_destroy)(io);
             }
             (ceph.rados_shutdown)(cluster);
         };
-        // Without a thread they stay open.
+        // If the thread cannot be spawned, the handles are leaked.
         drop(thread::Builder::new().name("rbd-close".into()).spawn(close));
     }
 }
@@ -350,7 +359,7 @@ pub(super) struct Image {
     _pool: Arc<Pool>,
 }
 
-/// What is done with a snapshot.
+/// An operation on a snapshot.
 #[derive(Clone, Copy)]
 pub(super) enum Snapshot {
     Create,
@@ -360,9 +369,10 @@ pub(super) enum Snapshot {
 }
 
 impl Image {
-    /// What its objects are named after: no other image has it, also none that has its name later.
+    /// Returns the name prefix of the image's objects. No other image has the same prefix, not even a later one with
+    /// the same name.
     pub(super) fn id(&self) -> io::Result<String> {
-        // SAFETY: see the module.
+        // SAFETY: the handle is live, and the buffer is passed with its true length.
         short_text(|room| unsafe {
             (self.ceph.rbd_get_block_name_prefix)(self.handle, room, SHORT)
         })
@@ -370,24 +380,24 @@ impl Image {
 
     pub(super) fn size(&self) -> io::Result<u64> {
         let mut size = 0;
-        // SAFETY: see the module.
+        // SAFETY: the handle is live, and the output pointer is valid.
         check(unsafe { (self.ceph.rbd_get_size)(self.handle, &raw mut size) })?;
         Ok(size)
     }
 
     pub(super) fn resize(&self, size: u64) -> io::Result<()> {
-        // SAFETY: see the module.
+        // SAFETY: the handle is live.
         check(unsafe { (self.ceph.rbd_resize)(self.handle, size) })
     }
 
     pub(super) fn flush(&self) -> io::Result<()> {
-        // SAFETY: see the module.
+        // SAFETY: the handle is live.
         check(unsafe { (self.ceph.rbd_flush)(self.handle) })
     }
 
     pub(super) fn metadata(&self, key: &CStr) -> io::Result<String> {
         let mut len = SHORT;
-        // SAFETY: see the module.
+        // SAFETY: the handle is live, the key outlives the call, and `len` is the buffer's true length.
         short_text(|room| unsafe {
             (self.ceph.rbd_metadata_get)(self.handle, key.as_ptr(), room, &raw mut len)
         })
@@ -395,13 +405,13 @@ impl Image {
 
     pub(super) fn set_metadata(&self, key: &CStr, value: &str) -> io::Result<()> {
         let value = CString::new(value)?;
-        // SAFETY: see the module.
+        // SAFETY: the handle is live, and both strings outlive the call.
         check(unsafe { (self.ceph.rbd_metadata_set)(self.handle, key.as_ptr(), value.as_ptr()) })
     }
 
     pub(super) fn has_snapshot(&self, name: &str) -> io::Result<bool> {
         let (name, mut exists) = (CString::new(name)?, false);
-        // SAFETY: see the module.
+        // SAFETY: the handle is live, and the name and the output pointer outlive the call.
         check(unsafe { (self.ceph.rbd_snap_exists)(self.handle, name.as_ptr(), &raw mut exists) })?;
         Ok(exists)
     }
@@ -414,14 +424,14 @@ impl Image {
             Snapshot::Unprotect => self.ceph.rbd_snap_unprotect,
             Snapshot::Remove => self.ceph.rbd_snap_remove,
         };
-        // SAFETY: see the module.
+        // SAFETY: the handle is live, and the name outlives the call.
         check(unsafe { call(self.handle, name.as_ptr()) })
     }
 
-    /// Whether the snapshot that it is open at has clones, in any pool.
+    /// Returns true if the snapshot that this handle was opened at has clones in any pool.
     pub(super) fn has_clones(&self) -> io::Result<bool> {
         let (mut nowhere, mut room) = (0, 0);
-        // SAFETY: see the module. With room for none, none is written.
+        // SAFETY: the handle is live. The output capacity is 0, so no entry is written.
         match unsafe {
             (self.ceph.rbd_list_children3)(self.handle, &raw mut nowhere, &raw mut room)
         } {
@@ -430,7 +440,7 @@ impl Image {
         }
     }
 
-    /// Begins to read at once. Fewer bytes come at the end of the image.
+    /// Starts a read immediately, before the future is polled. The result is short at the end of the image.
     pub(super) fn read(
         &self,
         offset: u64,
@@ -438,33 +448,35 @@ impl Image {
     ) -> impl Future<Output = io::Result<Bytes>> + use<> {
         let mut memory = Vec::with_capacity(len);
         let room = memory.as_mut_ptr();
-        // SAFETY: `room` is `len` bytes on the heap, which stay where they are, untouched, until the call has ended.
+        // SAFETY: `room` points to `len` heap bytes, which are neither moved nor accessed until the call completes.
         let read = self.begin(memory, |call| unsafe {
             (self.ceph.rbd_aio_read)(self.handle, offset, len, room, call)
         });
         async move {
             let (mut memory, filled) = read.await?;
-            // SAFETY: there is room for so many, and librbd has written all that it counts, zeros for holes too.
+            // SAFETY: the length is within the capacity, and librbd has initialized every byte that it counts, with
+            // zeros for holes.
             unsafe { memory.set_len(filled.min(len)) };
             Ok(memory.into())
         }
     }
 
-    /// Begins to write at once.
+    /// Starts a write immediately, before the future is polled.
     pub(super) fn write(
         &self,
         offset: u64,
         data: Bytes,
     ) -> impl Future<Output = io::Result<()>> + use<> {
         let (bytes, len) = (data.as_ptr(), data.len());
-        // SAFETY: `data` keeps these bytes where and as they are until the call has ended.
+        // SAFETY: `data` keeps these bytes alive and unchanged until the call completes.
         let written = self.begin(data, |call| unsafe {
             (self.ceph.rbd_aio_write)(self.handle, offset, len, bytes, call)
         });
         async { written.await.map(drop) }
     }
 
-    /// Begins an asynchronous call, which owns `memory` until it ends; then that comes back with the count of bytes.
+    /// Starts an asynchronous call, which owns `memory` until it completes. The future returns the memory and the byte
+    /// count.
     fn begin<M: Send + 'static>(
         &self,
         memory: M,
@@ -473,8 +485,8 @@ impl Image {
         let (ceph, (tell, told)) = (self.ceph, oneshot::channel());
         let call = Box::into_raw(Box::new(Call { ceph, memory, tell }));
         let mut completion = NONE;
-        // SAFETY: librbd calls `ended` once for each call that it has taken, and for no other: so the box is taken back
-        // once, there or here.
+        // SAFETY: librbd invokes `ended` exactly once for each call that it accepts, and never for one that it
+        // rejects. The box is therefore reclaimed exactly once, either there or here.
         unsafe {
             let made = check((ceph.rbd_aio_create_completion)(
                 call.cast(),
@@ -492,27 +504,30 @@ impl Image {
 
 impl Drop for Image {
     fn drop(&mut self) {
-        // SAFETY: nobody else has the handle. It waits for the calls that are under way, and frees it also where it fails.
+        // SAFETY: nothing else owns the handle. `rbd_close` waits for pending calls, and frees the handle even if it
+        // fails.
         unsafe { (self.ceph.rbd_close)(self.handle) };
     }
 }
 
 type Ending<M> = futures_util::future::BoxFuture<'static, io::Result<(M, usize)>>;
 
-/// An asynchronous call that is under way.
+/// The state of a pending asynchronous call.
 struct Call<M> {
     ceph: &'static Ceph,
     memory: M,
     tell: oneshot::Sender<io::Result<(M, usize)>>,
 }
 
-/// What librbd calls, on a thread of its own.
+/// The completion callback, which librbd invokes on one of its own threads.
 ///
 /// # Safety
 ///
-/// `call` is the box that [`Image::begin`] made for this completion, and this is called once with it.
+/// `call` must be the box that [`Image::begin`] created for this completion, and this function must be called only once
+/// with it.
 unsafe extern "C" fn ended<M>(completion: Handle, call: *mut c_void) {
-    // SAFETY: as above. A completion may be released by its own callback.
+    // SAFETY: the caller passes the box for this completion exactly once. A completion may be released by its own
+    // callback.
     let (Call { memory, tell, .. }, result) = unsafe {
         let call = Box::from_raw(call.cast::<Call<M>>());
         let result = (call.ceph.rbd_aio_get_return_value)(completion);
@@ -520,6 +535,6 @@ unsafe extern "C" fn ended<M>(completion: Handle, call: *mut c_void) {
         (*call, result)
     };
     let checked = check(c_int::try_from(result.min(0)).unwrap_or(c_int::MIN));
-    // Nobody may wait for it any more.
+    // The waiting future may have been dropped.
     let _ = tell.send(checked.map(|()| (memory, result.unsigned_abs())));
 }

@@ -1,4 +1,4 @@
-//! What is done with an image as a whole. Everything here blocks.
+//! Operations on whole RBD images: finding unfinished uploads and removing images. Everything here blocks.
 
 use std::{ffi::CStr, io, sync::Arc};
 
@@ -10,10 +10,10 @@ use super::{
 };
 use crate::{Attempt, remote::mark};
 
-/// The key of an image's metadata that has its [`mark`].
+/// The image metadata key that holds the ownership [`mark`].
 pub(super) const MARK: &CStr = c"glimpse.put";
 
-/// `None` for these errors.
+/// Maps the `expected` errors to `Ok(None)`.
 fn but_for<T>(expected: &[Errno], result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error)
@@ -25,12 +25,13 @@ fn but_for<T>(expected: &[Errno], result: io::Result<T>) -> io::Result<Option<T>
     }
 }
 
-/// `None` for what is not there.
+/// Maps `ENOENT` to `Ok(None)`.
 fn found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     but_for(&[Errno::NOENT], result)
 }
 
-/// Its [`mark`]. Images of the first format have no metadata, and what is too long is none.
+/// Returns the image's ownership [`mark`], if any. Format 1 images have no metadata, and an overlong value is not a
+/// mark.
 pub(super) fn mark_of(image: &Image) -> io::Result<Option<String>> {
     but_for(
         &[Errno::NOENT, Errno::OPNOTSUPP, Errno::RANGE],
@@ -38,8 +39,10 @@ pub(super) fn mark_of(image: &Image) -> io::Result<Option<String>> {
     )
 }
 
-/// The image under a key if this owner has begun it and not finished it; or, without an id, the remains of one
-/// whose maker or remover was killed: they cannot be opened, but take room or keep the name.
+/// Returns the unfinished upload under `key`, if `owner` started it.
+///
+/// Also returns, with an empty ID, the remains of an image whose creation or removal was killed. Such remains cannot be
+/// opened, but they use space or reserve the name.
 pub(super) fn attempt(pool: &Arc<Pool>, owner: &str, key: &str) -> io::Result<Option<Attempt>> {
     let Some(image) = found(pool.view(key, None))? else {
         let (key, id) = (key.to_owned(), String::new());
@@ -50,7 +53,7 @@ pub(super) fn attempt(pool: &Arc<Pool>, owner: &str, key: &str) -> io::Result<Op
         return Ok(None);
     }
     let is_ours = match mark_of(&image)? {
-        // An image is made empty and then marked: who is killed in between leaves one that holds nothing.
+        // An image is created empty and then marked, so a process killed in between leaves an empty, unmarked image.
         None => image.size()? == 0,
         mark => mark::is_of(mark.as_deref(), owner, key),
     };
@@ -58,7 +61,7 @@ pub(super) fn attempt(pool: &Arc<Pool>, owner: &str, key: &str) -> io::Result<Op
     Ok(is_ours.then_some(Attempt { key, id }))
 }
 
-/// Removes the image of an attempt, finished or not, but none that has its name since.
+/// Removes the image that an upload created, finished or not. Leaves a later image with the same name alone.
 pub(super) fn take_back(pool: &Arc<Pool>, attempt: &Attempt) -> io::Result<()> {
     let id = || found(pool.view(&attempt.key, None).and_then(|image| image.id()));
     if id()?.is_some_and(|id| id == attempt.id) {
@@ -70,11 +73,11 @@ pub(super) fn take_back(pool: &Arc<Pool>, attempt: &Attempt) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes an image and that snapshot of it, from wherever an earlier try ended. `EBUSY` while it has clones or is being
-/// written. One with other snapshots goes to the trash, where they stay of use (image-api 7.3).
+/// Removes an image and its snapshot `snapshot`, resuming an interrupted earlier removal. Fails with `EBUSY` while the
+/// image has clones or is being written. An image with other snapshots is moved to the trash, where they remain usable.
 ///
-/// A call of librbd cannot be interrupted, so `is_wanted` is asked before each step that destroys something. Once the caller
-/// has given up, its lease may be over and the name may belong to a new image.
+/// A librbd call cannot be interrupted, so `is_wanted` is checked before each destructive step. Once the caller has
+/// given up, its lease may have expired and the name may belong to a new image.
 pub(super) fn remove(
     pool: &Arc<Pool>,
     name: &str,
@@ -86,12 +89,12 @@ pub(super) fn remove(
     if let Some(image) = found(pool.edit(name))?
         && image.has_snapshot(snapshot)?
     {
-        // Protection heeds only clones of the first format.
+        // Snapshot protection covers only format 1 clones, so check for clones explicitly.
         if pool.view(name, Some(snapshot))?.has_clones()? {
             return Err(Errno::BUSY.into());
         }
         go_on()?;
-        // It is not protected, or cannot be.
+        // These errors mean that the snapshot is not protected or does not support protection.
         but_for(
             &[Errno::INVAL, Errno::NOSYS],
             image.snapshot(Snapshot::Unprotect, snapshot),

@@ -1,5 +1,5 @@
-//! Location URLs of the `rbd` driver: `rbd://fsid/pool/image/snapshot`, which Nova and Cinder clone from, and of old
-//! `rbd://image` (image-api 7.3).
+//! Location URLs of the `rbd` driver: `rbd://fsid/pool/image/snapshot`, which Nova and Cinder clone from, and the
+//! legacy form `rbd://image`.
 
 use super::Config;
 use crate::{
@@ -7,19 +7,19 @@ use crate::{
     key::{decode, encode},
 };
 
-/// The snapshot that holds an image's data.
+/// Name of the snapshot that holds an image's data.
 pub(super) const SNAPSHOT: &str = "snap";
 
-/// An image of the configured pool, if the cluster is the one that is connected to.
+/// A parsed location in the configured pool. The caller must still check that it names the connected cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Location {
     pub(super) image: String,
-    /// The id of its cluster and the name of its snapshot; `None` in the old form.
+    /// The cluster ID and the snapshot name. `None` for the legacy form.
     full: Option<(String, String)>,
 }
 
 impl Location {
-    /// Where a key is put; in the old form while the cluster's id is not known.
+    /// Returns the location that `key` is uploaded to. Uses the legacy form while the cluster ID is unknown.
     pub(super) fn of_key(fsid: Option<&str>, key: &str) -> Self {
         Self {
             image: key.to_owned(),

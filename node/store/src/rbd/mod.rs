@@ -1,5 +1,5 @@
-//! The `rbd` driver: block images of one Ceph pool, each named by its key, with a protected snapshot that Nova and Cinder
-//! clone from.
+//! The `rbd` driver, which stores each object as a block image in one Ceph pool. The image is named after its key and
+//! has a protected snapshot that Nova and Cinder clone from.
 
 mod client;
 mod config;
@@ -35,29 +35,31 @@ use crate::{
     remote::{Settings, mark},
 };
 
-/// Bytes that the objects of an image can have: the powers of two among these.
+/// Allowed sizes, in bytes, of an image's RADOS objects. The size must also be a power of two.
 pub const OBJECT_SIZES: RangeInclusive<u64> = 4 << 10..=32 << 20;
 
-/// Those of the reference.
+/// Glance's default RADOS object size, in bytes.
 pub const USUAL_OBJECT: u64 = 8 << 20;
 
-/// The id of the cluster of a store of this driver, within whatever layers; `None` until it has been reached.
+/// Returns the cluster ID of an `rbd` store, which may be wrapped in layers. Returns `None` until the store has
+/// connected.
 pub fn fsid(store: &dyn Store) -> Option<String> {
     let url = store.urls("any").ok()?.pop()?;
     Some(url.strip_prefix("rbd://")?.split_once('/')?.0.to_owned())
 }
 
-/// A store of images in a pool. Clones are the same.
+/// A store of images in a Ceph pool. Cloning it gives another handle to the same store.
 #[derive(Clone)]
 pub struct RbdStore(Arc<Client>);
 
 impl RbdStore {
-    /// Neither loads Ceph's libraries nor connects: calls do that, and are `Unavailable` as long as it fails.
+    /// Creates the store without loading Ceph's libraries or connecting. Calls do that on demand, and fail with
+    /// `Unavailable` until it succeeds.
     pub fn open(config: Config, settings: Settings) -> Self {
         Self(Arc::new(Client::new(config, settings)))
     }
 
-    /// What a location of this store names, and the connection to it.
+    /// Parses a location, connects, and checks that the location names the connected cluster.
     async fn find(&self, url: &str) -> Result<(Arc<Session>, Location)> {
         let at = Location::parse(&self.0.config, url)?;
         let session = self.0.session().await?;
@@ -77,7 +79,7 @@ impl RbdStore {
         Ok(names)
     }
 
-    /// `None`: it has no snapshot yet, or is gone.
+    /// Returns the listing entry for `key`, or `None` if the image has no snapshot yet or is gone.
     async fn listed(self, key: String) -> Result<Option<Listed>> {
         let url = self.url(&key)?;
         let stat = self.stat(&url).await.found()?;
@@ -140,7 +142,7 @@ impl Store for RbdStore {
             Ok(Stat {
                 size: image.size()?,
                 foreign: !mark::is_of(images::mark_of(&image)?.as_deref(), &owner, &at.image),
-                // What is no snapshot can change.
+                // Only a snapshot is immutable, so only a snapshot gets a version tag.
                 parts: at.snapshot().map(|_| image.id()).transpose()?,
             })
         });
@@ -158,7 +160,7 @@ impl Store for RbdStore {
 
     async fn delete(&self, url: &str) -> Result<()> {
         let (session, at) = self.find(url).await?;
-        // Dropped with this future, which tells the blocking thread that the caller has given up.
+        // This guard is dropped with the future, which tells the blocking thread that the caller has given up.
         let caller = Arc::new(());
         let waiting = Arc::downgrade(&caller);
         let removed = session.run(move |pool| {
@@ -199,7 +201,7 @@ impl Store for RbdStore {
         let session = self.0.session().await?;
         let removed = session.run(
             move |pool| match images::attempt(pool, &owner, &attempt.key)? {
-                // Ceph refuses where it is being written, or has got its snapshot meanwhile.
+                // Ceph refuses the removal if the image is being written or has gained its snapshot in the meantime.
                 Some(found) if found == attempt => pool.remove(&attempt.key),
                 _ => Ok(()),
             },

@@ -1,4 +1,5 @@
-//! Ranges of images, several pieces at once. An image stays open for the next range: opening it takes a dozen requests.
+//! Reads ranges of RBD images, several pieces at a time. An image is kept open for the next range, because opening it
+//! takes about a dozen requests.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -7,13 +8,14 @@ use futures_util::{StreamExt as _, stream};
 use super::{RbdStore, client::Held};
 use crate::{Pieces, Result, StoreError, buffer::BLOCK};
 
-/// How long an image stays open. No key, and short: one that others remove meanwhile reads as zeros.
+/// How long an image is kept open. It is short and not configurable, because an open image that another client removes
+/// reads as zeros.
 pub(super) const KEPT: Duration = Duration::from_secs(5);
 
-/// Pieces of one range that are read at once.
+/// Number of pieces of one range that are read concurrently.
 const AT_ONCE: usize = 8;
 
-/// An image that is open to be read.
+/// An image that is open for reading.
 pub(super) struct Reader {
     image: Held,
     size: u64,
@@ -21,7 +23,7 @@ pub(super) struct Reader {
 }
 
 impl RbdStore {
-    /// With `id` of the image that has it alone.
+    /// Streams a range of an image. If `id` is given, fails unless the image still has that ID.
     pub(super) async fn read(
         &self,
         url: &str,
@@ -38,7 +40,7 @@ impl RbdStore {
             })
         };
         let is_other = |reader: &Arc<Reader>| id.is_some_and(|id| id != reader.id);
-        // It may be the open one that is out of date.
+        // The cached handle may be the outdated one, so reopen the image before failing.
         if session.readers.of(url).get().is_some_and(is_other) {
             session.readers.forget(url);
         }

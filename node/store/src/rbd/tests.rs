@@ -1,4 +1,4 @@
-//! What the `rbd` driver decides without a cluster.
+//! Tests of the `rbd` driver that need no cluster.
 
 use super::*;
 

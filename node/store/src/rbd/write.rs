@@ -1,5 +1,5 @@
-//! An upload: an image under its key, written by several calls at once. Its location names its snapshot, so that nothing
-//! is visible before that is made, last.
+//! The upload path of the `rbd` driver: creates an image named after the key and writes it with concurrent calls. The
+//! location names the image's snapshot, which is created last, so nothing is visible until the upload is complete.
 
 use std::{collections::VecDeque, io, ops::Range, sync::Arc};
 
@@ -23,35 +23,36 @@ use crate::{
     remote::{Count, mark, undo_aside, warn_of_rest},
 };
 
-/// Bytes of one call.
+/// Bytes per write call.
 const PIECE: usize = 4 << 20;
 
-/// Thin provisioning leaves out zeros in blocks of this size.
+/// With thin provisioning, zero blocks of this many bytes are not written.
 const HOLE: usize = 64 << 10;
 
-/// An image of unknown size is doubled when it is full, by steps between these (image-api 7.3).
+/// Minimum and maximum growth step, in bytes. An image of unknown size doubles when it is full, within these limits.
 const STEPS: (u64, u64) = (64 << 20, 8 << 30);
 
 pub(super) struct RbdWrite {
     client: Arc<Client>,
     session: Arc<Session>,
     attempt: Attempt,
-    /// Until there is nothing to undo.
+    /// The open image. `None` once there is nothing left to undo.
     image: Option<Arc<Held>>,
     count: Count,
-    /// The size of the image now, and where the next piece goes.
+    /// The image's current size, and the offset of the next piece.
     room: u64,
     offset: u64,
     buffers: Buffers,
     filling: Option<Buffer>,
-    /// One for each piece, the oldest first.
+    /// The pending writes, one per piece, oldest first.
     writing: VecDeque<BoxFuture<'static, io::Result<()>>>,
 }
 
 impl RbdWrite {
     pub(super) async fn begin(client: Arc<Client>, key: String, size: Option<u64>) -> Result<Self> {
         let session = client.session().await?;
-        // Made where the image is, so that it is undone also where nobody waits for it any more.
+        // Build the writer in the same blocking call as the image, so that its `Drop` removes the image even if the
+        // caller was cancelled.
         let begun = Arc::clone(&session)
             .run(move |pool| {
                 let (image, id) = create(&client, pool, &key)?;
@@ -102,7 +103,7 @@ impl RbdWrite {
         Ok(())
     }
 
-    /// Until no more than so many pieces are on their way.
+    /// Waits until at most `most` pieces are in flight.
     async fn wait(&mut self, most: usize) -> Result<()> {
         while self.writing.len() > most
             && let Some(oldest) = self.writing.pop_front()
@@ -139,7 +140,7 @@ impl RbdWrite {
         Ok(size)
     }
 
-    /// From then on the image can be removed.
+    /// Closes the image, after which it can be removed.
     fn close(&mut self) -> impl Future<Output = Result<()>> + use<> {
         let (session, image) = (Arc::clone(&self.session), self.image.take());
         let close = move |_: &_| {
@@ -157,7 +158,7 @@ impl RbdWrite {
             (self.close(), Arc::clone(&self.client), self.attempt.clone());
         async move {
             close.await?;
-            // That of the upload may be what failed.
+            // Get the current connection, since the upload's own may be what failed.
             let session = client.session().await?;
             session
                 .run(move |pool| images::take_back(pool, &attempt))
@@ -166,7 +167,7 @@ impl RbdWrite {
     }
 }
 
-/// An empty image with its mark, open, and its id. Blocks.
+/// Creates an empty image with its ownership mark, and returns the open image and its ID. Blocks.
 fn create(client: &Client, pool: &Arc<Pool>, key: &str) -> io::Result<(Image, String)> {
     let order = client.settings.part_size.max(1).ilog2();
     pool.make_trash()?;
@@ -179,7 +180,7 @@ fn create(client: &Client, pool: &Arc<Pool>, key: &str) -> io::Result<(Image, St
     marked.inspect_err(|_| warn_of_rest(pool.remove(key).map_err(StoreError::unavailable)))
 }
 
-/// What is left of a piece without its blocks of zeros.
+/// Returns the ranges of `piece` that remain after leaving out its zero blocks.
 fn runs_of_data(piece: &[u8]) -> Vec<Range<usize>> {
     static ZEROS: [u8; HOLE] = [0; HOLE];
     let mut runs: Vec<Range<usize>> = Vec::new();
@@ -198,7 +199,7 @@ impl Write for RbdWrite {
     async fn write(&mut self, mut data: Bytes) -> Result<()> {
         self.count.add(data.len())?;
         while !data.is_empty() {
-            // A copy: the caller has few buffers, and needs this one back.
+            // Copy the data, because the caller has few buffers and needs this one back.
             let mut buffer = match self.filling.take() {
                 Some(buffer) => buffer,
                 None => self.buffers.take().await,

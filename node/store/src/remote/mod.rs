@@ -1,4 +1,4 @@
-//! What the drivers of servers (`rbd`, `s3`, `swift`) have in common.
+//! Code shared by the drivers for remote servers (`rbd`, `s3`, `swift`).
 
 pub(crate) mod mark;
 pub(crate) mod pages;
@@ -11,32 +11,32 @@ use std::{path::PathBuf, time::Duration};
 
 use crate::{Result, Secret, StoreError, layers::Retry};
 
-/// How a server is dealt with, whatever it speaks.
+/// Protocol-independent settings of a remote store.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Whose objects are put: it is noted on each, and what others put there is [`crate::Stat::foreign`].
+    /// The owner recorded on each uploaded object. Objects without this owner are [`crate::Stat::foreign`].
     pub owner: String,
-    /// How long the server may be silent.
+    /// How long to wait for the server to respond.
     pub timeout: Duration,
-    /// For each part of an upload, which no layer could send again.
+    /// Retry policy for each part of an upload. The layers cannot resend a part, so the driver does.
     pub retry: Retry,
-    /// Bytes of a part (`s3`) or a segment (`swift`) at least, and of an object of RADOS (`rbd`).
+    /// Minimum size in bytes of a part (`s3`) or segment (`swift`), or the size of a RADOS object (`rbd`).
     pub part_size: u64,
-    /// Parts of one upload that are on their way at once at most.
+    /// Maximum number of parts of one upload that are in flight at once.
     pub parallel_parts: usize,
-    /// `s3`, `swift`: bytes of parts that all uploads together hold beyond one part each.
+    /// `s3`, `swift`: bytes of parts that all uploads together may buffer, in addition to one part each.
     pub upload_memory: u64,
-    /// `s3`, `swift`: have the server compare each part with its checksum.
+    /// `s3`, `swift`: whether the server verifies each part against its checksum.
     pub checksums: bool,
-    /// `s3`, `swift`: take any certificate.
+    /// `s3`, `swift`: whether to accept any TLS certificate.
     pub insecure: bool,
-    /// `s3`, `swift`: who must have signed the certificates, PEM; `None`: whom the system trusts.
+    /// `s3`, `swift`: a PEM file of trusted CAs. `None` uses the system's CAs.
     pub ca_file: Option<PathBuf>,
-    /// `s3`, `swift`: the URL of an HTTP proxy for all requests to the store; empty: none.
+    /// `s3`, `swift`: the URL of an HTTP proxy for all requests to the store, or empty for no proxy.
     pub proxy: Secret,
-    /// `rbd`: calls that block, at once at most.
+    /// `rbd`: maximum number of concurrent blocking calls.
     pub threads: usize,
-    /// `rbd`: leave out runs of zeros.
+    /// `rbd`: whether to skip writing runs of zeros.
     pub thin_provisioning: bool,
 }
 
@@ -62,13 +62,13 @@ impl Default for Settings {
 /// A key of a driver's configuration, and what is wrong with it.
 pub type Problem = (&'static str, &'static str);
 
-/// Those of the problems that are there.
+/// Returns the problems whose condition is true.
 pub(crate) fn problems(all: impl IntoIterator<Item = (bool, Problem)>) -> Vec<Problem> {
     let found = all.into_iter().filter(|(is_there, _)| *is_there);
     found.map(|(_, problem)| problem).collect()
 }
 
-/// The bytes of one upload so far, held to what was declared.
+/// Counts the bytes of an upload and checks them against the declared size.
 pub(crate) struct Count {
     pub(crate) declared: Option<u64>,
     pub(crate) written: u64,
@@ -80,7 +80,7 @@ impl Count {
         Self { declared, written }
     }
 
-    /// `Damaged` past the declared size.
+    /// Adds `bytes` to the count. Fails with `Damaged` if that exceeds the declared size.
     pub(crate) fn add(&mut self, bytes: usize) -> Result<()> {
         self.written += bytes as u64;
         match self.declared {
@@ -89,7 +89,7 @@ impl Count {
         }
     }
 
-    /// All bytes; `Damaged` where another size was declared.
+    /// Returns the total, or `Damaged` if it differs from the declared size.
     pub(crate) fn end(&self) -> Result<u64> {
         match (self.declared, self.written) {
             (Some(declared), written) if written != declared => Err(StoreError::Damaged(format!(
@@ -106,14 +106,15 @@ pub(crate) async fn read_text(path: &str) -> std::io::Result<String> {
     tokio::task::spawn_blocking(move || glimpse_text::read(path)).await?
 }
 
-/// Cleans up after a write that was dropped. What stays is an [`crate::Attempt`].
+/// Runs the cleanup of a dropped upload in the background. Anything that it leaves behind remains as an
+/// [`crate::Attempt`].
 pub(crate) fn undo_aside(undo: impl Future<Output = Result<()>> + Send + 'static) {
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
         runtime.spawn(async { warn_of_rest(undo.await) });
     }
 }
 
-/// Tells of a clean-up that failed, where nobody waits for it or another error has to be told.
+/// Logs a failed cleanup, for cases where no caller is waiting or another error must be returned.
 pub(crate) fn warn_of_rest(undone: Result<()>) {
     if let Err(error) = undone {
         tracing::warn!(%error, "parts of a failed upload stay in their store for now");

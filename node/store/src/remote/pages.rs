@@ -1,4 +1,4 @@
-//! A listing that comes page by page, each after a marker that the one before gave.
+//! Paginated listings, in which each page returns the marker of the next.
 
 use std::{collections::HashSet, hash::Hash};
 
@@ -9,11 +9,11 @@ use futures_util::{
 
 use crate::{Result, StoreError, layers::Retry};
 
-/// Items, and the marker of the next page if there is one.
+/// The items of one page, and the marker of the next page if there is one.
 pub(crate) type Page<T, M> = (Vec<T>, Option<M>);
 
-/// The items of all pages, from that after the empty marker on. A page that came before is asked for again, as one that
-/// failed is: no item comes twice, and no listing goes round for ever.
+/// Streams the items of all pages, starting with the empty marker. A page that returns an already seen marker is
+/// retried like a failed request, so no item appears twice and the listing cannot loop forever.
 pub(crate) fn all<T, M, F>(
     retry: Retry,
     page: impl Fn(M) -> F + Send + Sync + 'static,

@@ -1,5 +1,8 @@
-//! An upload to an object store: one request where it is small, else parts side by side, which the server joins. A part
-//! stays in memory until the server has it, so that a failed request costs that part again and not the image.
+//! Uploads to an object store. A small object takes one request. A larger one is sent as parallel parts, which the
+//! server joins.
+//!
+//! Each part stays in memory until the server has it, so after a failed request only that part is resent, not the whole
+//! image.
 
 use std::{mem, sync::Arc};
 
@@ -19,38 +22,40 @@ use crate::{
     Attempt, Result, Stat, Store, StoreError, Stored, Write, buffer::BLOCK, errors::Found as _,
 };
 
-/// Parts of one object at most: what S3 allows, and what Swift lists at once.
+/// Maximum number of parts per object. It is S3's limit, and also the most that Swift lists in one response.
 const MOST_PARTS: u64 = 10_000;
 
-/// Bytes of a part at most, in S3 and in Swift.
+/// Maximum size of a part in bytes, in both S3 and Swift.
 const MAX_PART_BYTES: u64 = 5 << 30;
 
-/// Parts of the configured size that an upload gets if it may need more than [`MOST_PARTS`].
+/// Number of parts that have the configured size in an upload that may need more than [`MOST_PARTS`].
 const EQUAL_PARTS: u64 = MOST_PARTS / 2;
 
-/// Each later part is this fraction of all bytes before it. [`MOST_PARTS`] then hold a million times the configured size.
+/// Each later part's size is the number of bytes before it divided by this. [`MOST_PARTS`] parts then hold a million
+/// times the configured size.
 const GROWTH: u64 = 900;
 
-/// The requests of an upload, in a driver's protocol.
+/// The protocol-specific requests of an upload.
 #[async_trait]
 pub(crate) trait Server: Store + Clone {
-    /// What it compares a part with. Blocks.
+    /// Computes the checksum that the server verifies a part against. Blocks.
     fn checksum(blocks: &[Bytes]) -> String;
-    /// What it says of the object under a key now.
+    /// Fetches the current metadata of the object under `key`.
     async fn head(&self, key: &str) -> Result<Head>;
-    /// Makes the bucket or container of a key after a 404, if it is missing, or says why not.
+    /// Called after a 404. Creates the bucket or container for `key` if it is missing, or returns the reason why it
+    /// cannot.
     async fn make_place(&self, key: &str) -> Result<()>;
-    /// Puts an object of one part, with its [`mark`].
+    /// Uploads a single-part object with its ownership [`mark`].
     async fn put_whole(&self, key: &str, mark: &str, part: &Part) -> Result<()>;
-    /// Begins an object of several.
+    /// Starts a multipart upload.
     async fn begin(&self, key: &str, mark: &str) -> Result<Attempt>;
-    /// Puts one of them, counted from 1.
+    /// Uploads one part. Part numbers start at 1.
     async fn put_part(&self, attempt: &Attempt, number: u32, part: &Part) -> Result<Response>;
-    /// Makes the object of all of them, which are in their order.
+    /// Completes a multipart upload from its parts, which are given in order.
     async fn join(&self, attempt: &Attempt, mark: &str, parts: &[Sent]) -> Result<()>;
 }
 
-/// What a server says of an object.
+/// An object's metadata, as reported by the server.
 pub(crate) struct Head {
     size: u64,
     etag: Option<String>,
@@ -58,7 +63,7 @@ pub(crate) struct Head {
 }
 
 impl Head {
-    /// Of an answer to HEAD, in which that header has the [`mark`].
+    /// Parses a HEAD response. The second argument names the header that holds the ownership [`mark`].
     pub(crate) fn of(answer: &Response, mark: &str) -> Result<Self> {
         Ok(Self {
             size: web::length(answer).ok_or_else(web::unreadable)?,
@@ -67,7 +72,7 @@ impl Head {
         })
     }
 
-    /// For this owner, of the object with this name.
+    /// Converts the metadata of the object `name` to a `Stat`. The object is foreign unless `owner` uploaded it.
     pub(crate) fn stat(self, owner: &str, name: &str) -> Stat {
         Stat {
             size: self.size,
@@ -84,7 +89,7 @@ pub(crate) struct Part {
 }
 
 impl Part {
-    /// Makes it the body of a request, with its checksum in that header.
+    /// Sets this part as the body of `request`, with its checksum, if any, in `header`.
     pub(crate) fn within(&self, request: Request, header: &'static str) -> Request {
         let request = request.body(self.blocks.clone());
         match &self.checksum {
@@ -94,17 +99,17 @@ impl Part {
     }
 }
 
-/// A part that the server has.
+/// A part that the server has accepted.
 pub(crate) struct Sent {
     pub(crate) number: u32,
     pub(crate) size: u64,
     pub(crate) etag: String,
 }
 
-/// What the uploads of one store share.
+/// State shared by all uploads to one store.
 pub(crate) struct Uploads {
     pub(crate) settings: Settings,
-    /// In blocks.
+    /// The shared memory budget for parts, with one permit per block.
     memory: Arc<Semaphore>,
 }
 
@@ -115,7 +120,7 @@ impl Uploads {
         Arc::new(Self { settings, memory })
     }
 
-    /// [`Store::put`] of the object that is to have this URL.
+    /// Implements [`Store::put`] for an object that will have the location `url`.
     pub(crate) async fn put<S: Server>(
         self: &Arc<Self>,
         server: &S,
@@ -152,7 +157,7 @@ impl Uploads {
 /// Cloudflare R2 requires that all parts but the last have one size, so parts grow only where they might not suffice. A
 /// declared size never makes them larger: a client could otherwise claim memory with a header.
 fn part_size(least: u64, declared: Option<u64>, before: u64) -> u64 {
-    // No chunk lies in two of them.
+    // Round up to whole blocks, so that no chunk spans two parts.
     let equal = least.max(1).next_multiple_of(BLOCK as u64);
     let fits = declared.is_some_and(|size| size.div_ceil(equal) <= MOST_PARTS);
     if fits || before / equal < EQUAL_PARTS {
@@ -162,7 +167,7 @@ fn part_size(least: u64, declared: Option<u64>, before: u64) -> u64 {
     grown.min(MAX_PART_BYTES).max(equal)
 }
 
-/// The object of one upload.
+/// The destination object of one upload.
 struct Target<S> {
     server: S,
     uploads: Arc<Uploads>,
@@ -182,7 +187,8 @@ impl<S: Server> Target<S> {
         part.await.map_err(StoreError::unavailable)
     }
 
-    /// Makes a request until it goes well or is given up. Where it finds nothing, bucket or container may be missing.
+    /// Sends a request with retries. After `NotFound`, creates the bucket or container if it is missing and sends the
+    /// request again.
     async fn insist<T, F: Future<Output = Result<T>>>(&self, request: impl Fn() -> F) -> Result<T> {
         let once = || async {
             if let Some(done) = request().await.found()? {
@@ -199,7 +205,7 @@ impl<S: Server> Target<S> {
         let begin = || async {
             let begun = self.server.begin(&self.key, &self.mark).await;
             if let Err(StoreError::Unavailable(_)) = begun {
-                // It may have been begun all the same, under a name that was lost with the answer.
+                // The server may have started the upload anyway, under an ID that was lost with the response.
                 warn_of_rest(crate::discard_attempts(&self.server, &self.key).await);
             }
             begun
@@ -207,7 +213,8 @@ impl<S: Server> Target<S> {
         self.insist(begin).await
     }
 
-    /// Has `request` make the object, unless it is there: by another, or by a request whose answer was lost.
+    /// Creates the object with `request`, unless it already exists, and then checks its mark and size. An existing
+    /// object may come from another writer, or from an earlier request whose response was lost.
     async fn commit<F: Future<Output = Result<()>>>(
         &self,
         size: u64,
@@ -234,7 +241,7 @@ impl<S: Server> Target<S> {
         self.insist(commit).await
     }
 
-    /// Removes the object if this upload made it.
+    /// Removes the object if this upload created it.
     async fn take_back(&self) -> Result<()> {
         let head = self.server.head(&self.key).await.found()?;
         match head.and_then(|head| head.mark) {
@@ -247,11 +254,11 @@ impl<S: Server> Target<S> {
 struct PartWrite<S: Server> {
     target: Arc<Target<S>>,
     count: Count,
-    /// The next part, its bytes, and those of all parts before it.
+    /// The blocks of the next part, their total size, and the total size of all earlier parts.
     filling: Vec<BytesMut>,
     filled: u64,
     before: u64,
-    /// From the first part on until there is nothing to undo.
+    /// The multipart upload. Set from the first part until there is nothing left to undo.
     attempt: Option<Attempt>,
     parts: u32,
     sending: JoinSet<Result<Sent>>,
@@ -259,7 +266,7 @@ struct PartWrite<S: Server> {
 }
 
 impl<S: Server> PartWrite<S> {
-    /// Sends what is filled, and waits until there is room for another part.
+    /// Starts sending the buffered part, then waits until another part may be buffered.
     async fn send(&mut self) -> Result<()> {
         let target = Arc::clone(&self.target);
         let attempt = match &self.attempt {
@@ -272,7 +279,7 @@ impl<S: Server> PartWrite<S> {
         let number = self.parts;
         let needed = u32::try_from(blocks.len()).unwrap_or(u32::MAX);
         let memory = Arc::clone(&target.uploads.memory).try_acquire_many_owned(needed);
-        // Nobody waits for what others hold: he goes on with the memory of one part, which is his own.
+        // Never wait for memory that other uploads hold. Without a share of the budget, continue one part at a time.
         let beside = match memory {
             Ok(_) => target.uploads.settings.parallel_parts.saturating_sub(1),
             Err(_) => 0,
@@ -288,7 +295,7 @@ impl<S: Server> PartWrite<S> {
         self.wait(beside).await
     }
 
-    /// Until no more than so many parts are on their way.
+    /// Waits until at most `most` parts are in flight.
     async fn wait(&mut self, most: usize) -> Result<()> {
         while self.sending.len() > most
             && let Some(ended) = self.sending.join_next().await
@@ -321,12 +328,13 @@ impl<S: Server> PartWrite<S> {
         Ok(size)
     }
 
-    /// Removes the parts.
+    /// Removes the parts that were uploaded.
     fn undo(&mut self) -> impl Future<Output = Result<()>> + use<S> {
         let (attempt, mut sending) = (self.attempt.take(), mem::take(&mut self.sending));
         let target = Arc::clone(&self.target);
         async move {
-            // One that was broken off could arrive after the others are gone.
+            // Wait for pending parts instead of aborting them: an aborted request could still arrive after the
+            // cleanup.
             while sending.join_next().await.is_some() {}
             let Some(attempt) = attempt else {
                 return Ok(());
@@ -343,11 +351,11 @@ impl<S: Server> Write for PartWrite<S> {
         self.count.add(data.len())?;
         let least = self.target.uploads.settings.part_size;
         while !data.is_empty() {
-            // Only once more has come: the last part is never empty.
+            // Send a full part only once more data has arrived, so that the last part is never empty.
             if self.filled == part_size(least, self.count.declared, self.before) {
                 self.send().await?;
             }
-            // A copy: the caller has few buffers, and needs this one back.
+            // Copy the data, because the caller has few buffers and needs this one back.
             let begun = self.filling.pop_if(|block| block.len() < BLOCK);
             let mut block = begun.unwrap_or_else(|| BytesMut::with_capacity(BLOCK));
             let taken = data.split_to(data.len().min(BLOCK - block.len()));

@@ -1,5 +1,7 @@
-//! A range of an object over HTTP (RFC 9110 14). Nothing of an answer is believed: a client library notices neither a
-//! 200 in place of a 206, nor another range than was asked for, nor a body that ends early where no length was told.
+//! HTTP range requests (RFC 9110 14).
+//!
+//! Every response is validated here. An HTTP client library does not detect a 200 in place of a 206, a range other than
+//! the requested one, or a truncated body that had no declared length.
 
 use std::ops::Range;
 
@@ -10,12 +12,13 @@ use reqwest::Response;
 use super::web::{self, Request};
 use crate::{Pieces, Result, StoreError};
 
-/// Asks for a range, which is not empty.
+/// Adds the `Range` header for a non-empty range.
 pub(crate) fn ask(request: Request, range: &Range<u64>) -> Request {
     request.header("range", format!("bytes={}-{}", range.start, range.end - 1))
 }
 
-/// The bytes of a successful answer to [`ask`], all and no others; with `etag` of that version of the object alone.
+/// Validates a successful response to [`ask`] and streams exactly the requested bytes. If `etag` is given, the response
+/// must be for that version of the object.
 pub(crate) fn pieces(answer: Response, range: &Range<u64>, etag: Option<&str>) -> Result<Pieces> {
     let told = web::header(&answer, "content-range");
     check(answer.status(), told, web::length(&answer), range)?;
@@ -56,7 +59,7 @@ fn check(
     }
 }
 
-/// The range and the size of the whole in `bytes 0-9/100`.
+/// Parses a `Content-Range` value such as `bytes 0-9/100` into the range and the total size.
 fn parse(content_range: &str) -> Option<(Range<u64>, u64)> {
     let (range, size) = content_range.strip_prefix("bytes ")?.split_once('/')?;
     let (first, last) = range.split_once('-')?;

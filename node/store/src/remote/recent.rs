@@ -1,4 +1,4 @@
-//! What is known of the few objects that were read last: images are read range by range.
+//! A small cache of state for recently read objects. It helps because images are read one range at a time.
 
 use std::{
     collections::VecDeque,
@@ -8,12 +8,12 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// Objects at most. No key: one more costs a request more, now and then.
+/// Maximum number of cached objects. It is not configurable, since exceeding it only costs an occasional extra request.
 const MOST: usize = 64;
 
-/// Values by name, each for a time.
+/// A cache of values by name, each with a TTL.
 pub(crate) struct Recent<V> {
-    /// The oldest first.
+    /// The entries, oldest first.
     known: Mutex<VecDeque<(String, Instant, Arc<V>)>>,
     lasts: Duration,
 }
@@ -24,7 +24,7 @@ impl<V: Default> Recent<V> {
         Self { known, lasts }
     }
 
-    /// The value of that name, or a new one.
+    /// Returns the value for `name`, inserting a default value if there is none.
     pub(crate) fn of(&self, name: &str) -> Arc<V> {
         let mut known = self.known.lock();
         known.retain(|(_, since, _)| since.elapsed() < self.lasts);

@@ -1,5 +1,5 @@
-//! HTTP to an object store: requests that can be sent again, silence that has an end, and errors that hold neither a URL
-//! nor anything that the server wrote.
+//! The HTTP client for object stores. Requests can be resent, a server that stops responding causes a timeout, and
+//! errors contain neither URLs nor text from the server.
 
 use std::{convert::Infallible, error::Error, pin::pin, sync::Arc, time::Duration};
 
@@ -17,32 +17,33 @@ use tokio::{
 use super::Settings;
 use crate::{Result, StoreError, key::encode};
 
-/// Bytes of an answer that is no image data at most: a page of 10,000 names fits several times.
+/// Maximum size in bytes of a response body that is not image data. A page of 10,000 names fits several times over.
 const MOST_DOCUMENT: usize = 16 << 20;
 
-/// Such an answer may take so many timeouts in all. S3 sends blanks while it joins parts.
+/// Total time allowed for a body that is not image data, as a multiple of the timeout. S3 sends whitespace while it
+/// joins parts.
 const DOCUMENT_TIMEOUTS: u32 = 10;
 
-/// Connections are closed after so long without a request, before servers do it.
+/// How long an idle connection is kept. It is short enough that we close it before the server does.
 const IDLE: Duration = Duration::from_secs(15);
 
-/// What precedes the status in the text of a [`refusal`].
+/// The text that precedes the status code in a [`refusal`] message.
 const ANSWERS: &str = "it answers ";
 
-/// A request without its credentials.
+/// A request without credentials, which can be sent more than once.
 #[derive(Clone)]
 pub(crate) struct Request {
     method: Method,
-    /// Path and query, below what the driver sends it to.
+    /// Path and query, relative to the driver's base URL.
     target: String,
     headers: Vec<(&'static str, String)>,
     body: Vec<Bytes>,
-    /// Timeouts that the server may be silent for.
+    /// How long to wait for the response, as a multiple of the timeout.
     patience: u32,
 }
 
 impl Request {
-    /// For the path that these names make up.
+    /// Creates a request whose path consists of `names`, each percent-encoded.
     pub(crate) fn new<'a>(method: Method, names: impl IntoIterator<Item = &'a str>) -> Self {
         let names = names.into_iter().map(|name| format!("/{}", encode(name)));
         Self {
@@ -64,7 +65,7 @@ impl Request {
         self
     }
 
-    /// The same, but nothing for an empty value.
+    /// Adds a query parameter, unless its value is empty.
     pub(crate) fn filter(self, name: &str, value: &str) -> Self {
         match value {
             "" => self,
@@ -81,13 +82,13 @@ impl Request {
         Self { body, ..self }
     }
 
-    /// The server has to look at so many parts before it answers.
+    /// Extends the timeout for a request that makes the server process `parts` parts before it responds.
     pub(crate) fn over(self, parts: usize) -> Self {
         let patience = u32::try_from(1 + parts / 100).unwrap_or(u32::MAX);
         Self { patience, ..self }
     }
 
-    /// Its head, on the way to `base`.
+    /// Builds the method, URI and headers for sending this request to `base`.
     pub(crate) fn head(&self, base: &str) -> Result<Parts> {
         let mut head = http::Request::builder().method(&self.method);
         for (name, value) in &self.headers {
@@ -103,17 +104,17 @@ impl Request {
     }
 }
 
-/// The connections of one store.
+/// The HTTP client and connection pool of one store.
 #[derive(Debug)]
 pub(crate) struct Web {
     client: Client,
     pub(crate) timeout: Duration,
-    /// Until when the server has asked to be left alone.
+    /// The time until which the server has asked for no requests, through `Retry-After`.
     not_before: Mutex<Instant>,
 }
 
 impl Web {
-    /// Reads the certificates that are trusted; connects to nothing. Blocks.
+    /// Creates the client and loads the trusted certificates, without connecting. Blocks.
     pub(crate) fn new(settings: &Settings) -> Result<Self> {
         let trust = Trust::new(settings.ca_file.as_deref(), settings.insecure);
         // The cause is left out because it names a path.
@@ -121,7 +122,7 @@ impl Web {
             .map_err(|_| StoreError::unavailable("its file of certificates has none"))?;
         let mut builder = Client::builder()
             .no_proxy()
-            // Credentials would go along.
+            // Following a redirect would send the credentials along.
             .redirect(Policy::none())
             .retry(reqwest::retry::never())
             .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
@@ -139,7 +140,7 @@ impl Web {
         })
     }
 
-    /// The answer, whatever its status, to a request with this head, which has the credentials.
+    /// Sends `request` using `head`, which includes the credentials, and returns the response whatever its status.
     pub(crate) async fn send(&self, head: Parts, request: &Request) -> Result<Response> {
         let not_before = *self.not_before.lock();
         if not_before > Instant::now() {
@@ -165,7 +166,8 @@ impl Web {
         Ok(answer)
     }
 
-    /// For all requests to the store (RFC 9110 10.2.3), as far as that leaves them time for an answer.
+    /// Delays all requests to the store as `Retry-After` asks (RFC 9110 10.2.3). The delay is at most half the timeout,
+    /// which leaves time for a response.
     fn heed_retry_after(&self, answer: &Response) {
         let seconds = header(answer, "retry-after").and_then(|value| value.parse().ok());
         if let (429 | 498 | 503, Some(seconds)) = (answer.status().as_u16(), seconds) {
@@ -174,7 +176,7 @@ impl Web {
         }
     }
 
-    /// All of a body that is no image data.
+    /// Reads a whole response body that is not image data, within size and time limits.
     pub(crate) async fn document(&self, mut answer: Response) -> Result<Vec<u8>> {
         let (mut all, began) = (Vec::new(), Instant::now());
         loop {
@@ -191,7 +193,7 @@ impl Web {
     }
 }
 
-/// What a status without success means; `reason` is a word for it.
+/// Maps an unsuccessful HTTP status to a store error. `reason` replaces the standard reason phrase.
 pub(crate) fn refusal(status: StatusCode, reason: Option<&str>) -> StoreError {
     let reason = reason.or(status.canonical_reason()).unwrap_or_default();
     let text = format!("{ANSWERS}{} {reason}", status.as_u16());
@@ -215,14 +217,14 @@ pub(crate) fn is_throttled(error: &StoreError) -> bool {
     matches!(status, Some("429" | "498" | "503"))
 }
 
-/// No answer, or one that broke off: by its first cause, which names no URL.
+/// Converts a failed or interrupted request to a store error. Uses only the root cause, which contains no URL.
 pub(crate) fn failed(error: reqwest::Error) -> StoreError {
     let error = error.without_url();
     let causes = std::iter::successors(Some(&error as &dyn Error), |error| (*error).source());
     StoreError::Unavailable(causes.last().map(ToString::to_string).unwrap_or_default())
 }
 
-/// An answer that is not what the protocol says. The parser's error could quote it.
+/// Returns the error for a malformed response. It omits the parser's error, which could quote the response.
 pub(crate) fn unreadable() -> StoreError {
     StoreError::unavailable("its answer cannot be understood")
 }
@@ -231,24 +233,24 @@ pub(crate) fn header<'a>(answer: &'a Response, name: &str) -> Option<&'a str> {
     answer.headers().get(name)?.to_str().ok()
 }
 
-/// `Content-Length`, of an answer to HEAD too.
+/// Returns the `Content-Length` header, which also works for a HEAD response.
 pub(crate) fn length(answer: &Response) -> Option<u64> {
     header(answer, "content-length")?.parse().ok()
 }
 
-/// Without its quotes, which Swift sends for some objects only.
+/// Returns the ETag without its quotes, which Swift sends only for some objects.
 pub(crate) fn etag(answer: &Response) -> Option<&str> {
     Some(header(answer, "etag")?.trim_matches('"'))
 }
 
-/// Whether it is the URL of a server, with nothing in it that could be secret.
+/// Returns true if `text` is an HTTP(S) URL without user info, query or fragment, which could contain secrets.
 pub(crate) fn is_endpoint(text: &str) -> bool {
     (text.starts_with("http://") || text.starts_with("https://"))
         && !text.contains(['@', '?', '#', ' '])
         && Url::parse(text).is_ok()
 }
 
-/// Host, port and path of such a URL, as locations have them.
+/// Returns the host, port and path of an endpoint URL, as they appear in locations.
 pub(crate) fn without_scheme(endpoint: &str) -> &str {
     let rest = endpoint
         .split_once("://")

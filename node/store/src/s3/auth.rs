@@ -1,4 +1,4 @@
-//! Signatures of requests (AWS Signature Version 4), and where their credentials come from.
+//! Request signing (AWS Signature Version 4) and credential lookup for the `s3` driver.
 
 use std::{
     sync::Arc,
@@ -24,21 +24,21 @@ use crate::{
     },
 };
 
-/// Credentials that are refused are looked for anew so often at most.
+/// Minimum interval between reloads of credentials that the server has rejected.
 const RENEW: Duration = Duration::from_secs(1);
 
 /// Signs the requests of one store.
 pub(super) struct Auth {
     context: Context,
-    /// With the credentials that it has found, and when it last had to forget them.
+    /// The signer with its cached credentials, and when they were last discarded.
     signer: Mutex<(Signer<Credential>, Option<Instant>)>,
 }
 
 impl Auth {
-    /// Looks for nothing yet. Blocks.
+    /// Creates the signer without looking up credentials yet. Blocks.
     pub(super) fn new(config: &Config, timeout: Duration) -> Result<Self> {
-        // Who gives out credentials is trusted as the system says, however the store is; and where there is nobody,
-        // there is time left to say so.
+        // Credential providers are verified against the system's CAs, whatever the store's TLS settings. The shorter
+        // timeout leaves time to report that no provider responded.
         let settings = Settings {
             timeout: timeout / 4,
             ..Settings::default()
@@ -71,12 +71,12 @@ impl Auth {
     pub(super) async fn sign(&self, head: &mut Parts, region: &str) -> Result<()> {
         let signer = self.signer.lock().0.clone();
         let signer = signer.with_request_signer(RequestSigner::new("s3", region));
-        // Its text may quote a file of secrets.
+        // Discard the error's text, which may quote a credentials file.
         let none = |_| StoreError::Denied("no credentials were found for it".to_owned());
         signer.sign(head, None).await.map_err(none)
     }
 
-    /// The server has refused the credentials: there may be new ones by now.
+    /// Discards the cached credentials after the server has rejected them, since new ones may be available.
     pub(super) fn renew(&self) {
         let (signer, renewed) = &mut *self.signer.lock();
         if renewed.is_none_or(|at| at.elapsed() >= RENEW) {
@@ -86,7 +86,7 @@ impl Auth {
     }
 }
 
-/// Files and servers that have credentials.
+/// File and HTTP access for the credential providers.
 #[derive(Debug, Clone)]
 struct System(Arc<Web>);
 
@@ -111,7 +111,7 @@ impl HttpSend for System {
     }
 }
 
-/// The hashes of the library that TLS has already.
+/// Hash functions from `ring`, which TLS already depends on.
 #[derive(Debug)]
 struct Ring;
 

@@ -1,4 +1,4 @@
-//! Requests to one bucket: signed, and their refusals understood.
+//! Sends signed requests to one bucket and interprets S3's error responses.
 
 use http::{Method, StatusCode};
 use parking_lot::Mutex;
@@ -18,7 +18,7 @@ use crate::{
     },
 };
 
-/// Codes of errors that are told on. Whatever else a server writes may quote credentials.
+/// The error codes that may appear in our error messages. Any other text from a server may quote credentials.
 const TOLD: [&str; 14] = [
     "AccessDenied",
     "AuthorizationHeaderMalformed",
@@ -40,7 +40,7 @@ pub(super) struct Client {
     web: Web,
     auth: Auth,
     config: Config,
-    /// Changes when the server names another region for the bucket.
+    /// Where requests go. It changes when the server names another region for the bucket.
     route: Mutex<Route>,
 }
 
@@ -59,7 +59,8 @@ impl Client {
         self.route.lock().region.clone()
     }
 
-    /// The answer, if it is one of success.
+    /// Sends a request and returns the response if it is successful. If access is denied, reloads the credentials and
+    /// tries once more.
     pub(super) async fn send(&self, request: &Request) -> Result<Response> {
         match self.send_once(request).await {
             Err(StoreError::Denied(_)) => self.auth.renew(),
@@ -92,7 +93,7 @@ impl Client {
             has_moved = true;
             self.follow(&route);
         };
-        // A session that has ended is a 400, and an answer to HEAD cannot say which.
+        // An expired session gives a 400, and a HEAD response has no body to confirm that cause.
         if status == StatusCode::BAD_REQUEST && body.is_empty() {
             self.auth.renew();
         }
@@ -105,14 +106,15 @@ impl Client {
         self.web.send(head, request).await
     }
 
-    /// Returns the region that a refusal names, and its body.
+    /// Returns the region that an error response names, if any, and the response's body.
     async fn read_refusal(&self, answer: Response) -> (Option<String>, Vec<u8>) {
         let header = web::header(&answer, "x-amz-bucket-region").map(str::to_owned);
         let body = self.web.document(answer).await.unwrap_or_default();
         (region::named(header, &body), body)
     }
 
-    /// Finds the region with an empty listing. An answer to HEAD has no body that could name it.
+    /// Finds the bucket's region by requesting an empty listing, because a HEAD response has no body that could name
+    /// it.
     async fn ask_region(&self, route: &Route) -> Option<String> {
         let listing = Request::new(Method::GET, []).query("max-keys", "0");
         let answer = self.send_by(route, &listing).await.ok()?;
@@ -131,20 +133,20 @@ impl Client {
         }
     }
 
-    /// Reads an answer to its end, where an error can stand after a status of success.
+    /// Reads a whole response body and checks it for an error document, which S3 can send after a success status.
     pub(super) async fn body(&self, answer: Response) -> Result<Vec<u8>> {
         let body = self.web.document(answer).await?;
         refusal(StatusCode::OK, &body).map_or(Ok(body), Err)
     }
 
-    /// The document that a request is answered with.
+    /// Sends a request and parses its XML response.
     pub(super) async fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
         let body = self.body(self.send(request).await?).await?;
         quick_xml::de::from_reader(body.as_slice()).map_err(|_| web::unreadable())
     }
 }
 
-/// The error that a body tells of, if it does.
+/// Converts an S3 error document to a store error. Returns `None` if `body` is not one.
 fn refusal(status: StatusCode, body: &[u8]) -> Option<StoreError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]

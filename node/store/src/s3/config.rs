@@ -1,4 +1,4 @@
-//! Settings of the `s3` driver (image-api 7.2).
+//! Configuration of the `s3` driver.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,40 +7,40 @@ use crate::{
     remote::{Problem, problems, web::is_endpoint},
 };
 
-/// One bucket.
+/// The bucket that a store uses, and how to access it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Config {
-    /// `http(s)://host[:port]`
+    /// The server's URL: `http(s)://host[:port]`.
     pub endpoint: String,
-    /// Its name.
+    /// The name of the bucket.
     pub bucket: String,
-    /// What requests are signed for.
+    /// The region that requests are signed for.
     pub region: String,
-    /// Where requests name the bucket.
+    /// Whether the bucket name goes in the host or in the path.
     pub addressing: Addressing,
-    /// Make the bucket when an upload finds none.
+    /// Whether to create the bucket if an upload finds it missing.
     pub create_bucket: bool,
-    /// Empty: from `credentials_file`; without that from the environment, a web identity, or the role of the container
-    /// or instance.
+    /// The access key. If empty, credentials come from `credentials_file`. Without that, they come from the
+    /// environment, a web identity, or the role of the container or instance.
     pub access_key: Secret,
-    /// That of `access_key`.
+    /// The secret that belongs to `access_key`.
     pub secret_key: Secret,
-    /// A file as `~/.aws/credentials`; it is read again when the server refuses what it said.
+    /// A file in the format of `~/.aws/credentials`. It is read again when the server rejects its credentials.
     pub credentials_file: String,
-    /// The section of that file.
+    /// The section of `credentials_file` to use.
     pub profile: String,
 }
 
-/// Where requests name the bucket.
+/// Where the bucket name goes in request URLs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Addressing {
-    /// In the host for AWS, where certificates fit that; else in the path.
+    /// In the host for AWS, if its certificates cover the resulting name. Otherwise in the path.
     Auto,
-    /// `host/bucket/key`
+    /// Path style: `host/bucket/key`.
     Path,
-    /// `bucket.host/key`
+    /// Virtual-hosted style: `bucket.host/key`.
     Virtual,
 }
 
@@ -61,7 +61,7 @@ impl Default for Config {
 }
 
 impl Config {
-    /// What keeps it from being used.
+    /// Returns the errors in this configuration.
     pub fn problems(&self) -> Vec<Problem> {
         let is_plain = |name: &str| {
             let plain = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
@@ -94,7 +94,7 @@ impl Config {
         ])
     }
 
-    /// The URL of the bucket.
+    /// Returns the URL of the bucket.
     pub(super) fn base(&self) -> String {
         let (endpoint, bucket) = (self.endpoint.trim_end_matches('/'), &self.bucket);
         let in_host = match self.addressing {

@@ -1,5 +1,5 @@
-//! What a bucket holds: ListObjects, in its first version, which every server has, and ListMultipartUploads. A bucket
-//! that is not there holds nothing.
+//! Lists a bucket's objects and unfinished uploads, with ListObjects (version 1, which every server supports) and
+//! ListMultipartUploads. A missing bucket is treated as empty.
 
 use http::Method;
 use serde::Deserialize;
@@ -12,7 +12,7 @@ use crate::{
     remote::{pages::Page, web::Request},
 };
 
-/// A page of either.
+/// One page of a ListObjects or ListMultipartUploads response.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Listing {

@@ -1,11 +1,11 @@
-//! Location URLs of the `s3` driver: `s3[+http|+https]://[key:secret@]host/bucket/name` (image-api 7.3).
+//! Location URLs of the `s3` driver: `s3[+http|+https]://[key:secret@]host/bucket/name`.
 //!
-//! A URL only names an object of the configured bucket: neither its scheme nor its credentials are ever used.
+//! A URL only identifies an object in the configured bucket. Its scheme and credentials are never used for requests.
 
 use super::Config;
 use crate::{Result, StoreError, key::is_name, remote::web::without_scheme};
 
-/// That of an object, as the reference writes it.
+/// Returns the location URL of an object, in the form that Glance writes.
 pub(super) fn url(config: &Config, name: &str) -> String {
     let scheme = match config.endpoint.starts_with("https://") {
         true => "s3+https",
@@ -15,11 +15,11 @@ pub(super) fn url(config: &Config, name: &str) -> String {
     format!("{scheme}://{host}/{}/{name}", config.bucket)
 }
 
-/// The name of the object at a location of this store.
+/// Extracts the object name from a location of this store.
 pub(super) fn name<'a>(config: &Config, url: &'a str) -> Result<&'a str> {
     let parse = || {
         let (scheme, rest) = url.split_once("://")?;
-        // A secret may have any character, slashes too.
+        // The secret may contain any character, including slashes.
         let (place, name) = rest.rsplit('@').next()?.rsplit_once('/')?;
         let (host, bucket) = place.rsplit_once('/')?;
         let is_ours = matches!(scheme, "s3" | "s3+http" | "s3+https")

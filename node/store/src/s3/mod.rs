@@ -1,4 +1,4 @@
-//! The `s3` driver: objects of one bucket, each named by its key, at AWS or any server that speaks as it does.
+//! The `s3` driver, which stores each object under its key in one bucket, on AWS or any S3-compatible server.
 
 mod auth;
 mod client;
@@ -33,13 +33,13 @@ use crate::{
     },
 };
 
-/// Bytes of every part but the last at least.
+/// Minimum size in bytes of every part except the last.
 pub const LEAST_PART: u64 = 5 << 20;
 
-/// The region of servers that know of none, and the one that a new bucket must not name.
+/// The default region, used for servers without regions. A request to create a bucket must not name it.
 const FIRST_REGION: &str = "us-east-1";
 
-/// A store of objects in a bucket. Clones are the same.
+/// A store of objects in an S3 bucket. Cloning it gives another handle to the same store.
 #[derive(Clone)]
 pub struct S3Store {
     config: Arc<Config>,
@@ -48,7 +48,7 @@ pub struct S3Store {
 }
 
 impl S3Store {
-    /// Asks the server nothing yet; fails where the certificates cannot be read. Blocks.
+    /// Creates the store without contacting the server. Fails if the CA certificates cannot be read. Blocks.
     pub fn open(config: Config, settings: Settings) -> Result<Self> {
         Ok(Self {
             client: Arc::new(Client::new(&config, &settings)?),
@@ -125,7 +125,7 @@ impl Store for S3Store {
 
     async fn delete(&self, url: &str) -> Result<()> {
         let name = location::name(&self.config, url)?;
-        // DELETE does not say whether there was anything.
+        // Check first, because DELETE does not report whether the object existed.
         self.head(name).await?;
         let request = Request::new(Method::DELETE, [name]);
         self.client.send(&request).await.map(drop)

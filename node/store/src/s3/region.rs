@@ -1,10 +1,10 @@
-//! Where requests go when the bucket is in another region than the configured one. Locations keep the configured endpoint.
+//! Redirects requests when the bucket is not in the configured region. Location URLs keep the configured endpoint.
 
 use serde::Deserialize;
 
 use super::Config;
 
-/// Bytes of a region's name at most.
+/// Maximum length of a region name, in bytes.
 const MAX_NAME_BYTES: usize = 64;
 
 /// The region that requests are signed for, and the URL of the bucket there.
@@ -22,7 +22,8 @@ impl Route {
         }
     }
 
-    /// An endpoint of AWS becomes that of the region. Any other endpoint stays, so no answer can send requests to a third party.
+    /// Returns the route for `region`. An AWS endpoint is replaced by that region's. Any other endpoint is kept, so
+    /// that no response can redirect requests to a third party.
     pub(super) fn in_region(config: &Config, region: String) -> Self {
         let mut config = config.clone();
         if let Some(endpoint) = aws_endpoint(&config.endpoint, &region) {
@@ -40,7 +41,7 @@ fn aws_endpoint(endpoint: &str, region: &str) -> Option<String> {
     let service = match labels[..] {
         ["s3"] | ["s3", _] => "s3",
         ["s3", "dualstack", _] => "s3.dualstack",
-        // As in s3-eu-west-1.
+        // The legacy form, such as `s3-eu-west-1`.
         [old] if old.starts_with("s3-") && old.ends_with(|c: char| c.is_ascii_digit()) => "s3",
         _ => return None,
     };

@@ -1,4 +1,4 @@
-//! What the `s3` driver decides without a server.
+//! Tests of the `s3` driver that need no server.
 
 use super::*;
 use crate::Secret;
@@ -44,7 +44,7 @@ fn no_location_leads_out_of_the_bucket() {
     ] {
         assert!(location::name(&config(), url).is_err(), "{url}");
     }
-    // An escape in a name is no escape on the way to the server.
+    // A percent sign in a name is itself encoded, so the server does not decode it as an escape.
     let head = Request::new(Method::GET, ["%2e%2e"]).head(&config().base());
     assert_eq!(head.unwrap().uri.path(), "/images/%252e%252e");
 }

@@ -1,4 +1,4 @@
-//! The requests of an upload: PutObject, or a multipart upload.
+//! The S3 requests of an upload: PutObject, or a multipart upload.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -19,16 +19,17 @@ use crate::{
 
 const MARK: &str = "x-amz-meta-glimpse-put";
 
-/// It is signed, and so the one checksum that every server compares.
+/// The checksum header. It is part of the signature, which makes it the only checksum that every server verifies.
 const CHECKSUM: &str = "x-amz-content-sha256";
 
-/// A request about a multipart upload.
+/// Creates a request that refers to a multipart upload.
 pub(super) fn about(method: Method, attempt: &Attempt) -> Request {
     Request::new(method, [attempt.key.as_str()]).query("uploadId", &attempt.id)
 }
 
 impl S3Store {
-    /// Makes an object, but none in place of another where the server can see to that.
+    /// Sends a request that creates an object. It never overwrites an existing object, if the server supports
+    /// conditional writes.
     async fn create(&self, request: Request) -> Result<()> {
         let careful = request.clone().header("if-none-match", "*");
         let answer = match self.client.send(&careful).await {
@@ -53,7 +54,8 @@ impl Server for S3Store {
     }
 
     async fn make_place(&self, _: &str) -> Result<()> {
-        // An aborted upload is a 404 too. In us-east-1, CreateBucket resets the ACL of a bucket that exists.
+        // An aborted upload also gives a 404, so check the bucket first. In us-east-1, CreateBucket resets the ACL of
+        // an existing bucket.
         let bucket = self.client.send(&Request::new(Method::HEAD, [])).await;
         if bucket.found()?.is_some() {
             return Ok(());

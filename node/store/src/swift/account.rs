@@ -1,4 +1,4 @@
-//! The account that requests go to, and by whose rights.
+//! Selects the Swift account that requests go to, and the credentials that they use.
 
 use std::sync::Arc;
 
@@ -14,14 +14,14 @@ use crate::{
 
 #[derive(Clone)]
 pub(super) struct Account {
-    /// Of the store's user.
+    /// The client that is authenticated as the store's own user.
     pub(super) own: Arc<Client>,
-    /// Whose account it is; `None`: that user's.
+    /// The project that owns the account, or `None` for the account of the store's own user.
     pub(super) project: Option<Arc<Project>>,
 }
 
 impl Account {
-    /// The answer, if it is one of success.
+    /// Sends a request to the account and returns the response if it is successful.
     pub(super) async fn send(&self, request: &Request) -> Result<Response> {
         match &self.project {
             Some(project) => project.send(request).await,
@@ -29,7 +29,7 @@ impl Account {
         }
     }
 
-    /// The list that a request is answered with.
+    /// Sends a request and parses its response as a JSON list. An empty response is an empty list.
     pub(super) async fn list<T: DeserializeOwned>(&self, request: &Request) -> Result<Vec<T>> {
         let answer = self.send(request).await?;
         if answer.status() == StatusCode::NO_CONTENT || web::length(&answer) == Some(0) {

@@ -1,4 +1,4 @@
-//! The three ways to log in. Each gives a token, how long it lasts, and the URL of the account.
+//! Authentication for Swift, in versions 1, 2 and 3. Each yields a token, its lifetime and the URL of the account.
 
 use std::time::Duration;
 
@@ -16,19 +16,20 @@ use crate::{
     },
 };
 
-/// What a login gave.
+/// The result of a successful login.
 #[derive(Clone)]
 pub(super) struct Login {
     pub(super) token: HeaderValue,
-    /// `None`: until it is refused.
+    /// The token's lifetime. With `None`, it is used until the server rejects it.
     pub(super) lasts: Option<Duration>,
     pub(super) account: String,
-    /// Version 3: the ids of who has logged in, and where. Version 1 has only the name of the account.
+    /// The IDs of the authenticated user and project, with version 3. Version 1 provides only the account name, as
+    /// `project`.
     pub(super) user: String,
     pub(super) project: String,
 }
 
-/// To the configured project, or to that of a trust.
+/// Logs in to the configured project, or to the project of `trust` if that is given.
 pub(super) async fn login(config: &Config, web: &Web, trust: Option<&str>) -> Result<Login> {
     let key = match config.key_file.as_str() {
         "" => config.key.reveal().to_owned(),
@@ -126,7 +127,7 @@ impl Asking<'_> {
         })
     }
 
-    /// Those of the service in its region.
+    /// Returns the catalog's endpoints for the configured service type and region.
     fn endpoints<'a>(&'a self, catalog: &'a Value) -> impl Iterator<Item = &'a Value> {
         let all = |list: &'a Value| list.as_array().into_iter().flatten();
         let Config {
@@ -153,7 +154,7 @@ impl Asking<'_> {
         accounts.dedup();
         let account = match (self.config.endpoint.as_str(), accounts.as_slice()) {
             ("", [only]) => only,
-            // Any of several might be another cluster next time.
+            // Do not pick one of several endpoints, since the next login might pick another cluster.
             ("", all) => {
                 let count = all.len();
                 return Err(StoreError::Unavailable(format!(
@@ -172,7 +173,7 @@ impl Asking<'_> {
         })
     }
 
-    /// Keystone's answer: the token in its head, and its body.
+    /// Posts an authentication request to Keystone. Returns the token from the response headers, and the response body.
     async fn post(&self, path: &[&str], auth: &Value) -> Result<(Option<String>, Value)> {
         let request = Request::new(Method::POST, path.iter().copied())
             .header("content-type", "application/json")
@@ -187,7 +188,7 @@ impl Asking<'_> {
         let head = request.head(self.config.auth())?;
         let answer = self.web.send(head, &request).await?;
         let text = format!("its login is answered {}", answer.status());
-        // Never `NotFound`: that would be said of an object.
+        // Never return `NotFound` here, because callers would take it to mean that an object is missing.
         match answer.status().as_u16() {
             200..300 => Ok(answer),
             401 | 403 => Err(StoreError::Denied(text)),
@@ -197,7 +198,7 @@ impl Asking<'_> {
     }
 }
 
-/// From now to a time of RFC 3339.
+/// Returns the time remaining until an RFC 3339 timestamp.
 fn until(time: &Value) -> Option<Duration> {
     let time: Timestamp = time.as_str()?.parse().ok()?;
     time.duration_since(Timestamp::now()).try_into().ok()

@@ -1,4 +1,4 @@
-//! Requests with a token that is renewed before it ends and when it is refused.
+//! Sends authenticated requests to Swift. The token is renewed before it expires, and whenever the server rejects it.
 
 use std::{
     sync::Arc,
@@ -22,18 +22,19 @@ use crate::{
     },
 };
 
-/// A token is used for this share of its time: the server looks at it again for each segment that it reads.
+/// Fraction of a token's lifetime after which it is renewed. The margin is needed because the server checks the token
+/// again for each segment that it reads.
 const USED_FOR: f64 = 0.8;
 
-/// A password that was refused is not tried again for so long: Keystone may lock its user.
+/// Backoff after a password is rejected, because repeated failures may make Keystone lock the user.
 const REFUSED_FOR: Duration = Duration::from_secs(2);
 
 pub(super) struct Client {
     pub(super) config: Arc<Config>,
     pub(super) web: Arc<Web>,
-    /// The id of the one that it logs in by.
+    /// The ID of the Keystone trust that this client logs in with, if any.
     pub(super) trust: Option<String>,
-    /// What came of the last login, and when. Held during the next one, so that one does it for all.
+    /// The result and time of the last login. The lock is held during a login, so that concurrent requests share it.
     last: Mutex<Option<(Result<Arc<Login>>, Instant)>>,
 }
 
@@ -48,7 +49,7 @@ impl Client {
         })
     }
 
-    /// One of the same user, over the same connections.
+    /// Returns a client that logs in as the same user with the trust `id`, and shares this client's connections.
     pub(super) fn by_trust(&self, id: String) -> Self {
         Self {
             config: Arc::clone(&self.config),
@@ -58,7 +59,8 @@ impl Client {
         }
     }
 
-    /// The answer, if it is one of success. Without `to` it is that of the account that the login names.
+    /// Sends a request to the base URL `to`, or to the login's own account, and returns the response if it is
+    /// successful. After a 401, logs in again and retries once.
     pub(super) async fn send(&self, to: Option<&str>, request: &Request) -> Result<Response> {
         let mut refused = None;
         loop {
@@ -78,7 +80,7 @@ impl Client {
         serde_json::from_slice(&self.web.document(answer).await?).map_err(|_| web::unreadable())
     }
 
-    /// One that is good, and not the one that was refused.
+    /// Returns a valid login other than `refused`, logging in again if necessary.
     pub(super) async fn login(&self, refused: Option<&Arc<Login>>) -> Result<Arc<Login>> {
         let asked = Instant::now();
         let mut last = self.last.lock().await;
@@ -98,7 +100,7 @@ impl Client {
         let outcome = login(&self.config, &self.web, self.trust.as_deref())
             .await
             .or_else(|error| match &*last {
-                // While nobody gives a new token, the old one serves for what is left of its time.
+                // If renewal fails, keep using the old token for the rest of its lifetime.
                 Some((Ok(old), at)) if refused.is_none() => {
                     let left = old.lasts.and_then(|lasts| lasts.checked_sub(at.elapsed()));
                     let lasts = Some(left.ok_or(error)?);
@@ -119,7 +121,7 @@ impl Client {
 mod tests {
     use super::*;
 
-    /// One whose logins fail, with a token for 100 minutes that is so many old.
+    /// Returns a client whose logins fail, holding a 100-minute token that is `minutes` old.
     async fn cut_off(minutes: u64) -> Client {
         let config = Config {
             auth_url: "http://127.0.0.1:1".to_owned(),

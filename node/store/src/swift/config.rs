@@ -1,4 +1,4 @@
-//! Settings of the `swift` driver (image-api 7.2).
+//! Configuration of the `swift` driver.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,60 +9,64 @@ use crate::{
     remote::{Problem, problems, web::is_endpoint},
 };
 
-/// The containers of one account, or of those of all projects.
+/// The containers that a store uses, in one account or in the accounts of all projects, and how to access them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Config {
-    /// What locations call the account: `swift+config://REFERENCE/container/name`.
+    /// The account's name in location URLs: `swift+config://REFERENCE/container/name`.
     pub reference: String,
-    /// Where tokens come from, with the version in its path.
+    /// The URL of the authentication service, including the version in its path.
     pub auth_url: String,
-    /// 1 (Swift's own, and that of Ceph's gateway), or 2 or 3 of Keystone.
+    /// The authentication protocol: 1 (Swift's own, also used by Ceph's gateway), or Keystone version 2 or 3.
     pub auth_version: u8,
-    /// `project:user`; with version 1 as the server has it.
+    /// The user, as `project:user`. With version 1, use the form that the server expects.
     pub user: String,
-    /// Version 3: in place of `user`; the key is its secret.
+    /// Version 3: an application credential to use instead of `user`. `key` is then its secret.
     pub application_credential_id: String,
     /// The password.
     pub key: Secret,
-    /// A file that has it instead, and is read at each login.
+    /// A file that contains the password, as an alternative to `key`. It is read at each login.
     pub key_file: String,
-    /// Version 3: the domain of the user, unless its name is given.
+    /// Version 3: the ID of the user's domain. Ignored if `user_domain_name` is set.
     pub user_domain_id: String,
-    /// Version 3: the same by its name.
+    /// Version 3: the name of the user's domain.
     pub user_domain_name: String,
-    /// Version 3: the domain of the project, unless its name is given.
+    /// Version 3: the ID of the project's domain. Ignored if `project_domain_name` is set.
     pub project_domain_id: String,
-    /// Version 3: the same by its name.
+    /// Version 3: the name of the project's domain.
     pub project_domain_name: String,
-    /// The URL of the account; empty: as the login says.
+    /// The URL of the account. If empty, it is taken from the login response.
     pub endpoint: String,
-    /// Which endpoint of the catalog: `public`, `internal` or `admin`.
+    /// The endpoint interface to select from the catalog: `public`, `internal` or `admin`.
     pub interface: String,
-    /// Which service of the catalog.
+    /// The service type to select from the catalog.
     pub service_type: String,
-    /// Which region of the catalog; empty: the only one.
+    /// The region to select from the catalog. May be empty if there is only one.
     pub region: String,
-    /// Its name.
+    /// The name of the container, or the name prefix if there are several.
     pub container: String,
-    /// So many first digits of an image's id, after `_`, end the name of its container; 0: one for all.
+    /// Number of leading digits of an image's ID that are appended, after `_`, to the container name. With 0, all
+    /// images share one container.
     pub multiple_containers_seed: usize,
-    /// Make a container when an upload finds none.
+    /// Whether to create a container if an upload finds it missing.
     pub create_container: bool,
-    /// Segments of a static large object at most, as the server has it; what has more becomes a dynamic one.
+    /// The server's limit on segments per static large object. An object with more segments becomes a dynamic large
+    /// object.
     pub max_manifest_segments: usize,
-    /// Keep each image in a container of its own, in the account of its owner: [`super::TenantStore`].
+    /// Whether to keep each image in its own container in its owner's account. See [`super::TenantStore`].
     pub multi_tenant: bool,
-    /// Multi-tenant: get into accounts by trusts of their users, and not only by the rights of `user`.
+    /// Multi-tenant: whether to access accounts through Keystone trusts from their users, in addition to the
+    /// permissions of `user`.
     pub use_trusts: bool,
-    /// Multi-tenant: the roles that a trust hands on.
+    /// Multi-tenant: the roles that a trust delegates.
     pub trust_roles: Vec<String>,
-    /// Multi-tenant: ids of projects that may write in all containers.
+    /// Multi-tenant: IDs of projects that may write to all containers.
     pub admin_tenants: Vec<String>,
-    /// Multi-tenant: whoever can log in may read the containers of public and community images (OSSN-0025).
+    /// Multi-tenant: whether every authenticated user may read the containers of public and community images
+    /// (OSSN-0025).
     pub public_acl: bool,
-    /// Multi-tenant: leftover containers of an account, and unfinished uploads in each, that one search looks into. The
-    /// first ones: only what is seen twice is removed.
+    /// Multi-tenant: how many leftover containers per account, and unfinished uploads per container, one scan examines.
+    /// A scan always takes the first ones, because a leftover is removed only after it was seen twice.
     pub max_leftovers: usize,
 }
 
@@ -99,12 +103,12 @@ impl Default for Config {
 }
 
 impl Config {
-    /// What the paths of requests for tokens and trusts are added to.
+    /// Returns the base URL for token and trust requests.
     pub(super) fn auth(&self) -> &str {
         self.auth_url.trim_end_matches('/')
     }
 
-    /// What keeps it from being used.
+    /// Returns the errors in this configuration.
     pub fn problems(&self) -> Vec<Problem> {
         let (url, name) = ("must be http(s)://host[:port]/path", "must be a name");
         let has_file = !self.key_file.is_empty();

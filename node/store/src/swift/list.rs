@@ -1,4 +1,4 @@
-//! What the containers hold: images, their segments, and segments that no image was made of.
+//! Lists the contents of a store's containers: images, their segments, and segments that belong to no image.
 
 use std::{collections::BTreeSet, future::ready};
 
@@ -21,28 +21,30 @@ use crate::{
     remote::{pages, web::Request},
 };
 
-/// Names of one listing at most, where users can make as many as they like: the largest image and its segments.
+/// Maximum number of names in a listing of a project's account, where users can create any number of objects. It is
+/// enough for the largest image and its segments.
 const MOST_CONFINED: usize = 10_001;
 
-/// A line of a listing, or of the manifest of a static large object, which Ceph's gateway has other names for.
+/// An entry of a listing or of a static large object's manifest. The aliases are the field names that Ceph's gateway
+/// uses.
 #[derive(Deserialize)]
 pub(super) struct Entry {
-    /// Empty for data that stands in a manifest itself.
+    /// The entry's name. Empty for data that is inlined in a manifest.
     #[serde(default, alias = "path")]
     pub(super) name: String,
     #[serde(default, alias = "size_bytes")]
     pub(super) bytes: u64,
     #[serde(default, alias = "etag")]
     pub(super) hash: String,
-    /// Of a manifest: only this of the segment counts.
+    /// In a manifest: the byte range of the segment that is used, if not all of it.
     pub(super) range: Option<String>,
-    /// Of a manifest: the segment is a manifest too.
+    /// In a manifest: whether the segment is itself a manifest.
     #[serde(default)]
     pub(super) sub_slo: bool,
 }
 
 impl SwiftStore {
-    /// A bound that holds only in the accounts of projects.
+    /// Returns the limit `most` for a multi-tenant store, and no limit otherwise.
     fn confined_to(&self, most: usize) -> usize {
         match self.config.multi_tenant {
             true => most,
@@ -50,7 +52,8 @@ impl SwiftStore {
         }
     }
 
-    /// What begins with `prefix` in a container, or without one in the account, by name. What is not there holds nothing.
+    /// Streams the entries whose names start with `prefix`, sorted by name. Lists `container`, or the account if that
+    /// is `None`. A missing container or account is treated as empty.
     pub(super) fn entries(
         &self,
         container: Option<&str>,
@@ -69,14 +72,14 @@ impl SwiftStore {
                 Ok((page, next))
             }
         });
-        // What is listed may be deleted: nothing that was not asked for.
+        // Check the prefix here too, because the listed entries may get deleted.
         let prefix = prefix.to_owned();
         all.take(self.confined_to(MOST_CONFINED))
             .try_filter(move |entry| ready(entry.name.starts_with(&prefix)))
             .boxed()
     }
 
-    /// Those that may hold images.
+    /// Returns the names of the containers that may hold images.
     async fn containers(&self) -> Result<Vec<String>> {
         let config = &self.config;
         if config.multiple_containers_seed == 0 {
@@ -106,7 +109,7 @@ impl SwiftStore {
         }
         let key = name.clone();
         let url = Object { container, name }.url(&self.config);
-        // A manifest may be listed with its own size.
+        // The listing may give the size of a manifest rather than of its image, so look up small entries.
         let size = match bytes < segments::MOST_MANIFEST {
             true => {
                 let stat = self.uploads.settings.retry.run(|| self.stat(&url)).await;
@@ -117,7 +120,7 @@ impl SwiftStore {
         Ok(size.map(|size| Listed { key, url, size }))
     }
 
-    /// Those of which there are segments, but for an object's own.
+    /// Returns the unfinished uploads, which are the groups of segments that do not belong to a finished object.
     pub(super) async fn unfinished(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
         let containers = match key {
             Some(key) => vec![Object::of_key(&self.config, key).container],
@@ -140,7 +143,8 @@ impl SwiftStore {
                 .iter()
                 .take(self.confined_to(self.config.max_leftovers))
             {
-                // The only one beside an object is taken for that one's, which spares a request for each image.
+                // If an object has just one group of segments next to it, assume that the group is its own. This saves
+                // a request per image.
                 let is_own = objects.contains(&attempt.key)
                     && (of_key.len() == 1 || self.is_finished(attempt).await?);
                 unfinished.extend((!is_own).then(|| attempt.clone()));

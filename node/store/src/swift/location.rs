@@ -1,7 +1,8 @@
-//! Location URLs of the `swift` driver (image-api 7.3): `swift+config://reference/container/name`, and of old
+//! Location URLs of the `swift` driver: `swift+config://reference/container/name`, and the legacy form
 //! `swift[+http|+https]://user:key@auth/container/name`.
 //!
-//! A URL only names an object of the configured account: the key in an old one is never used, and need not be right.
+//! A URL only identifies an object in the configured account. The key in a legacy URL is never used and need not be
+//! correct.
 
 use http::Method;
 use percent_encoding::percent_decode_str;
@@ -13,7 +14,7 @@ use crate::{
     remote::web::{Request, without_scheme},
 };
 
-/// An object of the account: an image, or a segment of one.
+/// An object in the account: an image or one of its segments.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Object {
     pub(super) container: String,
@@ -21,7 +22,8 @@ pub(super) struct Object {
 }
 
 impl Object {
-    /// Where a key is put. Dashes are counted as the reference counts them.
+    /// Returns the object that `key` is uploaded to. Dashes in the container suffix are counted the same way as in
+    /// Glance.
     pub(super) fn of_key(config: &Config, key: &str) -> Self {
         let (mut container, seed) = (config.container.clone(), config.multiple_containers_seed);
         if config.multi_tenant {
@@ -35,7 +37,7 @@ impl Object {
         Self { container, name }
     }
 
-    /// What is at a location of this store.
+    /// Parses a location of this store.
     pub(super) fn at(config: &Config, url: &str) -> Result<Self> {
         let parse = || {
             let (scheme, rest) = url.split_once("://")?;
@@ -60,7 +62,8 @@ impl Object {
         parse().ok_or(StoreError::BadLocation)
     }
 
-    /// What a manifest calls `/container/name`; `None` for what a URL would take for another path.
+    /// Parses a manifest's `/container/name` path. Returns `None` if it has no name, or has `.` or `..` segments, which
+    /// a URL would resolve to another path.
     pub(super) fn of_path(path: &str) -> Option<Self> {
         let (container, name) = path.trim_start_matches('/').split_once('/')?;
         let climbs = path.split('/').any(|part| matches!(part, "." | ".."));
@@ -85,17 +88,18 @@ impl Object {
     }
 }
 
-/// Whether images may lie in it, with whatever seed they were put.
+/// Returns true if `container` may hold this store's images, whichever `multiple_containers_seed` they were uploaded
+/// with.
 pub(super) fn is_our_container(config: &Config, container: &str) -> bool {
     let of_id = |c: char| c.is_ascii_hexdigit() || c == '-';
-    // Keys that are no ids have other letters.
+    // Keys that are not UUIDs can contain other letters.
     let of_key = |c: char| config.multiple_containers_seed > 0 && c.is_ascii_alphabetic();
     let is_seed = |seed: &str| seed.chars().all(|c| of_id(c) || of_key(c));
     let rest = container.strip_prefix(&config.container);
     rest.is_some_and(|rest| rest.is_empty() || rest.strip_prefix('_').is_some_and(is_seed))
 }
 
-/// Whether it may be the id of a project, and means nothing else in a URL or an ACL.
+/// Returns true if `id` is a plausible project ID that has no special meaning in a URL or an ACL.
 pub(super) fn is_project(id: &str) -> bool {
     let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     (1..=64).contains(&id.len()) && id.chars().all(fits)

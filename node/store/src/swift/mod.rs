@@ -1,4 +1,4 @@
-//! The `swift` driver: objects of one account, each named by its key, in OpenStack Swift or Ceph's gateway.
+//! The `swift` driver, which stores each object under its key in one account, on OpenStack Swift or Ceph's gateway.
 
 mod account;
 mod auth;
@@ -34,7 +34,7 @@ use crate::{
 
 const MARK: &str = "x-object-meta-glimpse-put";
 
-/// A store of objects in containers. Clones are the same.
+/// A store of objects in Swift containers. Cloning it gives another handle to the same store.
 #[derive(Clone)]
 pub struct SwiftStore {
     config: Arc<Config>,
@@ -44,7 +44,7 @@ pub struct SwiftStore {
 }
 
 impl SwiftStore {
-    /// Asks the server nothing yet; fails where the certificates cannot be read. Blocks.
+    /// Creates the store without contacting the server. Fails if the CA certificates cannot be read. Blocks.
     pub fn open(config: Config, settings: Settings) -> Result<Self> {
         let config = Arc::new(config);
         let own = Arc::new(Client::new(Arc::clone(&config), &settings)?);
@@ -60,7 +60,8 @@ impl SwiftStore {
         Ok(Object::of_key(&self.config, key::check(key)?).url(&self.config))
     }
 
-    /// The head of an object by the newest of its replicas: what is removed is decided by it.
+    /// Sends a HEAD request to the newest replica of an object. Deletions depend on the result, so it must not be
+    /// stale.
     async fn newest(&self, object: &Object) -> Result<Response> {
         let request = object.request(Method::HEAD).header("x-newest", "true");
         self.account.send(&request).await
@@ -89,7 +90,7 @@ impl Store for SwiftStore {
 
     fn locate(&self, url: &str) -> Option<Located> {
         let object = Object::at(&self.config, url).ok()?;
-        // No client may name the node's own credentials (OSSA-2015-002).
+        // Clients must not supply a location that refers to the node's own credentials (OSSA-2015-002).
         (!url.starts_with("swift+config")).then(|| Located {
             url: object.url(&self.config),
             name: Some(object.name),
@@ -115,7 +116,7 @@ impl Store for SwiftStore {
     }
 
     async fn find_place(&self) -> Result<()> {
-        // Of many containers none has to be there yet.
+        // With multiple containers, none of them has to exist yet.
         if !self.config.create_container && self.config.multiple_containers_seed == 0 {
             let request = Request::new(Method::HEAD, [self.config.container.as_str()]);
             self.account.send(&request).await?;

@@ -1,5 +1,8 @@
-//! Ranges of objects. For each range of a large one the server would read its manifest, or list its container; so that is
-//! done here, once, beside the first read, and later ones go straight to their segment.
+//! Reads ranges of Swift objects.
+//!
+//! For each range of a large object, the server would have to read the manifest or list the container. The driver
+//! instead fetches the segment layout once, in the background during the first read, and sends later reads directly to
+//! their segment.
 
 use std::{
     ops::Range,
@@ -18,13 +21,14 @@ use crate::{
     remote::{range, web},
 };
 
-/// How long a layout is used. No key: one that is out of date costs a request, since segments are held to their ETags.
+/// How long a layout is cached. It is not configurable: segments are checked against their ETags, so a stale layout
+/// only costs a request.
 pub(super) const KEPT: Duration = Duration::from_secs(300);
 
-/// Bytes whose MD5 costs the server more than another request.
+/// Length in bytes from which computing an MD5 costs the server more than an extra request.
 const LONG: u64 = 4 << 20;
 
-/// The layout of an object, once it has come.
+/// The cache entry for an object's layout, which is set once it has been fetched.
 pub(super) struct Known {
     asked: Once,
     pub(super) layout: OnceLock<Layout>,
@@ -38,7 +42,7 @@ impl Default for Known {
 }
 
 pub(super) struct Layout {
-    /// Of the whole.
+    /// The ETag of the whole object.
     pub(super) etag: String,
     pub(super) segments: Vec<Segment>,
 }
@@ -46,13 +50,13 @@ pub(super) struct Layout {
 pub(super) struct Segment {
     pub(super) object: Object,
     pub(super) etag: String,
-    /// Its place in the whole.
+    /// The segment's byte range within the whole object.
     pub(super) range: Range<u64>,
 }
 
 impl Layout {
-    /// `None`: it is more than a row of plain segments, or they are not those of the object with this ETag, as where a
-    /// listing is behind.
+    /// Builds the layout from a list of segments. Returns `None` unless they are all plain segments and together match
+    /// `etag`, which a stale listing does not.
     pub(super) fn of(etag: String, entries: Vec<Entry>) -> Option<Self> {
         let (mut segments, mut all, mut start) = (Vec::new(), Md5::new(), 0_u64);
         for entry in entries {
@@ -70,7 +74,7 @@ impl Layout {
         (hex::encode(all.finalize()) == etag).then_some(Self { etag, segments })
     }
 
-    /// The one that has all of a range.
+    /// Returns the segment that contains all of `range`, if there is one.
     fn segment_of(&self, range: &Range<u64>) -> Option<&Segment> {
         let before = self
             .segments
@@ -117,8 +121,11 @@ impl SwiftStore {
         range::pieces(answer, &range, etag)
     }
 
-    /// Swift computes the MD5 of whatever it reads from the first byte of an object on, which takes it about as long as all
-    /// else. So a long range from there is asked for as a short one and the rest. Its auditors compare objects all the same.
+    /// Reads a range of one segment.
+    ///
+    /// Swift computes an MD5 over any read that starts at an object's first byte, which takes about as long as the rest
+    /// of the request. A long range from offset 0 is therefore split into the first byte and the remainder. Swift's
+    /// auditors still verify the objects.
     async fn read_segment(&self, segment: &Segment, range: Range<u64>) -> Result<Pieces> {
         let read = |range| async move {
             let answer = self.ask(&segment.object, &range).await?;
@@ -136,7 +143,7 @@ impl SwiftStore {
         self.account.send(&request).await
     }
 
-    /// In the background. Where it fails the server goes on finding the segments.
+    /// Fetches an object's layout in the background. If that fails, reads continue to let the server find the segments.
     fn learn(&self, object: Object, manifest: Manifest, etag: String, known: Arc<Known>) {
         let store = self.clone();
         tokio::spawn(async move {

@@ -1,7 +1,8 @@
-//! Large objects: a manifest that names its segments one by one (static), or by how their names begin (dynamic).
+//! Swift large objects. A static manifest lists its segments one by one, and a dynamic manifest gives their name
+//! prefix.
 //!
-//! Ours are `<key>.<attempt>-00001` and so on, where the reference has `<key>-00001`: what a failed or forgotten upload
-//! still sends can never become a part of the next one's image.
+//! This driver names segments `<key>.<attempt>-00001` and so on, whereas Glance uses `<key>-00001`. A late segment from
+//! a failed or abandoned upload can therefore never become part of the next upload's image.
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::Method;
@@ -11,24 +12,24 @@ use reqwest::Response;
 use super::{MARK, SwiftStore, list::Entry, location::Object};
 use crate::{Attempt, Result, errors::Found as _, key::is_key, remote::web};
 
-/// Bytes of a manifest at most, as Swift has it by default.
+/// Maximum size of a manifest in bytes, which is Swift's default limit.
 pub(super) const MOST_MANIFEST: u64 = 8 << 20;
 
-/// Manifests within manifests at most, as Swift has it.
+/// Maximum nesting depth of manifests, which is Swift's limit.
 const MOST_NESTED: u32 = 10;
 
-/// Segments that are deleted at once.
+/// Number of segments that are deleted concurrently.
 const DELETES: usize = 8;
 
-/// What the head of an object says of its segments.
+/// The kind of large object, according to the object's headers.
 pub(super) enum Manifest {
     Static,
-    /// They are those whose names begin as that of this one.
+    /// A dynamic large object, whose segments are the objects with this container and name prefix.
     Dynamic(Object),
 }
 
 impl Manifest {
-    /// `None`: it has none.
+    /// Reads the manifest kind from a response's headers. Returns `None` for a plain object.
     pub(super) fn of(answer: &Response) -> Option<Self> {
         let is_static = web::header(answer, "x-static-large-object");
         if is_static.is_some_and(|told| told.eq_ignore_ascii_case("true")) {
@@ -39,13 +40,13 @@ impl Manifest {
     }
 }
 
-/// The name of a segment up to its number.
+/// Strips the five-digit number from a segment name. Returns `None` if `name` does not end in one.
 pub(super) fn without_number(name: &str) -> Option<&str> {
     let (stem, number) = name.rsplit_once('-')?;
     (number.len() == 5 && number.bytes().all(|byte| byte.is_ascii_digit())).then_some(stem)
 }
 
-/// Whose segment it is, if it is one of ours.
+/// Returns the upload that a segment belongs to, if its name follows this driver's scheme.
 pub(super) fn attempt_of(name: &str) -> Option<Attempt> {
     let (key, id) = without_number(name)?.split_once('.')?;
     let is_nonce = id.len() == 16 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -54,7 +55,7 @@ pub(super) fn attempt_of(name: &str) -> Option<Attempt> {
 }
 
 impl SwiftStore {
-    /// What the names of an attempt's segments begin with.
+    /// Returns the container and name prefix of an upload's segments.
     pub(super) fn prefix(&self, Attempt { key, id }: &Attempt) -> Object {
         Object {
             name: format!("{key}.{id}-"),
@@ -68,8 +69,8 @@ impl SwiftStore {
         segment
     }
 
-    /// Those of a large object, in their order, each named by its path. None where the server keeps a static manifest to
-    /// itself, as the gateway of Ceph 16 does.
+    /// Returns the segments of a large object in order, each named by its path. The list is empty if the server does
+    /// not expose static manifests, like the gateway of Ceph 16.
     pub(super) async fn segments(
         &self,
         object: &Object,
@@ -100,7 +101,7 @@ impl SwiftStore {
             .await
     }
 
-    /// Whether the object under its key is made of an attempt's segments.
+    /// Returns true if the object under the upload's key consists of that upload's segments.
     pub(super) async fn is_finished(&self, attempt: &Attempt) -> Result<bool> {
         let (object, prefix) = (
             Object::of_key(&self.config, &attempt.key),
@@ -114,7 +115,8 @@ impl SwiftStore {
                 let segments = self.segments(&object, &Manifest::Static).await?;
                 let mark = head.as_ref().and_then(|head| web::header(head, MARK));
                 match segments.as_slice() {
-                    // In doubt it is: anybody may have taken the mark off.
+                    // If the mark is missing, assume that the upload finished, since any user may have removed the
+                    // mark.
                     [] => mark.is_none_or(|mark| mark.ends_with(&attempt.id)),
                     all => all.iter().any(|one| one.name.contains(&prefix.name)),
                 }
@@ -130,11 +132,11 @@ impl SwiftStore {
         self.remove_segments(segments).await
     }
 
-    /// Removes an object after its segments: whoever tries again still finds those that are left.
+    /// Removes an object's segments and then the object, so that a retry can still find the remaining segments.
     pub(super) async fn remove(&self, object: &Object) -> Result<()> {
         match Manifest::of(&self.newest(object).await?) {
             None => {}
-            // A shorter prefix is that of other images too.
+            // A prefix without the full object name could match other images too.
             Some(Manifest::Dynamic(prefix)) if !prefix.name.contains(&object.name) => {
                 tracing::warn!(
                     object = object.name,
@@ -144,7 +146,7 @@ impl SwiftStore {
             Some(manifest) => {
                 let segments = self.segments(object, &manifest).await?;
                 if let (Manifest::Static, []) = (manifest, segments.as_slice()) {
-                    // Only the server knows them.
+                    // Only the server knows the segments, so have it delete them.
                     let request = object.request(Method::DELETE);
                     let request = request.query("multipart-manifest", "delete");
                     let most = self.config.max_manifest_segments;
@@ -156,7 +158,7 @@ impl SwiftStore {
         self.remove_one(object.clone()).await
     }
 
-    /// With the segments of those that are manifests, which go first.
+    /// Removes segments. For a segment that is itself a manifest, removes its own segments first.
     pub(super) async fn remove_segments(&self, mut segments: Vec<Entry>) -> Result<()> {
         let mut levels = Vec::new();
         for _ in 0..MOST_NESTED {

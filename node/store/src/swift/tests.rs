@@ -1,4 +1,4 @@
-//! What the `swift` driver decides without a server.
+//! Tests of the `swift` driver that need no server.
 
 use super::{Config, SwiftStore, location::Object, segments::attempt_of};
 use crate::{Secret, Store as _, remote::Settings};
@@ -64,7 +64,7 @@ fn containers_are_named_as_the_reference_names_them() {
         };
         let object = Object::of_key(&seeded, "FDAE39A1-bac5-4238-aba4-69bcc726e848");
         assert_eq!(object.container, container);
-        // It is found after the seed was changed.
+        // The object is still found after the seed has changed.
         assert_eq!(Object::at(&config(), &object.url(&seeded)).unwrap(), object);
     }
 }

@@ -1,7 +1,7 @@
-//! The requests of an upload: one object, or segments and their manifest.
+//! The Swift requests of an upload: a single object, or segments and their manifest.
 //!
-//! The manifest is a static one wherever the server takes it: that is compared with its segments when it is put, and does
-//! not depend on listings, which may be behind.
+//! A static manifest is used whenever the server's segment limit allows it. The server checks it against the segments
+//! on upload, and it does not depend on container listings, which may lag.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -24,11 +24,11 @@ use crate::{
 
 const CHECKSUM: &str = "etag";
 
-/// At a listing, within one timeout.
+/// Number of times that a listing is polled within one timeout.
 const LOOKS: u32 = 10;
 
 impl SwiftStore {
-    /// Makes the object of a key, but none in place of another.
+    /// Builds a request that creates the object for `key` and never overwrites an existing one.
     fn create(&self, key: &str, mark: &str) -> Request {
         Object::of_key(&self.config, key)
             .request(Method::PUT)
@@ -37,7 +37,8 @@ impl SwiftStore {
             .header(MARK, mark)
     }
 
-    /// Waits for a listing that is behind: a dynamic large object is what that says.
+    /// Waits until the container listing shows all segments, since the listing defines the contents of a dynamic large
+    /// object.
     async fn until_listed(&self, attempt: &Attempt, segments: usize) -> Result<()> {
         let patience = self.uploads.settings.timeout;
         for _ in 0..LOOKS {
@@ -56,8 +57,8 @@ impl SwiftStore {
         )
     }
 
-    /// `NotFound` where the container is missing. Asked first, since a refusal of data that is still being sent may be
-    /// lost with its connection.
+    /// Fails with `NotFound` if the container is missing. Uploads check this first, because an error response that
+    /// arrives while the body is still being sent may be lost with the connection.
     pub(super) async fn has_container(&self, key: &str) -> Result<()> {
         self.account
             .send(&self.container(Method::HEAD, key))

@@ -1,4 +1,4 @@
-//! What every driver must do, checked against a store that is emptied after each case.
+//! The conformance suite that every driver must pass. The store is emptied after each case.
 
 use std::{fmt::Debug, ops::Range, time::Duration};
 
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::{Listed, Result, Store, StoreError, Stored};
 
 const MIB: usize = 1 << 20;
-/// Until when something that happens by itself must have happened.
+/// Timeout when waiting for background work to take effect.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Writes `data` in pieces of `piece` bytes.
@@ -32,7 +32,7 @@ pub async fn put(
     write.finish().await
 }
 
-/// Reads a range whole.
+/// Reads a whole range into memory.
 pub async fn collect(store: &dyn Store, url: &str, range: Range<u64>) -> Result<Vec<u8>> {
     let pieces = store.get(url, range).await?;
     pieces
@@ -43,16 +43,17 @@ pub async fn collect(store: &dyn Store, url: &str, range: Range<u64>) -> Result<
         .await
 }
 
-/// Everything in the store, in order of key.
+/// Lists everything in the store, sorted by key.
 pub async fn list(store: &dyn Store) -> Vec<Listed> {
     let mut all: Vec<Listed> = store.list().await.unwrap().try_collect().await.unwrap();
     all.sort_by(|a, b| a.key.cmp(&b.key));
     all
 }
 
-/// Bytes in which a shifted or swapped piece shows.
+/// Returns test data in which a shifted or swapped piece is detectable.
 pub fn sample(len: usize, salt: u64) -> Bytes {
-    // Repeated, which is quick in a debug build too, after a prime number of words: no two pieces are the same.
+    // Repeating a pattern is fast even in debug builds. Its period is a prime number of words, so no two pieces are
+    // equal.
     let words = (0..8191).map(|at| (at ^ salt).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     let period: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
     let mut data = period.repeat(len.div_ceil(period.len()));
@@ -60,7 +61,7 @@ pub fn sample(len: usize, salt: u64) -> Bytes {
     data.into()
 }
 
-/// Runs the suite on a store that holds nothing, and leaves it so. `part`: the bytes that its driver sends at once.
+/// Runs the suite on an empty store and leaves it empty. `part` is the number of bytes that the driver sends at a time.
 pub async fn conformance(store: &dyn Store, part: usize) {
     for case in [
         a_bad_key_is_refused(store).boxed_local(),
@@ -85,7 +86,8 @@ pub async fn conformance(store: &dyn Store, part: usize) {
     }
 }
 
-/// What a driver that cannot write has to pass. `url` names an object with this data, `missing` none.
+/// Runs the suite for a read-only driver. `url` must refer to an object that contains `data`, and `missing` to one that
+/// does not exist.
 pub async fn read_only(store: &dyn Store, url: &str, missing: &str, data: &Bytes) {
     let len = data.len() as u64;
     assert!(!store.capabilities().writable);
@@ -228,7 +230,7 @@ async fn the_later_of_two_writers_loses(store: &dyn Store, part: usize) {
 }
 
 async fn of_writers_that_end_at_once_one_wins(store: &dyn Store) {
-    // Not every server tells which was first.
+    // Not every server can detect which writer finished first.
     if store.capabilities().one_server {
         return;
     }
@@ -269,7 +271,7 @@ async fn nothing_is_visible_before_finish(store: &dyn Store, part: usize) {
         visible.iter().all(|listed| listed.key.is_empty()),
         "{visible:?}"
     );
-    // A store that is cleaned meanwhile does not lose it.
+    // A concurrent cleanup must not remove the active upload.
     store.remove_unfinished().await.unwrap();
     let stored = write.finish().await.unwrap();
     assert_eq!(store.stat(&stored.url).await.unwrap().size, size as u64);
@@ -284,7 +286,7 @@ async fn a_write_that_ends_early_leaves_nothing(store: &dyn Store, part: usize) 
 
         let mut write = store.put("early", None).await.unwrap();
         write.write(sample(size, 0)).await.unwrap();
-        // Else nothing might be found only because nothing has arrived yet.
+        // Wait until the server has a part. Otherwise the store could look clean only because nothing has arrived yet.
         if store.capabilities().one_server && size > part {
             until(|| async { store.attempts(None).await.unwrap().len() }, 1).await;
         }
@@ -403,7 +405,7 @@ async fn holds_nothing(store: &dyn Store) {
     assert_eq!(store.attempts(None).await.unwrap(), []);
 }
 
-/// Waits until the store holds these keys and nothing else.
+/// Waits until the store holds exactly these keys.
 async fn until_holds(store: &dyn Store, keys: &[&str]) {
     until(|| async { store.attempts(None).await.unwrap() }, []).await;
     let held = || async { Vec::from_iter(list(store).await.into_iter().map(|one| one.key)) };

@@ -1,4 +1,4 @@
-//! A layer that makes the calls of any store go wrong, as a test has planned it.
+//! A layer that injects planned faults into the calls of any store.
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -8,31 +8,31 @@ use crate::{
     layers::{Call, Layer, Operation},
 };
 
-/// What becomes of one call.
+/// The fault to inject into one call.
 #[derive(Debug, Clone)]
 pub enum Fault {
-    /// Nothing: a later one is meant.
+    /// No fault. Use this to skip ahead to a later call.
     Spared,
-    /// It is not made.
+    /// The call is not made, and fails with this error.
     Fails(StoreError),
-    /// It is made, and seems to have failed.
+    /// The call is made, but reports a failure as if its response was lost.
     LosesAnswer,
-    /// It never ends.
+    /// The call never completes.
     Hangs,
 }
 
-/// See the module. Calls for which nothing is planned go well.
+/// A layer with a queue of faults to inject. Calls without a planned fault run normally.
 #[derive(Debug, Default)]
 pub struct Faults(Mutex<Vec<(Operation, Fault)>>);
 
 impl Faults {
-    /// One for each of the next calls of an operation, after those that are planned already.
+    /// Queues one fault for each of the next calls of `operation`, after any that are already queued.
     pub fn plan(&self, operation: Operation, faults: impl IntoIterator<Item = Fault>) {
         let planned = faults.into_iter().map(|fault| (operation, fault));
         self.0.lock().extend(planned);
     }
 
-    /// How many have not met their call yet.
+    /// Returns the number of faults that have not been injected yet.
     pub fn left(&self) -> usize {
         self.0.lock().len()
     }

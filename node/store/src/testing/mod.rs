@@ -1,5 +1,5 @@
-//! For tests: the conformance suite that every driver passes, a layer of faults, and a disk that loses power and
-//! runs out of room (feature `testing`).
+//! Test support (feature `testing`): the conformance suite that every driver passes, a fault injection layer, and a
+//! simulated disk that can lose power and run out of space.
 
 #[expect(
     clippy::unwrap_used,

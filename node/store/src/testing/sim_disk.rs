@@ -1,8 +1,8 @@
-//! A disk in memory that can lose its power and run out of room.
+//! An in-memory disk that can simulate power failures and running out of space.
 //!
-//! Until a file is synced, any of its 4 KiB sectors may or may not survive a cut, and its size may
-//! be the old or the new one; until the directory is synced, any of its changes may or may not. No
-//! order is assumed between them: what holds here holds on every file system.
+//! Until a file is synced, each of its 4 KiB sectors may or may not survive a power failure, and its size may be the
+//! old or the new one. Until the directory is synced, each of its changes may or may not survive. No ordering between
+//! them is assumed, so code that is correct here is correct on every file system.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +18,7 @@ use crate::file::disk::{Disk, Entries, Entry, File, Lock};
 
 const SECTOR: usize = 4096;
 
-/// A directory in memory.
+/// A simulated directory in memory.
 #[derive(Clone, Default)]
 pub struct SimDisk {
     state: Arc<Mutex<State>>,
@@ -30,14 +30,14 @@ struct State {
     names: BTreeMap<String, usize>,
     durable_names: BTreeMap<String, usize>,
     unsynced_names: Vec<NameChange>,
-    /// Bytes that fit.
+    /// Capacity in bytes, or `None` for no limit.
     room: Option<u64>,
     without_locks: bool,
-    /// The byte of each file that cannot be read.
+    /// An offset that is unreadable in every file.
     bad_sector: Option<usize>,
-    /// Files that are locked by somebody else as soon as they are made.
+    /// Number of upcoming files that a cleanup takes as soon as they are created.
     snatched: u32,
-    /// Changes so far, and the one at which the power is cut.
+    /// The number of changes so far, and the number of the change at which the power fails.
     changes: u64,
     cut_at: Option<u64>,
 }
@@ -68,45 +68,45 @@ enum NameChange {
 }
 
 impl SimDisk {
-    /// An empty disk.
+    /// Creates an empty disk.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Lets no more than `bytes` of data be stored; `None`: without bound.
+    /// Limits the stored data to `bytes`. `None` removes the limit.
     pub fn set_room(&self, bytes: Option<u64>) {
         self.lock().room = bytes;
     }
 
-    /// Makes it a file system without locks.
+    /// Simulates a file system without locks.
     pub fn remove_locks(&self) {
         self.lock().without_locks = true;
     }
 
-    /// Lets each read fail that includes the byte at that offset.
+    /// Makes every read that includes the byte at `offset` fail.
     pub fn spoil_sector(&self, offset: usize) {
         self.lock().bad_sector = Some(offset);
     }
 
-    /// Lets a cleaner take the next `files` between their making and their lock.
+    /// Simulates a cleanup that takes each of the next `files` files between its creation and its locking.
     pub fn snatch(&self, files: u32) {
         self.lock().snatched = files;
     }
 
-    /// Changes to the disk so far: writes, syncs, names.
+    /// Returns the number of changes so far: writes, syncs and directory changes.
     pub fn changes(&self) -> u64 {
         self.lock().changes
     }
 
-    /// Cuts the power at the change with this number: it and all that follow fail.
+    /// Schedules a power failure at the change with this number. That change and all later ones fail.
     pub fn cut_at(&self, change: u64) {
         self.lock().cut_at = Some(change);
     }
 
-    /// What is found when the power is back; `seed` chooses which unsynced changes survived.
+    /// Returns the disk as it is after power returns. `seed` determines which unsynced changes survived.
     pub fn restart(&self, seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        // All lost, all kept, and everything between.
+        // Cover losing all changes, keeping all of them, and everything in between.
         let survival = [0.0, 1.0, 0.5, rng.random::<f64>()][rng.random_range(0..4)];
         let state = self.lock();
         let mut names = state.durable_names.clone();
@@ -201,7 +201,7 @@ fn to_size(bytes: u64) -> io::Result<usize> {
 }
 
 impl State {
-    /// Counts a change. `false`: the power goes with it, so that it may have happened or not.
+    /// Counts a change. Returns `false` if the power fails during it, in which case it may or may not take effect.
     fn change(&mut self) -> io::Result<bool> {
         let number = self.changes;
         self.changes += 1;

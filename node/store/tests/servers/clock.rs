@@ -1,5 +1,5 @@
-//! Time for tests that wait until a timeout has passed. It stands while a real server works, so that only what a test
-//! holds back is ever late, however busy the machine is.
+//! A test clock for tests that wait for a timeout. It stops while a real server is working, so only responses that the
+//! test delays can time out, however busy the machine is.
 
 use std::{cell::Cell, time::Duration};
 
@@ -8,15 +8,15 @@ use tokio::{task::spawn_blocking, time};
 const TICK: Duration = Duration::from_millis(20);
 
 thread_local! {
-    /// How many it stands for. All tasks of a test have one thread.
+    /// Number of operations that currently keep the clock stopped. All tasks of a test run on one thread.
     static WAITED_FOR: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Makes it the time of this test.
+/// Switches the current test to this clock.
 pub(crate) fn start() {
     time::pause();
     tokio::spawn(async {
-        // While something blocks, the runtime does not skip to its next timer.
+        // A running blocking task keeps the runtime from skipping ahead to its next timer.
         while spawn_blocking(|| std::thread::sleep(TICK / 2))
             .await
             .is_ok()
@@ -28,7 +28,7 @@ pub(crate) fn start() {
     });
 }
 
-/// The work takes none of it.
+/// Runs `work` with the clock stopped.
 pub(crate) async fn stands_for<T>(work: impl Future<Output = T>) -> T {
     WAITED_FOR.set(WAITED_FOR.get() + 1);
     let done = work.await;

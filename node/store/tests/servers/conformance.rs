@@ -1,4 +1,5 @@
-//! The suite of all drivers on each server, and what only stores on servers have: attempts, and objects of others.
+//! Runs the conformance suite against each real server, and tests what is specific to remote stores: unfinished uploads
+//! and foreign objects.
 
 use std::{mem, sync::Arc};
 
@@ -72,7 +73,7 @@ async fn conforms(mut place: Place) {
     place.settings.owner = "others".to_owned();
     what_is_finished_stays_and_is_foreign_to_others(&*store, &*place.store(), part).await;
 
-    // With one part at a time none is on its way when the writer is forgotten.
+    // With one part at a time, no part is in flight when the writer is leaked.
     place.settings.parallel_parts = 1;
     let store = place.store();
     let (write, _) = begin(&*store, &sample(part + 1, 0)).await;
@@ -87,7 +88,7 @@ async fn conforms(mut place: Place) {
 async fn parts_go_side_by_side() {
     for (server, driver) in [(GATEWAY, Driver::S3), (SWIFT, Driver::Swift)] {
         let mut place = Place::new(server, driver).await;
-        // No part is sent twice: neither for want of a container, nor when it has waited in vain.
+        // Make sure that no part is sent twice, either because the container is missing or after a timeout.
         round_trip(&*place.store()).await.unwrap();
         place.settings.retry.retries = 0;
         let (origin, part, both) = (place.origin(), place.part(), Arc::new(Barrier::new(2)));
@@ -116,7 +117,7 @@ async fn rbd_conforms_thick_and_thin() {
         what_is_finished_stays_and_is_foreign_to_others(&*store, &*pool.store(), PIECE).await;
         pool.assert_empty().await;
     };
-    // Side by side: most of the time goes by while the monitor numbers snapshots.
+    // Run both concurrently, since most of the time is spent waiting for the monitor to assign snapshot IDs.
     tokio::join!(conforms(false), conforms(true));
 }
 
@@ -143,11 +144,12 @@ async fn rbd_discards_an_attempt_of_its_own_once_the_writer_is_gone() {
     pool.assert_empty().await;
 }
 
-/// A write of which the server has something, and the attempt that it is found as.
+/// Starts an upload and waits until the server has some of its data. Returns the writer and the unfinished upload that
+/// the store reports.
 async fn begin(store: &dyn Store, data: &Bytes) -> (Box<dyn Write>, Attempt) {
     let mut write = store.put("begun", None).await.unwrap();
     write.write(data.clone()).await.unwrap();
-    // Until its first segment has come, a tenant's new container is an attempt of its own, with an empty name.
+    // Until its first segment arrives, a tenant's new container is reported as an unfinished upload with an empty ID.
     let has_data = |attempt: &Attempt| !attempt.id.ends_with('/');
     let found = || async { store.attempts(None).await.unwrap().pop().filter(has_data) };
     let attempt = eventually("the attempt is found", found).await;
@@ -169,7 +171,7 @@ async fn what_is_finished_stays_and_is_foreign_to_others(
     assert_has(others, &url, &data).await;
     assert!(others.stat(&url).await.unwrap().foreign);
 
-    // Who has read the one before is given the new one, by the name of its data.
+    // A client that read the previous object gets the new one when it passes the new version tag.
     store.delete(&url).await.unwrap();
     let data = sample(part + 2, 1);
     upload(store, "begun", &data).await.unwrap();
@@ -209,7 +211,7 @@ async fn five_sparse_gibibytes_go_through_thin_stores_and_with_full_size_through
 async fn five_sparse_gibibytes(store: &dyn Store) {
     const BLOCKS: u64 = 5 << 10;
     let zeros = Bytes::from(vec![0; MIB]);
-    // Data on both sides of each gibibyte, where numbers of 32 bits end too.
+    // Put data on both sides of each GiB boundary, which includes those where 32-bit offsets overflow.
     let block = |number: u64| match number % 1024 {
         0 | 1023 => sample(MIB, number),
         _ => zeros.clone(),

@@ -1,4 +1,5 @@
-//! What can go wrong before an object store has heard a request, and what it refuses by itself.
+//! Tests of failures that occur before a request reaches the object store, and of requests that the store itself
+//! rejects.
 
 use futures_util::TryStreamExt as _;
 use glimpse_store::{Secret, StoreError, testing::sample};
@@ -14,7 +15,8 @@ use crate::{
 
 const BOTH: [(Server, Driver); 2] = [(GATEWAY, Driver::S3), (SWIFT, Driver::Swift)];
 
-/// Each with these words in its error: never is an object said to be missing, nor a listing empty.
+/// Asserts that every call fails with an error that contains all of `words`. No call may report a missing object or an
+/// empty listing.
 async fn all_calls_fail(place: &Place, words: &[&str]) {
     let store = place.store();
     let url = store.urls("any").unwrap().remove(0);
@@ -39,7 +41,7 @@ async fn a_server_that_is_not_there_is_unavailable() {
         let place = Place::new(server, driver).await;
         let closed = format!("http://127.0.0.1:{}", free_port());
         all_calls_fail(&place.behind(&closed), &["unavailable", "refused"]).await;
-        // Too long for a label: the resolver fails without asking anybody.
+        // The name is too long for a DNS label, so the resolver fails without sending a query.
         let unknown = format!("http://{}.invalid", "x".repeat(64));
         all_calls_fail(&place.behind(&unknown), &["unavailable", "lookup"]).await;
     }
@@ -102,7 +104,7 @@ async fn a_missing_place_is_made_for_any_size_or_the_error_names_the_key_that_wo
 async fn an_upload_over_the_quota_finds_the_store_full_and_leaves_nothing() {
     for (server, driver) in BOTH {
         let mut place = Place::new(server, driver).await;
-        // More than a connection holds: the refusal comes while the data is still being sent.
+        // Use parts larger than the socket buffers, so that the rejection arrives while data is still being sent.
         place.settings.part_size = 16 << 20;
         let container = place.request(Method::PUT, "").header("content-length", 0);
         send(container.header("x-container-meta-quota-bytes", 50_000)).await;

@@ -1,5 +1,7 @@
-//! Every fault of HTTP on every call of the `s3` and `swift` drivers. One that passes is not noticed; one that lasts is
-//! the right error; never is a byte wrong, a success short, a secret told, or anything left on the server.
+//! Injects every HTTP fault into every call of the `s3` and `swift` drivers.
+//!
+//! A transient fault must go unnoticed, and a persistent one must produce the right error. No call may return a wrong
+//! byte, succeed with incomplete data, leak a secret or leave anything on the server.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -18,11 +20,11 @@ use crate::{
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Call {
-    /// An upload of one request.
+    /// An upload that takes a single request.
     Small,
-    /// One of several parts, of which a lasting fault strikes the second.
+    /// A multipart upload in which a persistent fault hits the second part.
     Part,
-    /// The same, where it strikes the request that joins them.
+    /// A multipart upload in which a persistent fault hits the request that joins the parts.
     Join,
     Download,
     Range,
@@ -40,18 +42,18 @@ const CALLS: [Call; 7] = [
     Call::List,
 ];
 
-/// How a call may end: well, or with the errors of these names. None: the fault has nothing to spoil in it.
+/// The allowed outcomes of a call: `Ok` or the names of errors. Empty if the fault does not apply to the call.
 type Ends = &'static [&'static str];
 const OK: Ends = &["Ok"];
 const AWAY: Ends = &["Unavailable"];
 const DENIED: Ends = &["Denied"];
 const FULL: Ends = &["Full"];
 const GONE: Ends = &["NotFound"];
-/// It depends on whether the driver needs what is spoiled.
+/// The outcome depends on whether the driver needs the part that the fault corrupts.
 const EITHER: Ends = &["Ok", "Unavailable"];
 const NONE: Ends = &[];
 
-/// A fault, whether it is survived when it passes, and what it makes of each of [`CALLS`] when it lasts.
+/// A fault, whether calls survive it if it is transient, and its outcome for each of [`CALLS`] if it is persistent.
 type Row = (Fault, bool, [Ends; 7]);
 
 #[rustfmt::skip]
@@ -105,7 +107,7 @@ async fn swift_bears_every_wrong_answer() {
 async fn swift_bears_every_wrong_answer_with_dynamic_large_objects() {
     clock::start();
     let mut place = Place::new(SWIFT, Driver::SwiftDynamic).await;
-    // So long a segment that was lost is waited for.
+    // This is how long the driver waits for a lost segment to be listed.
     place.settings.timeout = Duration::from_secs(4);
     bears(&place, QUICK).await;
 }
@@ -133,7 +135,7 @@ async fn s3_and_swift_bear_every_delay() {
     join_all(all).await;
 }
 
-/// The calls side by side, each in a place of its own.
+/// Checks every row against every call. The calls run concurrently, each in its own bucket or container.
 async fn bears(place: &Place, rows: &[Row]) {
     let column = async |call: Call, aim: Aim| {
         let rig = Rig::new(place.another(), call, aim).await;
@@ -153,7 +155,7 @@ async fn bears(place: &Place, rows: &[Row]) {
 }
 
 impl Call {
-    /// The requests that do its work. Those that clean up after it are not among them.
+    /// Returns a predicate that matches the requests that do the call's work, but not its cleanup requests.
     fn work(self) -> fn(&Request) -> bool {
         match self {
             Self::Small | Self::Join => |request| request.headers().contains_key("if-none-match"),
@@ -174,7 +176,7 @@ struct Rig {
     aim: Aim,
     place: Place,
     proxy: Proxy,
-    /// Behind the proxy, and past it.
+    /// One store that connects through the proxy, and one that connects directly.
     store: Arc<dyn Store>,
     direct: Arc<dyn Store>,
     data: Bytes,
@@ -188,14 +190,14 @@ impl Rig {
     async fn new(mut place: Place, call: Call, aim: Aim) -> Self {
         let (proxy, origin) = Proxy::before(place.origin()).await;
         if let Aim::Passing = aim {
-            // Each of a call's requests costs it a try.
+            // Each request of a call fails once, which uses up one retry.
             place.settings.retry.retries = 12;
         }
         let store = place.behind(&origin).store();
         place.settings = crate::settings(place.part());
-        // The clock does not stand for what goes past the proxy.
+        // The test clock does not stop for requests that bypass the proxy.
         place.settings.timeout = Duration::from_secs(120);
-        // Only in Swift do the parts of an object outlast its upload.
+        // Only in Swift do an object's parts remain separate after its upload.
         let is_large = matches!(call, Call::Part | Call::Join)
             || call != Call::Small && place.driver != Driver::S3;
         let data = sample(usize::from(is_large) * place.part() + 100_000, 0);
@@ -253,7 +255,7 @@ impl Rig {
             return;
         }
         match (call, ended) {
-            // What a failed delete has left, the next one finds.
+            // A second delete must find whatever the failed one left behind.
             (Call::Delete, Err(_)) => self.clear().await,
             (Call::Delete, Ok(())) | (_, Err(_)) => {}
             (_, Ok(())) => {
@@ -264,7 +266,8 @@ impl Rig {
         assert_eq!(self.place.held().await, [""; 0], "{case}");
     }
 
-    /// `NotFound` too where the driver has believed that nothing is there, and something is.
+    /// Makes the call under test. Also returns `NotFound` if the driver wrongly concluded that the object does not
+    /// exist.
     async fn make_call(&self) -> Result<()> {
         let (store, size) = (&*self.store, self.data.len());
         match self.call {
@@ -272,7 +275,7 @@ impl Rig {
             Call::Download => self.read(0..size).await,
             Call::Range => self.read(size - 70_000..size - 7).await,
             Call::Delete => match store.delete(&url(store)).await {
-                // After an answer that was lost the next try finds nothing.
+                // After a lost response, the retry finds the object already deleted.
                 Ok(()) | Err(StoreError::NotFound) if self.place.held().await.is_empty() => Ok(()),
                 ended => ended.and(Err(StoreError::NotFound)),
             },
@@ -286,7 +289,7 @@ impl Rig {
         }
     }
 
-    /// What comes before an error must be right too.
+    /// Reads a range and checks each piece as it arrives, because the bytes before an error must be correct too.
     async fn read(&self, Range { start, end }: Range<usize>) -> Result<()> {
         let mut pieces = self
             .store

@@ -1,12 +1,13 @@
-//! The drivers against real servers: Ceph with its gateway, and Swift with its S3 API.
+//! Tests of the drivers against real servers: Ceph with its gateway, and Swift with its S3 API.
 //!
-//! `tests/servers/ceph.sh` and `swift.sh` start them, and their `env` says where they are. Each test has buckets,
-//! containers or pools of its own, but one stops Ceph's OSD for a while: nobody else should use that cluster meanwhile.
+//! `tests/servers/ceph.sh` and `swift.sh` start the servers, and their `env` gives the addresses. Each test has its own
+//! buckets, containers or pools. However, the tests also stop Ceph's OSD for a while, so nothing else should use that
+//! cluster during a run.
 
 // Clippy's exemption covers test functions only, not what they call.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
-/// Holds a call to an error.
+/// Asserts that a call fails with an error that matches the pattern.
 macro_rules! fails {
     ($call:expr, $error:pat) => {{
         let ended = $call.await.map(drop);
@@ -42,25 +43,25 @@ use tokio::{process::Command, sync::RwLock};
 
 const MIB: usize = 1 << 20;
 
-/// A program or a request that takes so long never ends.
+/// Time after which a program or request is considered hung.
 const HUNG: Duration = Duration::from_secs(300);
 
-/// The key of [`round_trip`].
+/// The key that [`round_trip`] uses.
 const ROUND_TRIP: &str = "round-trip";
 
-/// Read by each test that needs the servers to answer, written by who stops one.
+/// Read-locked by each test that needs the servers to respond, and write-locked by a test that stops one.
 static SERVERS: RwLock<()> = RwLock::const_new(());
 
 fn env(name: &str) -> String {
     std::env::var(name).unwrap_or_else(|_| panic!("{name} is not set: see tests/servers"))
 }
 
-/// Of a bucket, container, pool or user that nobody else has.
+/// Returns a unique name for a bucket, container, pool or user.
 fn new_name() -> String {
     format!("test-{:08x}", rand::random::<u32>())
 }
 
-/// What a program prints, which must end well. Its complaints show as they come.
+/// Runs a command, asserts that it succeeds and returns its standard output. Its standard error is passed through.
 async fn output(command: &mut Command) -> String {
     let child = command.stdout(Stdio::piped()).kill_on_drop(true).spawn();
     let ended = tokio::time::timeout(HUNG, child.unwrap().wait_with_output()).await;
@@ -71,7 +72,7 @@ async fn output(command: &mut Command) -> String {
     String::from_utf8(ended.stdout).unwrap()
 }
 
-/// With parts of so many bytes, and short pauses.
+/// Returns settings with parts of `part` bytes and a short retry backoff.
 fn settings(part: usize) -> Settings {
     Settings {
         owner: "tests".to_owned(),
@@ -84,18 +85,18 @@ fn settings(part: usize) -> Settings {
     }
 }
 
-/// A driver as a node has it.
+/// Wraps a driver in the same layers as a node does.
 fn guarded(driver: impl Store, settings: &Settings) -> Arc<dyn Store> {
     let deadline = Deadline(settings.timeout);
     layers::guarded(Arc::new(driver), Limit::new(16), deadline, settings.retry)
 }
 
-/// Puts data of a size that is not declared, and says where.
+/// Uploads data without declaring its size, and returns its location.
 async fn upload(store: &dyn Store, key: &str, data: &Bytes) -> Result<String> {
     Ok(put(store, key, None, data, MIB).await?.url)
 }
 
-/// Holds a location to its data.
+/// Asserts that the object at `url` contains exactly `data`.
 async fn assert_has(store: &dyn Store, url: &str, data: &[u8]) {
     let size = store.stat(url).await.unwrap().size;
     assert!(collect(store, url, 0..size).await.unwrap() == data, "{url}");

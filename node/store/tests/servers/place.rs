@@ -1,5 +1,5 @@
-//! A bucket or container of one test, and a look at it that owes nothing to the drivers: both servers show their
-//! buckets as containers too.
+//! A bucket or container for one test, with helpers that inspect it independently of the drivers. They use the Swift
+//! API, through which both servers also expose their buckets as containers.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use tokio::{process::Command, sync::RwLockReadGuard};
 
 use crate::{HUNG, MIB, SERVERS, env, guarded, new_name, output, settings, web};
 
-/// A server, by how the names of its variables begin: for Swift's API, and for that of S3.
+/// A server, identified by the prefixes of its environment variables: one for its Swift API and one for its S3 API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Server(&'static str, &'static str);
 
@@ -26,13 +26,14 @@ pub(crate) const GATEWAY: Server = Server("RGW_SWIFT", "RGW_S3");
 pub(crate) enum Driver {
     S3,
     Swift,
-    /// With dynamic large objects.
+    /// Swift with dynamic large objects.
     SwiftDynamic,
-    /// With a container for each object. All are in one account: trusts are tested with the node.
+    /// Multi-tenant Swift, with one container per object. All are in one account, since trusts are covered by the
+    /// node's tests.
     SwiftTenants,
 }
 
-/// Tests change its fields, and then open a store.
+/// The bucket or container of one test. Tests adjust the fields and then open a store.
 #[derive(Clone)]
 pub(crate) struct Place {
     pub(crate) name: String,
@@ -48,7 +49,7 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    /// It is made by the first upload.
+    /// Chooses a new bucket or container on `server`. The first upload creates it.
     pub(crate) async fn new(server: Server, driver: Driver) -> Self {
         let running = Arc::new(SERVERS.read().await);
         let told = |api, name| env(&format!("{api}_{name}"));
@@ -96,7 +97,7 @@ impl Place {
         nameless.another()
     }
 
-    /// The same under a new name.
+    /// Returns a copy with a new bucket or container name.
     pub(crate) fn another(&self) -> Self {
         let mut place = self.clone();
         place.name = new_name();
@@ -105,7 +106,7 @@ impl Place {
         place
     }
 
-    /// The same, with stores that look for their server at `http(s)://host:port`.
+    /// Returns a copy whose stores connect to `origin` (`http(s)://host:port`) instead of the real server.
     pub(crate) fn behind(&self, origin: &str) -> Self {
         let mut place = self.clone();
         place.s3.endpoint = origin.to_owned();
@@ -114,7 +115,7 @@ impl Place {
         place
     }
 
-    /// Where the server really is.
+    /// Returns the origin of the real server.
     pub(crate) fn origin(&self) -> String {
         self.account.origin().ascii_serialization()
     }
@@ -141,7 +142,7 @@ impl Place {
         }
     }
 
-    /// For what follows the name of the container in a URL.
+    /// Builds an authenticated request. `rest` is the part of the URL after the container name.
     pub(crate) fn request(&self, method: Method, rest: &str) -> RequestBuilder {
         self.of_account(method, &format!("/{}{rest}", self.name))
     }
@@ -158,12 +159,13 @@ impl Place {
         listing.unwrap().lines().map(str::to_owned).collect()
     }
 
-    /// With those of seeds, and that in which Swift keeps the parts of a bucket.
+    /// Lists this test's containers, including those with a seed suffix and the one in which Swift keeps a bucket's
+    /// parts.
     async fn containers(&self) -> Vec<String> {
         self.names(&format!("?prefix={}", self.name)).await
     }
 
-    /// Objects, segments and multipart uploads, each by what follows the name of the place.
+    /// Lists all objects, segments and multipart uploads, by their paths without the bucket or container name prefix.
     pub(crate) async fn held(&self) -> Vec<String> {
         let mut held = Vec::new();
         for container in self.containers().await {
@@ -190,13 +192,13 @@ impl Place {
 
     pub(crate) fn assert_no_secret_in(&self, text: &str) {
         let keys = [&self.s3.access_key, &self.s3.secret_key, &self.swift.key].map(Secret::reveal);
-        // Tokens of both servers, and signatures.
+        // Also check for the token prefix of both servers, and for signatures.
         for secret in keys.into_iter().chain(["AUTH_", "Signature="]) {
             assert!(!text.contains(secret), "{text}");
         }
     }
 
-    /// Holds it to being empty, and removes it.
+    /// Asserts that the bucket or container is empty, and removes it.
     pub(crate) async fn end(self) {
         assert_eq!(self.held().await, [""; 0]);
         for container in self.containers().await {
@@ -205,7 +207,7 @@ impl Place {
     }
 }
 
-/// The answer, which must be one of success.
+/// Sends a request and asserts that the response is successful.
 pub(crate) async fn send(request: RequestBuilder) -> Response {
     let answer = request.timeout(HUNG).send().await;
     answer.unwrap().error_for_status().unwrap()

@@ -1,4 +1,4 @@
-//! A pool of one test, and Ceph's own programs to look at it and to change it.
+//! A Ceph pool for one test, with helpers that inspect and change it through Ceph's command-line tools.
 
 use std::sync::Arc;
 
@@ -15,10 +15,10 @@ use tokio::{
 
 use crate::{MIB, SERVERS, env, guarded, new_name, output, settings};
 
-/// Bytes that the driver writes at once.
+/// Bytes that the driver writes per call.
 pub(crate) const PIECE: usize = 4 * MIB;
 
-/// Tests change its fields, and then open a store. It is removed when it is dropped.
+/// A temporary pool, removed when dropped. Tests adjust the fields and then open a store.
 pub(crate) struct Pool {
     pub(crate) name: String,
     pub(crate) config: Config,
@@ -26,7 +26,7 @@ pub(crate) struct Pool {
     running: Option<RwLockReadGuard<'static, ()>>,
 }
 
-/// A command line of `ceph`, `rbd` or `rados`, as the administrator.
+/// Builds a shell command that runs `ceph`, `rbd` or `rados` as the administrator.
 fn command(line: &str) -> Command {
     let mut command = Command::new("sh");
     command
@@ -59,7 +59,7 @@ impl Pool {
         guarded(driver, &self.settings)
     }
 
-    /// What a command line prints, in which `$POOL` is its name.
+    /// Runs a shell command with `$POOL` set to the pool's name, and returns its output.
     pub(crate) async fn run(&self, line: &str) -> String {
         output(command(line).env("POOL", &self.name)).await
     }
@@ -68,20 +68,21 @@ impl Pool {
         serde_json::from_str(&self.run(&format!("{line} --format json")).await).unwrap()
     }
 
-    /// Has the cluster give up on who writes an image, as it does half a minute after his death.
+    /// Blocklists the client that is writing an image. The cluster drops a dead writer by itself only after half a
+    /// minute.
     pub(crate) async fn evict_writer(&self, image: &str) {
         let status = self.json(&format!("rbd status $POOL/{image}")).await;
         let address = &status["watchers"][0]["address"];
         self.run(&format!("ceph osd blocklist add {address}")).await;
     }
 
-    /// Waits until no other test runs.
+    /// Waits for exclusive use of the servers.
     pub(crate) async fn alone(&mut self) -> RwLockWriteGuard<'static, ()> {
         self.running = None;
         SERVERS.write().await
     }
 
-    /// Holds it to having no object of any image: the names of those have a dot.
+    /// Asserts that the pool has no objects of any image. Their names all contain a dot.
     pub(crate) async fn assert_empty(&self) {
         let objects = self.run("rados -p $POOL ls").await;
         assert!(!objects.contains('.'), "{objects}");

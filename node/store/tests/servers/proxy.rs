@@ -1,4 +1,4 @@
-//! Stands before a real server, and spoils what goes to it or comes from it.
+//! A proxy in front of a real server that injects faults into requests and responses.
 
 use std::{collections::HashSet, mem, sync::Arc};
 
@@ -13,46 +13,46 @@ use crate::{
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// In place of the server's answer, with the credentials of the request in its body.
+    /// Responds with this status instead of the server's response, echoing the request's credentials in the body.
     Status(u16),
-    /// 503, and a second to wait.
+    /// Responds with 503 and a `Retry-After` of one second.
     RetryAfter,
-    /// The connection is closed before the server has heard of the request.
+    /// Closes the connection before the server receives the request.
     Dropped,
-    /// It is closed when the server has half of the data.
+    /// Closes the connection after the server has received half of the request body.
     CutRequest,
-    /// It is closed after the server has acted.
+    /// Closes the connection after the server has processed the request.
     LostAnswer,
-    /// No answer comes.
+    /// Never responds.
     Stall,
-    /// Half of its body comes, and then nothing.
+    /// Sends half of the response body and then stalls.
     StallInBody,
-    /// Half of it comes, and the connection is closed.
+    /// Sends half of the response body and then closes the connection.
     Cut,
-    /// The same where no length was told.
+    /// Sends half of the response body, without a `Content-Length`, and then closes the connection.
     ShortBody,
-    /// More comes, where no length was told.
+    /// Sends a response body that is too long, without a `Content-Length`.
     LongBody,
-    /// Half of its length is told.
+    /// Declares half of the body's real length in `Content-Length`.
     WrongLength,
-    /// 200, and a body that begins before the range.
+    /// Responds with 200 and a body that starts before the requested range.
     IgnoredRange,
-    /// As many bytes as were asked for, from the start of the object.
+    /// Responds with the requested number of bytes, but for a range at the start of the object.
     WrongRange,
-    /// A bit of the data changes on its way to the server.
+    /// Flips a bit in the request body.
     FlippedBit,
-    /// Success is told of what the server never got.
+    /// Reports success for data that the server never received.
     LostData,
-    /// The first page of a listing says that there is more, and comes again in place of that.
+    /// Makes the first page of a listing claim that there is more, and repeats it in place of the next page.
     RepeatedPage,
 }
 
-/// Which requests a fault strikes.
+/// Which requests a fault hits.
 #[derive(Clone, Copy)]
 pub(crate) enum Aim {
-    /// Each when it is made for the first time.
+    /// A transient fault, which hits each distinct request the first time that it is made.
     Passing,
-    /// These, as often as they are made.
+    /// A persistent fault, which hits the matching requests every time.
     Lasting(fn(&Request) -> bool),
 }
 
@@ -70,7 +70,7 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
-    /// One before that server, and where it listens.
+    /// Starts a proxy in front of `server`, and returns it with the origin that it listens on.
     pub(crate) async fn before(server: String) -> (Self, String) {
         let state = Arc::default();
         let proxy = Self { server, state };
@@ -84,7 +84,7 @@ impl Proxy {
         self.state.lock().fault = Some((fault, aim));
     }
 
-    /// Ends the fault, and says whether it has struck.
+    /// Clears the fault and returns whether it hit any request.
     pub(crate) fn mend(&self) -> bool {
         !mem::take(&mut *self.state.lock()).struck.is_empty()
     }
@@ -92,7 +92,7 @@ impl Proxy {
     fn fault_of(&self, request: &Request) -> Option<Fault> {
         let mut state = self.state.lock();
         let (fault, aim) = state.fault?;
-        // A password that is refused is not tried again.
+        // Spare login requests, because the driver does not retry a rejected password.
         if fault == Fault::Status(401) && request.headers().contains_key("x-auth-key") {
             return None;
         }
@@ -136,7 +136,7 @@ impl Proxy {
             Fault::ShortBody => without_length(real().await?).map(half),
             Fault::LongBody => without_length(real().await?).map(longer),
             Fault::WrongLength => match real().await? {
-                // Nothing could tell that the length of an answer to HEAD is wrong.
+                // Leave HEAD responses alone, since no client could detect a wrong length in them.
                 answer if answer.body().is_empty() => answer,
                 answer => with(answer.clone(), "content-length", answer.body().len() / 2),
             },

@@ -1,4 +1,4 @@
-//! The images of the `rbd` driver as Ceph's own programs see them, and theirs as it does.
+//! Interoperability of the `rbd` driver with Ceph's own tools: each must handle the images that the other creates.
 
 use std::fs;
 
@@ -14,7 +14,7 @@ use crate::{MIB, assert_has, new_name, pool::Pool, upload};
 #[ignore = "needs servers"]
 async fn an_image_grows_to_its_size_in_objects_as_configured_and_a_thin_one_has_none_for_zeros() {
     let (mut pool, file) = (Pool::new().await, tempfile::NamedTempFile::new().unwrap());
-    // Past the first step by which an image of unknown size grows.
+    // Exceed the first growth step of an image of unknown size.
     let mut data = vec![0; 65 * MIB + 3];
     (data[5], data[64 * MIB]) = (1, 2);
     let data = Bytes::from(data);
@@ -61,7 +61,7 @@ async fn a_clone_keeps_an_image_and_another_snapshot_sends_it_to_the_trash() {
         assert!(store.has_clones(&url).await.unwrap());
         fails!(store.delete(&url), StoreError::InUse);
         assert_has(&*store, &url, &data).await;
-        // It has the mark of its parent and no snapshot, as an upload has.
+        // The clone has its parent's mark and no snapshot, but must not be taken for an unfinished upload.
         assert_eq!(store.attempts(None).await.unwrap(), []);
         pool.run("rbd rm $POOL/disk").await;
     }
@@ -108,7 +108,7 @@ async fn data_goes_to_an_erasure_coded_pool() {
     assert_eq!(objects().await, 0);
 }
 
-/// Makes such a pool, by a rule that puts all three shards on the one OSD.
+/// A script that creates an erasure-coded pool, with a CRUSH rule that puts all three shards on the single OSD.
 const ERASURE_CODED: &str = r#"
     folder=$(mktemp -d); cd "$folder"
     if ! ceph osd crush rule ls | grep -q one-osd; then

@@ -1,4 +1,5 @@
-//! A cluster that is full, refuses, is not there or hangs; and the same store once that is over.
+//! Tests of the `rbd` driver with a cluster that is full, denies access, is unreachable or hangs, and of the store's
+//! recovery afterwards.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -17,7 +18,7 @@ use crate::{
     round_trip, upload,
 };
 
-/// Gives the pool a configuration of Ceph of its own, with that line after the usual ones.
+/// Gives the pool its own Ceph configuration file, which is the usual one with `line` appended.
 fn configure(pool: &mut Pool, folder: &TempDir, line: &str) {
     let usual = fs::read_to_string(env("RBD_STORE_CEPH_CONF")).unwrap();
     pool.config.ceph_conf = format!("{}/ceph.conf", folder.path().display());
@@ -26,7 +27,7 @@ fn configure(pool: &mut Pool, folder: &TempDir, line: &str) {
 
 async fn recovers(store: &dyn Store) {
     eventually("the store works again", || async {
-        // What a try before has left would keep the key.
+        // Remove the leftovers of earlier attempts, which would occupy the key.
         for url in store.urls(ROUND_TRIP).unwrap_or_default() {
             store.delete(&url).await.ok();
         }
@@ -103,7 +104,7 @@ async fn without_pool_configuration_or_monitor_no_image_is_said_to_be_missing() 
     pool.config.pool = pool.name.clone();
     pool.config.ceph_conf = "/missing".to_owned();
     is_unavailable(&*pool.store(), url).await;
-    // Too long for a label: the resolver fails without asking anybody.
+    // The name is too long for a DNS label, so the resolver fails without sending a query.
     let unknown = format!("mon host = {}.invalid", "x".repeat(64));
     configure(&mut pool, &folder, &unknown);
     is_unavailable(&*pool.store(), url).await;
@@ -133,7 +134,8 @@ async fn a_writer_that_the_cluster_has_given_up_fails_and_connects_anew() {
     pool.evict_writer("image").await;
     fails!(write.finish(), StoreError::Unavailable(_));
     recovers(&*store).await;
-    // A writer tries once to take its image back. Where that fails, it has to be an attempt, which the reaper discards.
+    // A writer tries once to remove its image. If that fails, the image must be reported as an unfinished upload,
+    // which the reaper discards.
     eventually("nothing is left of it", || async {
         discard_attempts(&*store, "image").await.ok()
     })
@@ -141,7 +143,7 @@ async fn a_writer_that_the_cluster_has_given_up_fails_and_connects_anew() {
     pool.assert_empty().await;
 }
 
-/// The OSD stands still until this is dropped.
+/// A guard that keeps the OSD process suspended until dropped.
 struct Stopped(Pid);
 
 impl Stopped {
@@ -186,7 +188,7 @@ async fn a_delete_that_its_caller_has_given_up_removes_nothing() {
 #[ignore = "needs servers"]
 fn a_hung_osd_fails_every_call_and_holds_only_the_threads_of_its_store() {
     const THREADS: usize = 4;
-    // One thread for all that is async, and one more that may block than the store is allowed.
+    // One thread for all async work, and one more blocking thread than the store may use.
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime
         .enable_all()
@@ -206,12 +208,12 @@ fn a_hung_osd_fails_every_call_and_holds_only_the_threads_of_its_store() {
             _ = &mut waiting => panic!("it has answered"),
             _ = async { tokio::task::spawn_blocking(|| ()).await } => drop(stopped),
         }
-        // Had anything waited for them, they would have run out of time.
+        // If the other blocking task had waited for these calls, they would have timed out.
         assert!(waiting.await.iter().all(Result::is_ok));
 
         pool.settings.timeout = Duration::from_secs(2);
         let store = pool.store();
-        // So short a timeout may also pass on a busy machine.
+        // Retry, because such a short timeout can also expire on a busy machine.
         let read = || async {
             let size = store.stat(&url).await.ok()?.size;
             collect(&*store, &url, 0..size).await.ok()
@@ -245,14 +247,14 @@ fn a_hung_osd_fails_every_call_and_holds_only_the_threads_of_its_store() {
 async fn reads_and_writes_do_not_wait_for_the_answer_to_those_before() {
     let (mut pool, folder) = (Pool::new().await, TempDir::new().unwrap());
     let socket = folder.path().join("socket").display().to_string();
-    // With an object map, librbd holds a write back until the map has its object.
+    // Disable the object map. With it, librbd delays a write until the map has recorded its object.
     let lines = format!("admin socket = {socket}\nrbd default features = layering");
     configure(&mut pool, &folder, &lines);
     let (store, data) = (pool.store(), sample(4 * PIECE, 0));
     let url = upload(&*store, "read", &data).await.unwrap();
     let _alone = pool.alone().await;
 
-    // Both images are open, and have their sizes, before the OSD stops.
+    // Open both images and set their sizes before stopping the OSD.
     let size = data.len() as u64;
     let mut write = store.put("written", Some(size)).await.unwrap();
     write.write(data.slice(..PIECE + 1)).await.unwrap();
@@ -280,7 +282,7 @@ async fn reads_and_writes_do_not_wait_for_the_answer_to_those_before() {
 async fn what_is_left_of_an_image_that_was_half_made_is_found_and_frees_its_key() {
     let pool = Pool::new().await;
     let store = pool.store();
-    // Ceph takes the name, enters it into the directory, and makes the header.
+    // Ceph creates an image in three steps: it reserves the name, adds it to the directory, and creates the header.
     for missing in ["rbd_header", "rbd_header|rbd_directory"] {
         let remove = format!("rados -p $POOL ls | grep -E '{missing}' | xargs rados -p $POOL rm");
         pool.run(&format!(

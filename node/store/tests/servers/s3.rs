@@ -1,4 +1,4 @@
-//! Where the `s3` driver finds its credentials, and listings of more than a page.
+//! Tests of the `s3` driver's credential sources, and of listings with more than one page.
 
 use std::{fs, mem, thread};
 
@@ -16,7 +16,7 @@ use crate::{
     web::{self, Reply, Request},
 };
 
-/// A place whose configuration has no keys, and those.
+/// Returns a test bucket whose configuration has no keys, and the removed access key and secret key.
 async fn keyless() -> (Place, [String; 2]) {
     let mut place = Place::new(GATEWAY, Driver::S3).await;
     let take = |key: &mut Secret| mem::take(key).reveal().to_owned();
@@ -52,7 +52,7 @@ async fn a_file_of_credentials_is_read_again_when_they_are_refused() {
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn credentials_come_from_the_environment_or_the_profile_of_the_instance() {
-    // No process can change its environment soundly: the test runs itself again with each.
+    // A process cannot soundly change its own environment, so the test reruns itself with each set of variables.
     const AGAIN: &str = "GLIMPSE_TEST_HAS_CREDENTIALS";
     let (place, [access, secret]) = keyless().await;
     if std::env::var_os(AGAIN).is_some() {
@@ -76,7 +76,7 @@ async fn credentials_come_from_the_environment_or_the_profile_of_the_instance() 
     }
 }
 
-/// Stands in for what only AWS has (IMDSv2), and says where.
+/// Starts a mock of AWS's instance metadata service (IMDSv2) and returns its URL.
 async fn instance_metadata(access: &str, secret: &str) -> String {
     let role = json!({
         "Code": "Success",

@@ -1,4 +1,4 @@
-//! Answers that AWS gives and the test servers do not, from a mock. These tests need no servers.
+//! Tests that use a mock for responses that AWS gives but the test servers do not. They need no servers.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::{
     web::{self, Reply, Request, Response},
 };
 
-/// Bytes of the object that [`Mock::upload`] sends in two parts.
+/// Size of the object that [`Mock::upload`] sends in two parts.
 const SIZE: usize = MIB + 1;
 
 #[derive(Default)]
@@ -27,13 +27,13 @@ struct State {
     is_complete: bool,
 }
 
-/// A bucket that takes one multipart upload.
+/// A mock bucket that accepts one multipart upload.
 struct Mock {
     origin: String,
     state: Arc<Mutex<State>>,
 }
 
-/// Returns an answer in place of the usual one, given a request and those that came before it.
+/// A hook that may override the mock's response, given a request and the requests before it.
 type Quirk = fn(&Request, &[String]) -> Option<Response>;
 
 impl Mock {
@@ -153,7 +153,7 @@ async fn a_server_that_keeps_naming_other_regions_is_given_up() {
     let mock = mock.await;
     let error = mock.upload(&mock.origin, settings(MIB)).await.unwrap_err();
     assert!(error.to_string().contains("301"), "{error}");
-    // Two tries, and each follows once.
+    // There are two attempts, and each follows one redirect.
     assert_eq!(mock.requests().len(), 4);
 }
 
@@ -215,7 +215,7 @@ async fn s3_and_swift_send_their_requests_through_the_proxy() {
         ..swift::Config::default()
     };
     let swift = SwiftStore::open(config, settings).unwrap();
-    // The mock gives no token.
+    // The call fails because the mock issues no token.
     swift
         .stat(&swift.urls("image").unwrap()[0])
         .await

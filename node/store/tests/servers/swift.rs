@@ -1,4 +1,4 @@
-//! Large objects that others have made, and the logins of the `swift` driver that need no Keystone.
+//! Tests of the `swift` driver with large objects created by other software, and with logins that need no Keystone.
 
 use std::{fs, mem, time::Duration};
 
@@ -19,7 +19,7 @@ use crate::{
     web::{self, Reply, Request},
 };
 
-/// Puts `image-00001` to `image-00003`, as the reference does, and gives their data.
+/// Uploads the segments `image-00001` to `image-00003`, named as Glance names them, and returns their data.
 async fn put_segments(place: &Place) -> Bytes {
     send(place.request(Method::PUT, "")).await;
     let data = sample(2 * MIB + 5, 0);
@@ -60,7 +60,7 @@ async fn a_dynamic_large_object_of_the_reference_is_read_and_deleted_whole() {
         let data = put_segments(&place).await;
         put_dynamic(&place, "/image", "image-").await;
 
-        // The segments of another object are not deleted with one that only points at them.
+        // Deleting a manifest that points at another object's segments must not delete those segments.
         put_dynamic(&place, "/alias", "image-").await;
         let store = place.store();
         store
@@ -97,12 +97,12 @@ async fn an_object_that_has_lost_a_segment_is_not_read_whole_and_can_be_deleted(
             let url = upload(&*store, "image", &sample(3 * MIB, 0)).await.unwrap();
             let name = store.stat(&url).await.unwrap().parts.unwrap();
             send(place.request(Method::DELETE, &place.held().await[2])).await;
-            // The gateway falls silent where the segment was.
+            // The gateway stalls at the missing segment, so use a short timeout.
             place.settings.timeout = Duration::from_secs(1);
             let impatient = place.store();
             fails!(collect(&*impatient, &url, 0..3 << 20), _);
             if driver == Driver::SwiftDynamic {
-                // The server has the third segment there now.
+                // The server serves the third segment at this offset, because the second is gone.
                 fails!(
                     store.get_part(&url, 1 << 20..2 << 20, &name),
                     StoreError::Damaged(_)
@@ -162,7 +162,7 @@ async fn a_new_key_in_its_file_is_taken_up_and_a_user_without_rights_is_denied()
     place.end().await;
 }
 
-/// No Keystone speaks it any more: what stands in for one gives out a token of the real Swift.
+/// Keystone no longer supports version 2, so a mock issues a token of the real Swift server.
 #[tokio::test]
 #[ignore = "needs servers"]
 async fn a_login_of_version_2_finds_its_endpoint_by_service_region_and_interface() {

@@ -1,4 +1,5 @@
-//! HTTP by hand, one request to a connection: a library would refuse to send what is wrong.
+//! A minimal HTTP server, with one request per connection. It is written by hand because a library would refuse to send
+//! malformed responses.
 
 use std::{io, sync::Arc};
 
@@ -18,14 +19,14 @@ use tokio_rustls::TlsAcceptor;
 pub(crate) type Request = http::Request<Bytes>;
 pub(crate) type Response = http::Response<Bytes>;
 
-/// What is sent, as it is, and what then becomes of the connection.
+/// The response to send verbatim, if any, and whether the connection then closes or stalls.
 pub(crate) enum Reply {
     Close(Option<Response>),
     Stall(Option<Response>),
 }
 
 pub(crate) fn client() -> Client {
-    // An error says that there is one already.
+    // An error only means that a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let client = Client::builder().no_proxy().pool_max_idle_per_host(0);
     client.tls_certs_only([]).build().unwrap()
@@ -38,7 +39,8 @@ pub(crate) fn response(status: u16, body: impl Into<Bytes>) -> Response {
         .unwrap()
 }
 
-/// What the server at `origin` answers, if it does. `Host` stays as it was signed.
+/// Forwards a request to `origin` and returns the response, if there is one. Keeps the `Host` header, which is part of
+/// the signature.
 pub(crate) async fn forward(origin: &str, request: Request) -> Option<Response> {
     let (head, body) = request.into_parts();
     let request = client().request(head.method, format!("{origin}{}", head.uri));
@@ -51,7 +53,8 @@ pub(crate) async fn forward(origin: &str, request: Request) -> Option<Response> 
     Some(whole)
 }
 
-/// Gives that server a request with half of its body, if it has one, and waits until it is done with that.
+/// Sends a request to `origin` with only half of its body, and waits until the server closes the connection. Does
+/// nothing if the body is empty.
 pub(crate) async fn send_half(origin: &str, request: &Request) {
     let body = request.body();
     if body.is_empty() {
@@ -64,7 +67,7 @@ pub(crate) async fn send_half(origin: &str, request: &Request) {
         &format!("{} {} HTTP/1.1", request.method(), request.uri()),
         request.headers(),
     );
-    // It may hang up at any time.
+    // The server may close the connection at any time.
     let _ = stream
         .write_all(&[head.as_bytes(), &body[..body.len() / 2]].concat())
         .await;
@@ -80,7 +83,7 @@ fn head(first_line: &str, headers: &http::HeaderMap) -> String {
     head + "connection: close\r\n\r\n"
 }
 
-/// Serves until the test ends, and says where.
+/// Starts a server that runs until the test ends, and returns its origin.
 pub(crate) async fn serve<F: Future<Output = Reply> + Send + 'static>(
     certificate: Option<&TestCertificate>,
     reply: impl FnOnce(Request) -> F + Clone + Send + 'static,

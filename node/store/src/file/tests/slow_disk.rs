@@ -1,4 +1,4 @@
-//! A simulated disk on which one kind of call hangs until it is let go.
+//! A simulated disk on which one kind of call hangs until the test releases it.
 
 use std::{
     io,
@@ -15,7 +15,7 @@ use crate::{
     testing::SimDisk,
 };
 
-/// What hangs.
+/// The kind of call that hangs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Slow {
     FileSync,
@@ -56,7 +56,7 @@ impl SlowDisk {
         })
     }
 
-    /// From now on nothing hangs.
+    /// Releases all hanging calls, and lets later calls through.
     pub(super) fn go_on(&self) {
         *self.gate.open.lock().unwrap() = true;
         self.gate.opened.notify_all();

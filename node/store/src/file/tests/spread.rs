@@ -1,8 +1,8 @@
-//! One store in several directories, on simulated disks of a given size.
+//! Tests of a store that spans several directories, on simulated disks of limited size.
 
 use super::*;
 
-/// Directories `/0`, `/1` ... with their weights.
+/// Creates a store over the directories `/0`, `/1`, ... with the given weights.
 fn spread(disks: &[(i64, &SimDisk)]) -> SpreadStore {
     let directories = disks.iter().enumerate().map(|(number, (weight, disk))| {
         let config = Config::new(format!("/{number}"));
@@ -12,7 +12,7 @@ fn spread(disks: &[(i64, &SimDisk)]) -> SpreadStore {
     SpreadStore::new(directories.collect())
 }
 
-/// Puts an object and says in which directory it is.
+/// Puts an object and returns the directory that it was stored in.
 async fn lands(store: &SpreadStore, key: &str, declared: Option<u64>) -> Result<String> {
     let data = Bytes::from(vec![1; MIB]);
     let url = put(store, key, declared, &data, MIB).await?.url;
@@ -34,7 +34,7 @@ async fn an_object_goes_where_the_weight_is_highest_that_has_room_for_it() {
     let store = spread(&[(1, &low), (7, &high), (7, &higher)]);
     let mib = MIB as u64;
     for (rooms, declared, directory) in [
-        // The one with the most room of those of the highest weight.
+        // Among the highest weight, the directory with the most free space wins.
         ([90, 5, 9], None, Some("2")),
         ([90, 9, 5], None, Some("1")),
         ([90, 0, 0], Some(mib), Some("0")),
@@ -91,7 +91,7 @@ async fn while_a_directory_is_away_the_others_go_on() {
     let second = put(&store, "b", None, &data, 4).await.unwrap().url;
     assert!(second.ends_with("/second/b"), "{second}");
     assert_eq!(collect(&store, &second, 0..4).await.unwrap(), data);
-    // What it holds is not gone, but cannot be asked for.
+    // Objects in the missing directory are reported as unavailable, not as missing.
     let asked = store.stat(&first).await;
     assert!(
         matches!(asked, Err(StoreError::Unavailable(_))),

@@ -1,4 +1,4 @@
-//! Who else gets into the container of an image (image-api 7.3).
+//! Container ACLs, which give other projects access to an image's container.
 
 use http::Method;
 
@@ -8,10 +8,10 @@ use crate::{
     swift::{Config, location::is_project},
 };
 
-/// Bytes of a list at most. Swift would refuse a longer header, and so keep the list of before.
+/// Maximum length of an ACL in bytes. Swift would reject a longer header and keep the previous ACL.
 const MOST: usize = 8000;
 
-/// Sets both lists of a container.
+/// Builds the request that sets a container's read and write ACLs.
 pub(super) fn request(config: &Config, container: &str, readers: &Readers) -> Request {
     let read = match readers {
         Readers::All if config.public_acl => "*:*".to_owned(),
@@ -23,7 +23,8 @@ pub(super) fn request(config: &Config, container: &str, readers: &Readers) -> Re
         .header("x-container-write", list(container, &config.admin_tenants))
 }
 
-/// A member can be any text, such as `*` or `.r`, which would let everybody in.
+/// Formats projects as an ACL, skipping invalid project IDs. An image member can be any string, such as `*` or `.r`,
+/// which would grant access to everyone.
 fn list(container: &str, projects: &[String]) -> String {
     let mut list = String::new();
     for project in projects.iter().filter(|project| is_project(project)) {

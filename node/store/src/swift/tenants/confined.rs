@@ -1,5 +1,7 @@
-//! Reading and deleting in an account whose users can put anything in the place of an image, by rights that may be more
-//! than theirs. So the server follows no link and no manifest for the store, which stays within the image's container.
+//! Reads and deletes objects in a project's account.
+//!
+//! The project's users can replace an image with anything, and the store may have more permissions than they do. The
+//! store therefore never lets the server follow a symlink or a manifest, and stays within the image's container.
 
 use std::ops::Range;
 
@@ -24,7 +26,8 @@ use crate::{
     },
 };
 
-/// Bytes that the name of a segment has more than that of its object at most: layouts stay in memory.
+/// Maximum number of bytes by which a segment's name may be longer than its object's name. The limit is needed because
+/// layouts are kept in memory.
 const MOST_SUFFIX: usize = 32;
 
 impl SwiftStore {
@@ -46,7 +49,7 @@ impl SwiftStore {
         self.read_segments(layout, &range, etag).await
     }
 
-    /// A plain object is its own only segment.
+    /// Fetches an object's segment layout. A plain object is treated as its own single segment.
     async fn layout(&self, object: &Object) -> Result<Layout> {
         let head = self.newest(object).await?;
         let etag = web::etag(&head).ok_or_else(web::unreadable)?.to_owned();
@@ -62,7 +65,7 @@ impl SwiftStore {
             .ok_or_else(|| StoreError::Damaged("it is not made of its own segments".to_owned()))
     }
 
-    /// Those that lie beside it, and are named after it.
+    /// Returns the manifest's segments that are in the object's container and named after the object.
     async fn own_segments(&self, object: &Object, manifest: &Manifest) -> Result<Vec<Entry>> {
         let path = object.path();
         let mut segments = match manifest {
@@ -104,7 +107,8 @@ impl SwiftStore {
             let account = account.clone();
             async move {
                 let answer = account.send(&request).await?;
-                // First: no odd answer of what a user has put there is taken for a fault of the server.
+                // Check the ETag first, so that an odd response caused by a user's replacement is not taken for a
+                // server fault.
                 match web::etag(&answer) == Some(&etag) {
                     true => range::pieces(answer, &within, None),
                     false => Err(StoreError::changed()),
@@ -112,17 +116,18 @@ impl SwiftStore {
             }
         });
         let mut reads = reads.boxed();
-        // Now, so that a layout that is out of date is found out.
+        // Send the first request now, so that a stale layout is detected before the stream is returned.
         let first = stream::iter(reads.try_next().await?).flatten();
         Ok(first.chain(reads.try_flatten()).boxed())
     }
 
-    /// Removes an object, one listing of what is named after it, and its container; these also where it is `NotFound`.
+    /// Removes an object, one listing's worth of objects named after it, and its container. If the object is missing,
+    /// still removes the others and then returns `NotFound`.
     pub(in crate::swift) async fn remove_confined(&self, object: &Object) -> Result<()> {
         self.layouts.forget(&object.url(&self.config));
         let head = self.newest(object).await.found()?;
         if let Some(manifest) = head.as_ref().and_then(Manifest::of) {
-            // The listing may not have them yet.
+            // Use the manifest, because the listing may not show the segments yet.
             let segments = self.own_segments(object, &manifest).await?;
             self.remove_segments(segments).await?;
         }
@@ -133,7 +138,8 @@ impl SwiftStore {
         head.map(drop).ok_or(StoreError::NotFound)
     }
 
-    /// That of an object, unless the object is there. One that holds anything else stays, closed.
+    /// Removes an object's container, unless the object exists. A container that holds anything else is kept, but its
+    /// readers are revoked.
     pub(in crate::swift) async fn remove_container(&self, object: &Object) -> Result<()> {
         if self.newest(object).await.found()?.is_some() {
             return Ok(());

@@ -1,5 +1,7 @@
-//! What Keystone is asked about trusts. It lists them without pages or limit, and any user can give the store's user as many
-//! as he likes, with any text in them. So a listing is read as it comes, and only the ids are kept.
+//! Keystone requests for trusts.
+//!
+//! Keystone lists trusts without pagination or limit, and any user can grant the store's user any number of them,
+//! containing arbitrary text. A listing is therefore parsed as it streams in, and only the IDs are kept.
 
 use std::io::{self, BufReader, Read};
 
@@ -29,7 +31,7 @@ struct Made {
     trust: Given,
 }
 
-/// A trust as Keystone has it.
+/// A trust, as Keystone returns it.
 #[derive(Default, Deserialize)]
 pub(super) struct Given {
     pub(super) id: String,
@@ -41,18 +43,19 @@ pub(super) struct Given {
 }
 
 impl Given {
-    /// Others are not meant for the store, as those that the reference makes for one transfer.
+    /// Returns true for a permanent trust to `trustee` without impersonation. Other trusts, such as those that Glance
+    /// creates for a single transfer, are not meant for the store.
     fn is_for(&self, trustee: &str) -> bool {
         self.trustee_user_id == trustee && !self.impersonation && self.expires_at.is_none()
     }
 }
 
-/// All that the store has been given.
+/// Lists all trusts that have been granted to the store.
 pub(super) async fn all(own: &Client) -> Result<Vec<Given>> {
     let trustee = &own.login(None).await?.user;
     let request = Request::new(Method::GET, TRUSTS).query("trustee_user_id", trustee);
     let answer = own.send(Some(own.config.auth()), &request).await;
-    // Never `NotFound`: that would be said of an object.
+    // Never return `NotFound` here, because callers would take it to mean that an object is missing.
     let unlisted = |error| StoreError::unavailable(format!("listing its trusts: {error}"));
     let all = timeout(own.web.timeout, read(answer.map_err(unlisted)?)).await;
     let mut all =
@@ -61,7 +64,8 @@ pub(super) async fn all(own: &Client) -> Result<Vec<Given>> {
     Ok(all)
 }
 
-/// That of one user, which is made where there is none. What others have given does not matter to this.
+/// Returns the trust that `user` has granted to the store, creating it if there is none. Does not depend on the trusts
+/// of other users.
 pub(super) async fn of(own: &Client, user: &User<'_>) -> Result<Given> {
     let trustee = &own.login(None).await?.user;
     let request = Request::new(Method::GET, TRUSTS).query("trustor_user_id", user.id);
@@ -100,7 +104,7 @@ async fn read(mut answer: Response) -> Result<Vec<Given>> {
     let ((sender, rest), piece) = (mpsc::channel(1), Bytes::new());
     let body = BufReader::new(Arriving { piece, rest });
     let parsing = spawn_blocking(|| serde_json::from_reader(body));
-    // What breaks off is no JSON.
+    // An interrupted body is reported by the parser as invalid JSON.
     while let Ok(Some(piece)) = answer.chunk().await
         && sender.send(piece).await.is_ok()
     {}
@@ -110,7 +114,7 @@ async fn read(mut answer: Response) -> Result<Vec<Given>> {
     Ok(trusts)
 }
 
-/// A body, for a thread that may block.
+/// Adapts a streamed response body to `Read`, for use on a blocking thread.
 struct Arriving {
     piece: Bytes,
     rest: mpsc::Receiver<Bytes>,

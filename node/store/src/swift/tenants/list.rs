@@ -1,5 +1,7 @@
-//! What is left over in the accounts. The id of an attempt is `<project>/<its id there>`, since a deleted image has no
-//! owner any more; `<project>/` stands for a container without its object.
+//! Finds leftover objects and unfinished uploads in the projects' accounts.
+//!
+//! An unfinished upload's ID is `<project>/<upload ID>`, because a deleted image no longer has an owner to look up.
+//! `<project>/` denotes a container without its object.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -13,11 +15,12 @@ use crate::{
 };
 
 impl TenantStore {
-    /// No user's account keeps the others from being searched. What fails in the store's own is the store's failure.
+    /// Turns an error in a project's account into an empty result, so that one account cannot block the scan of the
+    /// others. Errors in the store's own account are returned.
     pub(super) fn or_nothing<T: Default>(&self, project: &str, found: Result<T>) -> Result<T> {
         match found {
             Err(error) if self.site.get().is_some_and(|site| site.own != project) => {
-                // So it is with owners that have never used the store.
+                // These errors are normal for owners that have never used the store.
                 if !matches!(error, StoreError::Denied(_) | StoreError::BadLocation) {
                     tracing::warn!(project, %error, "an account is not searched");
                 }
@@ -27,7 +30,7 @@ impl TenantStore {
         }
     }
 
-    /// Project and key of containers whose keys are vacant.
+    /// Returns the project and key of each container whose key is no longer in use.
     pub(super) async fn vacant(&self) -> Result<Vec<(String, String)>> {
         let (own, trusting) = (&self.site().await?.own, self.trusts.projects().await);
         let mut found = self.vacant_in(own).await?;

@@ -1,7 +1,8 @@
-//! The `swift` driver with `multi_tenant`: each image in a container of its own, in the account of the project that owns
-//! it, at `swift+http(s)://<account>/<container>_<id>/<id>`. This finds the account; a [`SwiftStore`] does the rest there.
+//! The `swift` driver in `multi_tenant` mode. Each image has its own container in the account of the project that owns
+//! it, at `swift+http(s)://<account>/<container>_<id>/<id>`. This module finds the account, and a [`SwiftStore`] for
+//! that account does the rest.
 //!
-//! A location only names a project and a key: where the accounts are is known from the store's own login.
+//! A location only identifies a project and a key. The accounts' base URL always comes from the store's own login.
 
 mod acl;
 mod confined;
@@ -33,23 +34,24 @@ use crate::{
     remote::Settings,
 };
 
-/// Before the first login [`Store::urls`] has only this and the key to give. No image gets such a location.
+/// Prefix of the placeholder URL that [`Store::urls`] returns before the first login, when only the key is known. No
+/// image ever gets such a location.
 const BY_KEY: &str = "swift+key:";
 
-/// A store of objects in the accounts of their owners.
+/// A Swift store that keeps each object in its owner's account.
 pub struct TenantStore {
-    /// What those of all accounts share.
+    /// The store that is cloned for each account, so that all share its state.
     own: SwiftStore,
     trusts: Arc<Trusts>,
     site: OnceLock<Site>,
     owners: OnceLock<Arc<dyn Owners>>,
 }
 
-/// Where the accounts are.
+/// The location of the accounts, learned from the store's login.
 struct Site {
-    /// The URL of each is this and the id of its project.
+    /// URL prefix of all accounts. Appending a project ID gives that project's account.
     accounts: String,
-    /// The project of the store's user, which has what has no owner.
+    /// The project of the store's user, which holds the objects that have no owner.
     own: String,
 }
 
@@ -59,7 +61,7 @@ impl Site {
         format!("swift+{}{project}{path}", self.accounts)
     }
 
-    /// The project and the key that a location is made of.
+    /// Extracts the project and the key from a location.
     fn parse<'a>(&self, config: &Config, url: &'a str) -> Option<(&'a str, &'a str)> {
         let path = url.strip_prefix("swift+")?.strip_prefix(&self.accounts)?;
         let (project, key) = (path.split_once('/')?.0, path.rsplit_once('/')?.1);
@@ -69,7 +71,7 @@ impl Site {
 }
 
 impl TenantStore {
-    /// As [`SwiftStore::open`].
+    /// Creates the store without contacting the server, like [`SwiftStore::open`].
     pub fn open(config: Config, settings: Settings) -> Result<Self> {
         let own = SwiftStore::open(config, settings)?;
         Ok(Self {
@@ -124,7 +126,7 @@ impl TenantStore {
         self.of_project(&self.owner(self.site().await?, key)?).await
     }
 
-    /// The store of the account of a location, and what that calls it.
+    /// Returns the store for the account that a location refers to, and the URL to use with that store.
     async fn at(&self, url: &str) -> Result<(SwiftStore, String)> {
         if let Some(key) = url.strip_prefix(BY_KEY) {
             let store = self.of_key(key).await?;

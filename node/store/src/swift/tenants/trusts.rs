@@ -1,7 +1,9 @@
-//! How the store gets into the accounts of projects when none of their users is there: by the trusts that these have given
-//! its user, or by that one's own rights. Keystone is the only record of them, so all nodes have the same.
+//! Gives the store access to a project's account while none of its users is making a request. Access comes from
+//! Keystone trusts that those users granted to the store's user, or from that user's own permissions. Keystone is the
+//! only record of the trusts, so all nodes see the same ones.
 //!
-//! A trust ends with its trustor's place in the project. So each user gives one, and any that works is used.
+//! A trust ends when its trustor leaves the project. Every user therefore grants one, and the store uses any that
+//! works.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,40 +26,42 @@ use crate::{
     swift::client::Client,
 };
 
-/// Keystone is not asked the same again for so long: tokens of application credentials never make a trust, and a project
-/// may have none for good.
+/// How long a result is reused before the same request is sent to Keystone again. Repeats are often futile: a token
+/// from an application credential can never create a trust, and a project may never have one.
 const ASKED_FOR: Duration = Duration::from_secs(10);
 
 type Asked = Recent<OnceCell<Result<()>>>;
 
-/// By project and trustor: one token at most is held for each, and none for a trust that is gone.
+/// The known trusts, by project and trustor. At most one token is held for each, and none for a trust that no longer
+/// exists.
 type Known = BTreeMap<String, BTreeMap<String, Arc<Trust>>>;
 
 pub(super) struct Trusts {
     own: Arc<Client>,
     known: Mutex<Known>,
-    /// When the last listing began, and what came of it. Held during the next one.
+    /// The start time and result of the last listing. The lock is held during a listing.
     listed: tokio::sync::Mutex<Option<(Instant, Result<()>)>>,
-    /// By token.
+    /// Recent attempts to create a trust, by user token.
     making: Asked,
-    /// Listings after a denial, by project.
+    /// Recent listings triggered by a denial, by project.
     missing: Asked,
-    /// By project: read while one is made, for those to wait who need it.
+    /// One lock per project, read-locked while a trust is being created. Requests that need the trust wait by taking
+    /// the write lock.
     giving: Recent<RwLock<()>>,
 }
 
 struct Trust {
     client: Client,
     known_since: Instant,
-    /// When it was used last.
+    /// Whether the last request with this trust was denied.
     was_denied: AtomicBool,
 }
 
-/// What came of it lately, or comes of it now.
+/// Returns the recent result for `name` if there is one, and otherwise runs `ask` and caches its result.
 async fn once(asked: &Asked, name: &str, ask: impl Future<Output = Result<()>>) -> Result<()> {
     let ask = || async {
         let outcome = ask.await;
-        // It counts from its end: a Keystone that hangs would use up all of its time.
+        // Start the TTL when the request ends, or a hanging Keystone would use all of it up.
         asked.forget(name);
         let _ = asked.of(name).set(outcome.clone());
         outcome
@@ -77,7 +81,8 @@ impl Trusts {
         }
     }
 
-    /// Those that have given one, as of now if Keystone says so.
+    /// Returns the projects that have granted a trust. Refreshes the list from Keystone first, and falls back to the
+    /// known trusts if that fails.
     pub(super) async fn projects(&self) -> Vec<String> {
         if let Err(error) = self.refresh().await {
             tracing::warn!(%error, "only the trusts that are known already are used");
@@ -89,7 +94,7 @@ impl Trusts {
         self.known.lock().get(project).cloned().unwrap_or_default()
     }
 
-    /// One listing serves all who have asked before it began.
+    /// Reloads the trusts from Keystone. One listing serves all callers that were waiting before it started.
     async fn refresh(&self) -> Result<()> {
         let asked = Instant::now();
         let mut listed = self.listed.lock().await;
@@ -106,7 +111,7 @@ impl Trusts {
         Ok(())
     }
 
-    /// Those stay that were given after the listing began.
+    /// Updates the known trusts from a listing. Keeps those that were granted after the listing began.
     fn replace(&self, began: Instant, all: Vec<Given>) {
         let ids = BTreeSet::from_iter(all.iter().map(|given| Some(&given.id)));
         self.known.lock().retain(|_, trusts| {
@@ -133,7 +138,7 @@ impl Trusts {
         });
     }
 
-    /// Makes that of a user, unless he has given it or has not the roles for it.
+    /// Creates a trust from `user`, unless one exists or the user lacks the required roles.
     pub(super) async fn take(&self, user: &User<'_>) -> Result<()> {
         let config = &self.own.config;
         let has = |role: &String| user.roles.contains(&role.to_lowercase());
@@ -154,19 +159,22 @@ impl Trusts {
     }
 }
 
-/// The way into the account of one project.
+/// Access to the account of one project.
 pub(in crate::swift) struct Project {
     pub(super) trusts: Arc<Trusts>,
     pub(super) id: String,
     pub(super) url: String,
-    /// Whether a denial has the trusts listed: a search of all accounts has just done that.
+    /// Whether a denial triggers a new listing of trusts. A scan of all accounts turns this off, because it has just
+    /// listed them.
     pub(super) relists: bool,
 }
 
 impl Project {
-    /// The answer, if it is one of success.
+    /// Sends a request to the account, using a trust or the store's own permissions, and returns the response if it is
+    /// successful.
     pub(in crate::swift) async fn send(&self, request: &Request) -> Result<Response> {
-        // Its users can make links to other accounts, which the server would follow by the store's rights.
+        // Do not follow symlinks: users can link to other accounts, which the server would read with the store's
+        // permissions.
         let request = &request.clone().query("symlink", "get");
         if let Some(answer) = self.by_trust(request, false).await {
             return answer;
@@ -180,7 +188,7 @@ impl Project {
         if let Some(answer) = self.by_trust(request, false).await {
             return answer;
         }
-        // Another node may have been given one, or a trustor may be back.
+        // Another node may have obtained a trust, or a trustor may have rejoined the project.
         let listed = match self.relists {
             true => once(&trusts.missing, &self.id, trusts.refresh()).await,
             false => Ok(()),
@@ -196,7 +204,8 @@ impl Project {
         )))
     }
 
-    /// The first answer that is no denial.
+    /// Tries the project's trusts whose last outcome matches `was_denied`, and returns the first result that is not a
+    /// denial.
     async fn by_trust(&self, request: &Request, was_denied: bool) -> Option<Result<Response>> {
         for trust in self.trusts.of(&self.id).into_values() {
             if trust.was_denied.load(Relaxed) == was_denied {
