@@ -1,9 +1,9 @@
-//! The admin listener: `/metrics`, `/live`, `/ready` with reasons, `/status`, `/workers`, `/doctor`, and
-//! `POST /reload` and `/snapshot`, by which nothing comes in but what the operator's own files say, and nothing goes
-//! out but into the data directory.
+//! The admin listener, which serves `/metrics`, `/live`, `/ready`, `/status`, `/workers`, `/doctor`, `POST /reload` and
+//! `POST /snapshot`. A reload reads only the operator's own files, and a snapshot is written only to the data
+//! directory, so neither lets a caller supply or extract data.
 //!
-//! It is separate from the API, on loopback by default, and has connections of its own: it answers
-//! while the API is at its bounds and while it drains.
+//! The listener is separate from the API and binds to loopback by default. It has its own connections, so it keeps
+//! responding while the API is at its limits or draining.
 
 pub(crate) mod doctor;
 mod workers;
@@ -39,118 +39,118 @@ use crate::{
     workers::Control,
 };
 
-/// A node whose handler panicked is not ready for so long: long enough to be seen, and short enough
-/// that one request which panics everywhere does not take every node away for good.
+/// How long a node reports itself as not ready after a handler panics. It is long enough to be noticed, but short
+/// enough that a request which panics on every node does not take them all out of service permanently.
 const PANIC_MEMORY: Duration = Duration::from_secs(60);
 
-/// What the admin routes speak of.
+/// State shared by the admin handlers.
 pub struct Admin {
-    /// The node's parts.
+    /// The components of the running node.
     pub app: Arc<App>,
-    /// Who it is.
+    /// The node's cluster ID and Raft ID.
     pub identity: Identity,
-    /// Where the API listens.
+    /// The address of the API listener.
     pub api: SocketAddr,
-    /// Where data lives.
+    /// The node's data directory.
     pub data_dir: PathBuf,
-    /// When it began.
+    /// When the node started.
     pub started: Instant,
-    /// Cancelled when it has begun to stop.
+    /// Cancelled when the node begins to shut down.
     pub stopping: CancellationToken,
-    /// Where it writes.
+    /// Health checks for the disks that the node writes to.
     pub disks: Disks,
     /// Held while a snapshot is written.
     pub saving: tokio::sync::Mutex<()>,
-    /// Places for checks of `/doctor`.
+    /// Limits how many `/doctor` checks run at the same time.
     pub examining: tokio::sync::Semaphore,
-    /// Those of this node.
+    /// Control handles for this node's workers.
     pub workers: Vec<Arc<Control>>,
 }
 
-/// What `/status` says, and `glimpse status` shows.
+/// The response of `/status`, which `glimpse status` displays.
 #[derive(Debug, Clone, Serialize)]
 pub struct Status {
-    /// `node.name`
+    /// The configured `node.name`.
     pub name: String,
-    /// Of this program.
+    /// The Glimpse version.
     pub version: &'static str,
-    /// Process id.
+    /// The process ID.
     pub pid: u32,
-    /// Seconds since the start.
+    /// Seconds since the node started.
     pub uptime_seconds: u64,
-    /// Where the API listens.
+    /// The address of the API listener.
     pub api: SocketAddr,
-    /// Where data lives.
+    /// The node's data directory.
     pub data_dir: PathBuf,
-    /// Of the data directory.
+    /// The cluster ID recorded in the data directory.
     pub cluster_id: String,
-    /// Of the data directory.
+    /// The Raft ID recorded in the data directory.
     pub raft_id: u64,
-    /// Why it is not ready; empty: it is.
+    /// The reasons why the node is not ready. Empty if it is ready.
     pub not_ready: Vec<String>,
-    /// The replicated log.
+    /// The state of the replicated log.
     pub registry: RegistryStatus,
-    /// The pool.
+    /// Disk cache statistics.
     pub cache: CacheStatus,
-    /// Connections and transfers.
+    /// Current connections and transfers.
     pub load: Load,
-    /// What is insecure or without effect about the settings.
+    /// Warnings, such as settings that are insecure or have no effect.
     pub warnings: Vec<Problem>,
 }
 
-/// Of the replicated log.
+/// The state of the registry's replicated log.
 #[derive(Debug, Clone, Serialize)]
 pub struct RegistryStatus {
-    /// Raft term.
+    /// The current Raft term.
     pub term: u64,
-    /// Raft id of the leader; 0: none known.
+    /// The Raft ID of the leader, or 0 if no leader is known.
     pub leader: u64,
     /// Last committed index.
     pub committed: u64,
     /// Last applied index.
     pub applied: u64,
-    /// Last index durable in the tables.
+    /// The last index whose effects are durable in the tables.
     pub durable: u64,
     /// First index in the log.
     pub first: u64,
-    /// Images.
+    /// The number of images.
     pub images: u64,
 }
 
-/// Of the pool.
+/// Disk cache statistics.
 #[derive(Debug, Clone, Serialize)]
 pub struct CacheStatus {
-    /// Slots in all.
+    /// The total number of cache slots.
     pub slots: u64,
     /// Slots in use.
     pub used_slots: u64,
-    /// Chunks found.
+    /// Chunks that were found in the cache.
     pub hits: u64,
-    /// Chunks filled.
+    /// Chunks that had to be fetched into the cache.
     pub misses: u64,
-    /// Slots and source chunks found damaged.
+    /// Cache slots and source chunks that were found to be corrupt.
     pub corrupt: u64,
 }
 
-/// What goes on, with its bounds.
+/// Current connections and transfers, with their limits.
 #[derive(Debug, Clone, Serialize)]
 pub struct Load {
     /// Open connections.
     pub connections: i64,
-    /// `limits.connections`
+    /// The configured `limits.connections`.
     pub max_connections: usize,
     /// Uploads in progress.
     pub uploads: usize,
-    /// `limits.concurrent_uploads`
+    /// The configured `limits.concurrent_uploads`.
     pub max_uploads: usize,
     /// Downloads in progress.
     pub downloads: usize,
-    /// `limits.concurrent_downloads`
+    /// The configured `limits.concurrent_downloads`.
     pub max_downloads: usize,
 }
 
 impl Admin {
-    /// Why the node must not be sent requests now, the `reasons` of its disks among them.
+    /// Returns the reasons why the node must not receive requests, appended to the `reasons` from the disk checks.
     fn not_ready(&self, mut reasons: Vec<String>) -> Vec<String> {
         if self.stopping.is_cancelled() {
             reasons.push("the node is stopping".to_owned());
@@ -165,7 +165,7 @@ impl Admin {
             let missed = missed.map_or(String::new(), |cause| format!("; last, {cause}"));
             reasons.push(format!("the registry has no leader{missed}"));
         } else if self.app.cluster.is_some() {
-            // One that cannot follow its leader answers no read.
+            // A node that cannot keep up with its leader cannot serve reads.
             let patience = self.app.config.registry.timeout + steward::FRESH * 2;
             let read = self.app.registry.last_read();
             if read.is_none_or(|read| read.elapsed() > patience) {
@@ -189,8 +189,8 @@ impl Admin {
         reasons
     }
 
-    /// What is wrong with the disk of the cache's pool, the `warnings` of a look at it included: the node serves all the
-    /// same.
+    /// Returns the problems with the cache disk, including the `warnings` from the disk checks. They do not stop the
+    /// node from serving.
     fn pool_problems(&self, warnings: Vec<String>) -> Vec<Problem> {
         let since_start = self.app.cache.no_pool();
         let since_start =
@@ -201,7 +201,7 @@ impl Admin {
             .collect()
     }
 
-    /// Everything.
+    /// Builds the response of `/status`.
     fn status(&self, not_ready: Vec<String>, more_warnings: Vec<Problem>) -> Status {
         let config = &self.app.config;
         let registry = self.app.registry.status();
@@ -246,7 +246,7 @@ impl Admin {
         }
     }
 
-    /// The routes.
+    /// Builds the router for the admin listener.
     pub fn router(self) -> Router {
         Router::new()
             .route("/metrics", get(metrics))
@@ -265,7 +265,7 @@ impl Admin {
     }
 }
 
-/// Refuses a request that changes something if a web page made a browser send it.
+/// Rejects state-changing requests that a browser sent on behalf of a web page, recognized by the `Origin` header.
 pub(crate) async fn refuse_web_pages(request: Request, next: Next) -> Response {
     if !request.method().is_safe() && request.headers().contains_key(ORIGIN) {
         return refusal(
@@ -282,7 +282,7 @@ async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
     admin.app.metrics.node_ready.set(ready.into());
     let pool_lost = !admin.pool_problems(warnings).is_empty();
     admin.app.metrics.cache_pool_lost.set(pool_lost.into());
-    // Observing reads the tables and /proc: not for the threads that serve.
+    // Collecting metrics reads the tables and /proc, so it must not run on the threads that serve requests.
     let text = tokio::task::spawn_blocking(move || {
         let app = &admin.app;
         app.metrics.observe(app);
@@ -303,8 +303,8 @@ async fn ready(State(admin): State<Arc<Admin>>) -> Response {
     struct Ready {
         ready: bool,
         reasons: Vec<String>,
-        /// Stores that cannot be used. That is no reason: it is so for every node, and each still serves its cache and the
-        /// other stores.
+        /// Stores that are unavailable. They do not affect readiness, because a store outage affects all nodes alike,
+        /// and each can still serve from its cache and the other stores.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         degraded: Vec<String>,
     }
@@ -343,8 +343,8 @@ async fn reload(State(admin): State<Arc<Admin>>) -> Response {
     }
 }
 
-/// Writes a backup of the registry into the data directory, where only the node's own user can read it. One at a
-/// time; the last one is overwritten.
+/// Writes a backup of the registry to the data directory, readable only by the node's user. Only one backup is written
+/// at a time, and it replaces the previous one.
 async fn snapshot(State(admin): State<Arc<Admin>>) -> Response {
     let refused = |error: String| refusal(StatusCode::SERVICE_UNAVAILABLE, error);
     let Ok(_one) = admin.saving.try_lock() else {

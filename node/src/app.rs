@@ -1,4 +1,4 @@
-//! What every handler and worker of one node shares.
+//! The state shared by all handlers and workers of a node.
 
 use std::{collections::BTreeMap, io, path::PathBuf, sync::Arc};
 
@@ -30,60 +30,60 @@ use crate::{
     workers::roster::Roster,
 };
 
-/// The parts of a running node. Built once by the node, shared as `Arc<App>`.
+/// The components of a running node. Built once at startup and shared as `Arc<App>`.
 pub struct App {
-    /// As read at start, or at the last reload.
+    /// The configuration, as read at startup or at the last reload.
     pub config: Live,
-    /// Metadata.
+    /// The metadata registry.
     pub registry: Registry,
-    /// Chunks.
+    /// The chunk cache.
     pub cache: Arc<Cache>,
-    /// Manifest bodies.
+    /// Storage for manifest bodies.
     pub manifests: Arc<Manifests>,
-    /// The repositories by their configured names.
+    /// The image stores, by configured name.
     pub stores: Stores,
-    /// Fetches by URLs that users name.
+    /// The HTTP client for user-supplied URLs.
     pub outbound: Arc<Outbound>,
-    /// Who calls.
+    /// Authenticates requests.
     pub auth: Auth,
-    /// The other nodes, if there may be any.
+    /// Access to the other nodes, or `None` if clustering is not configured.
     pub(crate) cluster: Option<Arc<Cluster>>,
-    /// Data that is to be imported.
+    /// Holds data that is waiting to be imported.
     pub staging: Staging,
-    /// What owners may have.
+    /// Per-owner quotas.
     pub quotas: Quotas,
-    /// How fast projects make images.
+    /// Limits the rate at which each project creates images.
     pub creates: CreateRate,
-    /// Certificates of signed images, keys of encrypted ones.
+    /// Provides certificates for signed images and manages the keys of encrypted images.
     pub key_manager: Arc<KeyManager>,
-    /// Who may do what.
+    /// The authorization policy.
     pub policy: Arc<Policy>,
-    /// Held while the configuration is read again.
+    /// Held while the configuration is reloaded.
     pub reloading: Mutex<()>,
-    /// Counters.
+    /// The node's metrics.
     pub metrics: Arc<Metrics>,
-    /// Bounds uploads in progress (`limits.concurrent_uploads`).
+    /// Limits concurrent uploads (`limits.concurrent_uploads`).
     pub upload_slots: Arc<Slots>,
-    /// Bounds downloads in progress (`limits.concurrent_downloads`).
+    /// Limits concurrent downloads (`limits.concurrent_downloads`).
     pub download_slots: Arc<Slots>,
-    /// Whether there is more to do than can be done (`limits.max_lateness`).
+    /// Detects overload from scheduling delay (`limits.max_lateness`).
     pub(crate) overload: Overload,
-    /// Bounds what requests hold in memory for slow clients (`limits.json_memory`).
+    /// Limits the memory that requests hold for slow clients (`limits.json_memory`).
     pub memory: Arc<Memory>,
-    /// Of the API listener, where it speaks TLS.
+    /// The certificate of the API listener, if it uses TLS.
     pub certificate: Option<Arc<Certificate>>,
-    /// Image data in motion: decoded manifests, uploads in progress, counters.
+    /// State of image data transfers: decoded manifests, uploads in progress and counters.
     pub data: DataState,
 }
 
 impl App {
-    /// What this owner may have.
+    /// Returns the quota limits of an owner.
     pub async fn allowed(&self, owner: Option<&str>) -> Result<Allowed, keystone::Error> {
         let bytes = self.config.limits.user_storage_quota;
         self.quotas.of(owner, bytes).await
     }
 
-    /// The store of a location: a configured one, or staging.
+    /// Looks up the store that a location names, which is either a configured store or the staging area.
     pub fn place(&self, name: &str) -> Option<&NamedStore> {
         match name {
             STAGING => Some(&self.staging.named),
@@ -91,7 +91,7 @@ impl App {
         }
     }
 
-    /// [`Self::advice`], [`Self::outages`], and the torn writes of the log. Blocks briefly.
+    /// Returns [`Self::advice`], [`Self::outages`] and the warnings about torn writes in the log. Blocks briefly.
     pub fn warnings(&self) -> Vec<Problem> {
         [self.advice(), self.outages(), self.torn_write_warnings()].concat()
     }
@@ -118,7 +118,7 @@ impl App {
             .collect()
     }
 
-    /// What is worth knowing about configuration and policy.
+    /// Returns warnings about the configuration and the policy.
     pub fn advice(&self) -> Vec<Problem> {
         let me = self
             .cluster
@@ -133,7 +133,7 @@ impl App {
         found
     }
 
-    /// Services and stores that are away.
+    /// Returns a warning for each external service or store that is unavailable.
     pub fn outages(&self) -> Vec<Problem> {
         let mut found = Vec::new();
         let keystone = self.auth.tokens().map(|tokens| tokens.keystone());
@@ -146,42 +146,44 @@ impl App {
     }
 }
 
-/// One configured repository.
+/// A configured image store and its runtime state.
 #[derive(Clone)]
 pub struct NamedStore {
-    /// `[[stores]] name`
+    /// The configured `[[stores]] name`.
     pub name: String,
-    /// `[[stores]] description`
+    /// The configured `[[stores]] description`.
     pub description: String,
-    /// Higher is tried first.
+    /// The store's priority. Stores with a higher weight are tried first.
     pub weight: i64,
-    /// Who else mounts its directories: what its locations say beside their URL and its name.
+    /// Describes the shared mounts that hold the store's directories. It is added to the metadata of the store's
+    /// locations.
     pub shares: Shares,
-    /// What of this node's part goes to which tier of the cache.
+    /// Which cache tiers receive data read from this node's part of the store.
     pub keep: Keep,
-    /// What it gives of this node's part goes out without a look at it.
+    /// Whether data from this node's part of the store is served without verification.
     pub trusted: bool,
-    /// Places for reads of chunks that the cache lacks: a slow store holds up only who needs it.
+    /// Limits concurrent reads on cache misses. The limit is per store, so a slow store delays only the clients that
+    /// need it.
     pub reads: Arc<Places>,
-    /// Places for those of its chunks that another node reads for this one.
+    /// Limits concurrent reads of this store's chunks that a peer performs on this node's behalf.
     pub reads_elsewhere: Arc<Places>,
-    /// How its server is.
+    /// The health of the store's server.
     pub health: Arc<Health>,
-    /// What this node has asked of it.
+    /// Measures this node's requests to the store.
     pub meter: Arc<Meter>,
-    /// The driver, over all of the store.
+    /// The driver for the whole store, including the parts on other nodes.
     pub store: Arc<dyn Store>,
-    /// The same, where other nodes may have a part of it.
+    /// The cluster-aware driver, if other nodes may hold parts of the store.
     pub elsewhere: Option<Arc<Elsewhere>>,
 }
 
 impl NamedStore {
-    /// This node's part.
+    /// Returns the driver for this node's part of the store.
     pub fn own(&self) -> &Arc<dyn Store> {
         self.elsewhere.as_ref().map_or(&self.store, |all| all.own())
     }
 
-    /// A place among its reads, behind all clients who wait for one.
+    /// Waits for a read permit at prefetch priority, behind all waiting clients.
     pub(crate) async fn turn_after_clients(&self) -> Place {
         let reader = Reader {
             class: Class::Prefetch,
@@ -190,7 +192,7 @@ impl NamedStore {
         self.reads.take(&reader).await
     }
 
-    /// The location of what this node has put there.
+    /// Builds the location for an object that this node has written to the store.
     pub fn location(&self, url: String) -> Location {
         let mut metadata = self.shares.of(&url);
         let holder = self.elsewhere.as_ref().map(|all| all.node());
@@ -203,8 +205,8 @@ impl NamedStore {
         }
     }
 
-    /// How soon a copy in it is asked for among those of its location, the least first: this node's own, others', those
-    /// of nodes that do not answer.
+    /// Ranks a copy for reading, lowest first: 0 for this node's copy or one not tied to a node, 1 for a peer's copy,
+    /// and 2 for a copy on an unreachable peer.
     pub fn distance_to(&self, copy: &Location) -> u8 {
         match self
             .elsewhere
@@ -216,14 +218,15 @@ impl NamedStore {
         }
     }
 
-    /// The same without this node's part, where another node has put the data there.
+    /// Returns a view of the store that excludes this node's part. Returns `None` unless another node wrote the data
+    /// and the location is not restricted to that node's disk.
     pub fn away(&self, location: &Location) -> Option<Arc<dyn Store>> {
         let (all, node) = self.elsewhere.as_ref().zip(location.holder())?;
         let away = all.away(node).filter(|_| !location.is_exact())?;
         Some(Arc::new(away))
     }
 
-    /// Which tiers of the cache get what is at a location.
+    /// Returns the cache tiers that receive the data at a location.
     pub fn keep_of(&self, location: &Location) -> Keep {
         let own = self
             .elsewhere
@@ -232,7 +235,7 @@ impl NamedStore {
         if own { self.keep } else { Keep::Both }
     }
 
-    /// The store for who looks for what is at a location.
+    /// Returns the driver to use for reading a location, based on which node holds the data.
     pub fn of(&self, location: &Location) -> Arc<dyn Store> {
         match (&self.elsewhere, location.holder()) {
             (Some(all), Some(node)) if location.is_exact() => all.part_of(node),
@@ -242,17 +245,17 @@ impl NamedStore {
     }
 }
 
-/// The configured repositories.
+/// The configured image stores.
 #[derive(Clone, Default)]
 pub struct Stores {
-    /// By name.
+    /// The stores, by name.
     pub by_name: BTreeMap<String, NamedStore>,
-    /// Name of the default one; always in `by_name`.
+    /// The name of the default store, which is always a key of `by_name`.
     pub default: String,
 }
 
 impl Stores {
-    /// A line for each one whose server cannot be used now.
+    /// Returns a message for each store whose server is currently unavailable.
     pub fn failing(&self) -> impl Iterator<Item = String> {
         self.by_name.iter().filter_map(|(name, named)| {
             let error = named.health.check().err()?;
@@ -260,7 +263,7 @@ impl Stores {
         })
     }
 
-    /// The store of that name.
+    /// Looks up a store by name.
     pub fn get(&self, name: &str) -> Option<&NamedStore> {
         self.by_name.get(name)
     }

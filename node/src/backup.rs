@@ -1,8 +1,8 @@
-//! Backups of the registry: one file with a line of JSON that says what it is, and the snapshot behind it.
+//! Backup and restore of the registry. A backup is a single file: a JSON header line followed by the snapshot.
 //!
-//! A running node writes one while it works. A restore begins a new cluster with the images and the stores of the old one.
-//! It marks the directories as the new cluster's and fences the stores on servers (`stores::fence`), so that nodes of the old
-//! cluster that still run cannot change them.
+//! A node can write a backup while it is serving. A restore creates a new cluster with the images and stores of the old
+//! one. It marks the store directories as owned by the new cluster and fences the remote stores (`stores::fence`), so
+//! that any nodes of the old cluster that are still running cannot modify them.
 
 use std::{
     ffi::OsStr,
@@ -37,73 +37,73 @@ use crate::{
     stores::{fence, server},
 };
 
-/// What a running node calls one that it makes in its data directory, from where `glimpse cluster` takes it.
+/// The name of the backup file that a running node writes to its data directory, from where `glimpse cluster` moves it.
 pub const MADE: &str = "SNAPSHOT";
-/// The version of the first line.
+/// The format version of the header line.
 const VERSION: u32 = 1;
-/// Bytes of it at most.
+/// The maximum length of the header line, in bytes.
 const LINE: u64 = 1 << 20;
-/// Bytes that are written or read at once.
+/// The size of the read and write buffers, in bytes.
 const BUFFER: usize = 1 << 20;
 
-/// What a backup says of itself.
+/// The header line of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
-    /// Of this line.
+    /// The format version of the header.
     pub glimpse_backup: u32,
-    /// The cluster that it is of.
+    /// The ID of the cluster that was backed up.
     pub cluster_id: String,
-    /// `node.name` of the node that made it.
+    /// The `node.name` of the node that wrote the backup.
     pub node: String,
-    /// Of its program.
+    /// The Glimpse version that wrote the backup.
     pub program: String,
-    /// Seconds since the Unix epoch.
+    /// When the backup was taken, in seconds since the Unix epoch.
     pub taken_at: u64,
-    /// The directories that its stores have had.
+    /// The directories that the node's stores use or have used.
     pub stores: StoreRoots,
 }
 
-/// Why a backup is not made, read or restored.
+/// An error in writing, reading or restoring a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The file, or one of the data directory.
+    /// An I/O error on the backup file or in the data directory.
     #[error("{}: {cause}", path.display())]
     Io {
-        /// Which.
+        /// The affected path.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         cause: io::Error,
     },
-    /// It is no backup, or another version's.
+    /// The file is not a backup, or has an unsupported format version.
     #[error("{}: this is no backup that this program knows", path.display())]
     Unknown {
-        /// Which.
+        /// The path of the file.
         path: PathBuf,
     },
-    /// It is damaged.
+    /// The backup is corrupt.
     #[error("{}: {cause}", path.display())]
     Damaged {
-        /// Which.
+        /// The path of the backup.
         path: PathBuf,
-        /// How.
+        /// The corruption that was found.
         cause: glimpse_replication::Fault,
     },
-    /// There is a data directory, which would be lost.
+    /// A data directory already exists, and the restore would overwrite it.
     #[error("{} is a data directory already: move it away first", path.display())]
     There {
-        /// Where.
+        /// The path of the data directory.
         path: PathBuf,
     },
-    /// The data directory.
+    /// The data directory could not be opened or updated.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// The registry.
+    /// The registry could not be opened or restored.
     #[error("registry: {0}")]
     Registry(#[from] glimpse_registry::OpenError),
-    /// The database; for people.
+    /// A database error, as a human-readable message.
     #[error("{0}")]
     Database(String),
-    /// A store on a server did not answer before the restore began.
+    /// A remote store did not respond to the check before the restore.
     #[error(
         "store {store:?}: {cause}. Nothing was restored: try again when the store works, or without it in the configuration"
     )]
@@ -113,7 +113,7 @@ pub enum BackupError {
         /// The store's error.
         cause: StoreError,
     },
-    /// A store on a server could not be fenced against the old cluster.
+    /// A remote store could not be fenced against the old cluster.
     #[error(
         "store {store:?} cannot be fenced against the old cluster: {cause}. These stores are fenced already: {fenced:?}. Remove the new data directory and restore again"
     )]
@@ -125,7 +125,7 @@ pub enum BackupError {
         /// The stores that the old cluster can no longer change.
         fenced: Vec<String>,
     },
-    /// A store's directory.
+    /// A store directory could not be claimed for the new cluster.
     #[error(transparent)]
     Store(#[from] glimpse_store::file::NotOurs),
 }
@@ -135,7 +135,8 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
     move |cause| BackupError::Io { path, cause }
 }
 
-/// Writes a backup to `path`, which must not exist; durable on return, and gone where that fails. Blocks.
+/// Writes a backup to `path`, which must not exist, and returns its size in bytes. The file is synced on success and
+/// removed on failure. Blocks.
 pub fn write(
     path: &Path,
     cluster_id: &str,
@@ -173,7 +174,7 @@ pub fn write(
     })
 }
 
-/// Reads a backup's first line; the rest is the snapshot.
+/// Opens a backup and returns its header and a reader for the snapshot that follows.
 pub(crate) fn open(path: &Path) -> Result<(Head, impl Read + use<>), BackupError> {
     let mut from = BufReader::with_capacity(BUFFER, File::open(path).map_err(at(path))?);
     let mut line = Vec::new();
@@ -189,7 +190,7 @@ pub(crate) fn open(path: &Path) -> Result<(Head, impl Read + use<>), BackupError
     Ok((head.ok_or_else(unknown)?, from))
 }
 
-/// Reads a backup to its end, which proves every piece of it. Blocks.
+/// Reads and verifies a whole backup, and returns its header and a summary. Blocks.
 pub fn inspect(path: &Path) -> Result<(Head, Summary), BackupError> {
     let (head, mut from) = open(path)?;
     let summary = snapshot::inspect(&mut from).map_err(|cause| BackupError::Damaged {
@@ -199,18 +200,19 @@ pub fn inspect(path: &Path) -> Result<(Head, Summary), BackupError> {
     Ok((head, summary))
 }
 
-/// What of a backup the new cluster does without.
+/// What a restore skipped or could not do.
 pub struct Restored {
-    /// What the old one was about to delete.
+    /// Deletions that were pending in the old cluster and are not carried out.
     pub spared: Vec<PendingDelete>,
-    /// Deleted rows that its database does not take.
+    /// Soft-deleted rows that the new cluster's database cannot hold.
     pub left_out: Vec<glimpse_sql::Finding>,
-    /// The stores on servers that the old cluster can still change, because the new one may not write to them.
+    /// Remote stores that could not be fenced because the new cluster has no write access. The old cluster can still
+    /// modify them.
     pub unfenced: Vec<String>,
 }
 
-/// Makes the data directory of a node that begins a new cluster with the registry of a backup, and gives it the
-/// stores. `database`: the empty one in which the registry is to be. Blocks.
+/// Creates the data directory for the first node of a new cluster from a backup, and transfers the stores to that
+/// cluster. If `database` is given, it must be empty, and the registry is restored into it. Blocks.
 pub async fn restore(
     config: &Config,
     database: Option<&glimpse_sql::Config>,
@@ -222,7 +224,7 @@ pub async fn restore(
     if there.is_some() && database.is_none() {
         return Err(BackupError::There { path: root.clone() });
     }
-    // Before anything is made.
+    // Verify the backup before creating anything.
     inspect(path)?;
     let (head, mut from) = open(path)?;
     let stores = config.stores.iter();
@@ -234,7 +236,7 @@ pub async fn restore(
         store: store.to_owned(),
     };
     let founder = match database {
-        // The same for each try, so that one goes on from the one before.
+        // Derive the cluster ID deterministically, so that a retry can resume an earlier attempt.
         Some(database) => {
             let of = blake3::hash(
                 format!("{} {} {}", head.cluster_id, head.taken_at, database.target).as_bytes(),
@@ -258,7 +260,7 @@ pub async fn restore(
             .claimable(place, true)
             .map(drop)
             .or_else(|problem| {
-                // One that is not there yet, or has no owner, is taken or refused at the start.
+                // A directory that is missing or has no owner is claimed or rejected when the node starts.
                 matches!(problem, NotOurs::Unmarked { .. })
                     .then_some(())
                     .ok_or(problem)
@@ -267,7 +269,7 @@ pub async fn restore(
     let raft_id = founder.raft_id;
     let cluster_id = founder.cluster_id.clone();
     let servers = reach_servers(config, &head.cluster_id, &cluster_id).await?;
-    // Each node may have had the stores elsewhere.
+    // Each node may have used different store directories, so also collect them from the locations.
     let mut roots = head.stores.clone();
     let mut seen = |location: &Location| {
         if let Some(path) = location.url.strip_prefix("file://") {
@@ -296,14 +298,15 @@ pub async fn restore(
         }
         None => {
             let made = DataDir::open_as(root, now, Some(founder))?;
-            // What is cut from here on is no new node without images, but one that lacks its registry.
+            // If the restore is interrupted after this point, the directory counts as missing its registry rather than
+            // as a new, empty node.
             made.keep_registry()?;
             let spared = restore(&made.registry())?;
             (made, spared)
         }
     };
     made.keep_store_roots(&roots)?;
-    // Last: from here on the old cluster is shut out.
+    // Fence last, because this locks out the old cluster.
     let unfenced = fence_servers(&servers, &head.cluster_id, &cluster_id).await?;
     for (store, place) in &places {
         owner(&head.cluster_id, store).pass_on(place, &owner(&cluster_id, store))?;
@@ -320,7 +323,7 @@ pub async fn restore(
     })
 }
 
-/// Opens the stores on servers for the cluster `new`, and fails if one of them does not answer. Changes nothing.
+/// Opens the remote stores for the cluster `new`, and fails if any of them does not respond. Changes nothing.
 async fn reach_servers(
     config: &Config,
     old: &str,
@@ -369,7 +372,8 @@ async fn fence_servers(
     Ok(unfenced)
 }
 
-/// Gives an empty database the registry that `restore` makes in a directory, and leaves it closed.
+/// Copies the registry that `restore` builds in a scratch directory into an empty database. The database stays closed
+/// to nodes until the caller opens the returned export.
 async fn fill<T>(
     scratch: &Scratch,
     database: &glimpse_sql::Config,
@@ -384,8 +388,8 @@ async fn fill<T>(
     Ok((export, restored))
 }
 
-/// Writes a backup of what a node has that does not run, its whole log included: for a cluster of which most nodes
-/// are lost. Its data directory stays as it is. Blocks.
+/// Writes a backup from the data directory of a stopped node, including every entry of its log. This is for clusters
+/// that have permanently lost quorum. The data directory is not modified. Blocks.
 pub fn salvage(config: &Config, path: &Path, now: Duration) -> Result<u64, BackupError> {
     let open = |dir: &Path, scratch: &Path| {
         let salvaged = snapshot::salvage(dir, &scratch.join(glimpse_registry::TABLES))?;
@@ -403,7 +407,8 @@ pub fn salvage_damaged(
     salvage_with(config, path, now, snapshot::salvage_damaged).map(|(_, left_out)| left_out)
 }
 
-/// `open` gets the registry's directory and an empty private directory beside `path`.
+/// Writes a backup of the registry that `open` salvages. `open` receives the registry directory and an empty private
+/// scratch directory next to `path`.
 fn salvage_with<T>(
     config: &Config,
     path: &Path,

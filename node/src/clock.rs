@@ -1,4 +1,4 @@
-//! The machine's clocks, and a watch on the one that can jump.
+//! The system clocks, and a task that warns when the wall clock falls behind the registry's timestamps.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -8,10 +8,10 @@ use tokio_util::sync::CancellationToken;
 /// How often the registry's time is compared with the clock.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
 
-/// A clock that is behind by less is in order: its steps are smaller, and several nodes differ by less.
+/// The lag above which a warning is logged. Normal clock adjustments and the skew between nodes are smaller.
 const BEHIND: Duration = Duration::from_secs(60);
 
-/// The real time.
+/// The machine's real monotonic and wall clocks.
 #[derive(Debug, Clone, Copy)]
 pub struct SystemClock {
     origin: Instant,
@@ -30,15 +30,15 @@ impl glimpse_replication::Clock for SystemClock {
         self.origin.elapsed()
     }
     fn wall(&self) -> Duration {
-        // Before 1970 there was no image service: a clock that says so counts as zero.
+        // A time before 1970 can only be wrong, so treat it as zero.
         SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default()
     }
 }
 
-/// How far the clock is behind the largest time in the log. Times never go backwards: until the clock
-/// has caught up, every change of an image carries one and the same time.
+/// Returns how far the wall clock is behind the latest timestamp in the replicated log. Timestamps never go backwards,
+/// so all image changes get the same timestamp until the clock catches up.
 pub fn behind(registry: &Registry) -> Duration {
     lag(registry.time(), registry.clock())
 }
@@ -47,7 +47,7 @@ fn lag(log: Timestamp, clock: Timestamp) -> Duration {
     Duration::from_micros(log.0.saturating_sub(clock.0))
 }
 
-/// Says so in the log while the clock is behind by more than a minute.
+/// Periodically logs a warning while the clock is more than a minute behind the registry.
 pub async fn watch(registry: Registry, stopping: CancellationToken) {
     let mut look = tokio::time::interval(LOOK_EVERY);
     while stopping.run_until_cancelled(look.tick()).await.is_some() {

@@ -1,4 +1,4 @@
-//! The data directory: its layout, who it belongs to, and the lock that lets one process in.
+//! The data directory: its layout, its identity, and the lock that gives one process exclusive access.
 //!
 //! ```text
 //! LOCK          flock'd while a node runs; holds its pid
@@ -33,26 +33,26 @@ use std::{
 use rustix::fs::{FlockOperation, OFlags};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// The format of the layout that this program writes and knows.
+/// The version of the directory layout that this build reads and writes.
 pub const FORMAT_VERSION: u32 = 1;
 
-/// What an operator does about a data directory that is damaged beyond repair.
+/// Advice for the operator in errors about a data directory that is damaged beyond repair.
 pub(crate) const RECOVERY: &str = "replace the node if it is one of a cluster (`glimpse cluster join --replace NAME@HOST:PORT`), and \
      otherwise restore a backup. README.md, \"Damaged files\", has the steps, also for a node without a backup";
 
-/// There once a registry was begun.
+/// The marker file that exists once a registry has been created.
 const REGISTRY_MARK: &str = "REGISTRY";
 
-/// Files are not written through symbolic links, to wherever they lead.
+/// The open flag that prevents writing through a symbolic link, which could point anywhere.
 const NO_FOLLOW: i32 = OFlags::NOFOLLOW.bits() as i32;
 
-/// What a fresh directory gets.
+/// The subdirectories of a new data directory.
 const FOLDERS: [&str; 4] = ["registry", "cache", "manifests", "images"];
 
-/// The file with the name of the socket at which the node answers `glimpse registry`.
+/// The file that holds the name of the socket on which the node serves `glimpse registry`.
 pub(crate) const SOCKET: &str = "SOCKET";
 
-/// What may lie in a directory that is to become a data directory; images where a backup is restored.
+/// Entries that a directory may contain before it is initialized. `images` may exist when a backup is restored.
 const HARMLESS: [&str; 9] = [
     "LOCK",
     SOCKET,
@@ -65,28 +65,28 @@ const HARMLESS: [&str; 9] = [
     "images",
 ];
 
-/// Who a data directory belongs to: the content of `FORMAT`.
+/// The content of `FORMAT`, which identifies the cluster and node that own a data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// Of the layout.
+    /// The version of the directory layout.
     pub version: u32,
-    /// A UUID, the same on all nodes of a cluster.
+    /// The cluster's UUID, which is the same on all of its nodes.
     pub cluster_id: String,
     /// Whether `cluster_id` is only derived from `cluster.bootstrap`, because the first members have not agreed on an id yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_founding: bool,
-    /// This node's id in the group: random, not 0, never used again once the directory is gone.
+    /// This node's Raft ID. It is random, non-zero, and never reused once the directory is gone.
     pub raft_id: u64,
-    /// Seconds since the Unix epoch at the first start.
+    /// When the directory was created, in seconds since the Unix epoch.
     pub created_at: u64,
-    /// The version of everything that is written in it.
+    /// The versions of all on-disk formats in the directory.
     pub formats: Formats,
 }
 
-/// By name, the versions of the formats.
+/// Format versions, by format name.
 pub type Formats = BTreeMap<String, u32>;
 
-/// The formats that this program writes and knows.
+/// Returns the format versions that this build reads and writes.
 fn formats() -> Formats {
     [
         ("log", glimpse_replication::LOG_FORMAT),
@@ -100,19 +100,19 @@ fn formats() -> Formats {
     .into()
 }
 
-/// Whom a new data directory is to belong to: one of the first nodes of a cluster.
+/// The cluster and node IDs to give a new data directory.
 #[derive(Debug, Clone)]
 pub struct Founder {
-    /// Of the cluster.
+    /// The cluster's ID.
     pub cluster_id: String,
-    /// Of this node.
+    /// The node's Raft ID.
     pub raft_id: u64,
     /// See [`Identity::is_founding`].
     pub is_founding: bool,
 }
 
 impl Founder {
-    /// A new node of that cluster.
+    /// Creates the IDs for a new node in the given cluster.
     pub fn in_cluster(cluster_id: String) -> Self {
         let raft_id = new_raft_id();
         Self {
@@ -122,95 +122,96 @@ impl Founder {
         }
     }
 
-    /// The first node of a new one.
+    /// Creates the IDs for the first node of a new cluster.
     pub fn of_new_cluster() -> Self {
         Self::in_cluster(uuid::Uuid::from_bytes(random_uuid()).to_string())
     }
 }
 
-/// Below 2^53, so that it survives JSON readers that know doubles only.
+/// Generates a random non-zero Raft ID below 2^53, so that JSON parsers that use doubles preserve it.
 pub fn new_raft_id() -> u64 {
     rand::random_range(1..1 << 53)
 }
 
-/// Who the members of the cluster are.
+/// The file that lists the members of the cluster.
 const MEMBERS: &str = "MEMBERS";
 
-/// Says that the registry of this directory is in a database.
+/// The marker file for a node whose registry is in a database.
 const DATABASE_MARK: &str = "DATABASE";
 
-/// Says that it was, and that the next start joins a group.
+/// The marker file for a node that has left a database and joins a Raft group at its next start.
 const JOINING_MARK: &str = "JOINING";
 
-/// How far an import is.
+/// The file that records the progress of `glimpse registry import`.
 const IMPORT: &str = "IMPORT";
 
-/// What is there once a registry was begun.
+/// The paths that must exist once a registry has been created.
 const REGISTRY_PARTS: [&str; 3] = ["registry", "registry/log", "registry/tables.redb"];
 
-/// Why a data directory is refused. Nothing in it was touched.
+/// Why a data directory cannot be used. A rejected directory is left unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    /// Another process has it.
+    /// Another process holds the lock.
     #[error("{} is in use by {}", dir.display(), holder(*pid))]
     Locked {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
-        /// The holder, where it could be read.
+        /// The process ID of the lock holder, if it could be read.
         pid: Option<u32>,
     },
-    /// A later or foreign program wrote it.
+    /// The directory uses unknown formats, written by a newer version or another program.
     #[error("{} holds formats that this program does not know: {}. Start a version that knows them. If no later version has run here, FORMAT is damaged: put back a copy, or {RECOVERY}", dir.display(), unknown.join(", "))]
     Format {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
-        /// Each one with its version there and the one that is known.
+        /// A description of each unknown format, with the version found and the version supported.
         unknown: Vec<String>,
     },
-    /// Another user's: some files would be readable, others not, and new ones not for that user.
+    /// The directory belongs to another user. Only some of its files would be readable, and new files would be
+    /// inaccessible to that user.
     #[error("{} belongs to uid {owner}, and this process runs as uid {ours}: start it as the user who owns the data directory, or give the whole of it to this one", path.display())]
     Owner {
-        /// The file that was looked at.
+        /// The file whose owner was checked.
         path: PathBuf,
-        /// Whose it is.
+        /// The user ID that owns the file.
         owner: u32,
-        /// Whose the process is.
+        /// The effective user ID of this process.
         ours: u32,
     },
-    /// `FORMAT` or another of the TOML files cannot be read as such.
+    /// `FORMAT` or another of the TOML files is corrupt.
     #[error("{} is damaged: {cause}. Put back a copy of the file, or {RECOVERY}", path.display())]
     Damaged {
-        /// The file.
+        /// The corrupt file.
         path: PathBuf,
-        /// What is wrong.
+        /// A description of the corruption.
         cause: String,
     },
-    /// It holds something and is no data directory.
+    /// The directory is not empty and is not a data directory.
     #[error("{} is not empty and not a Glimpse data directory (it holds {found:?} but no FORMAT). If it has lost that file, put back a copy, or {RECOVERY}", dir.display())]
     Foreign {
-        /// The directory.
+        /// The rejected directory.
         dir: PathBuf,
-        /// A name found in it.
+        /// The name of an unexpected entry.
         found: String,
     },
-    /// A registry was begun here and is gone, or a part of it.
+    /// A registry was created here, but all or part of it is missing.
     #[error("{} is missing, and a registry was begun here: nothing was made anew. If the disk is in order, {RECOVERY}", path.display())]
     RegistryGone {
-        /// What is missing.
+        /// The missing path.
         path: PathBuf,
     },
-    /// A node was to join, and was not told to the end.
+    /// `MEMBERS` exists without `FORMAT`, as after an interrupted `glimpse cluster join`.
     #[error("{}: FORMAT is missing, so it was lost or joining a cluster was cut here: do it again (`glimpse cluster join --replace`)", dir.display())]
     JoinCut {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
     },
-    /// The file system refuses.
+    /// A file system operation failed.
     #[error("{}: {cause}", path.display())]
     Io {
-        /// Where.
+        /// The affected path.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         cause: io::Error,
     },
 }
@@ -219,27 +220,26 @@ fn holder(pid: Option<u32>) -> String {
     pid.map_or_else(|| "another process".to_owned(), |pid| format!("pid {pid}"))
 }
 
-/// By store name, the directories that it has had.
+/// All directories that each store uses or has used, by store name.
 pub type StoreRoots = BTreeMap<String, Vec<PathBuf>>;
 
-/// An opened data directory; the lock is held while this lives.
+/// An open data directory. The lock is held until this value is dropped.
 #[derive(Debug)]
 pub struct DataDir {
     root: PathBuf,
     identity: Identity,
     has_registry: bool,
-    /// Closing it gives the lock back.
+    /// Closing this file releases the lock.
     _lock: File,
 }
 
 impl DataDir {
-    /// Opens the directory, or makes it durably at the first start. `now` is the time since the
-    /// Unix epoch.
+    /// Opens and locks the directory, creating it durably at the first start. `now` is the time since the Unix epoch.
     pub fn open(root: &Path, now: std::time::Duration) -> Result<Self, DataDirError> {
         Self::open_as(root, now, None)
     }
 
-    /// The same, where a new one belongs to `founder`.
+    /// Opens and locks the directory. If it has to be created, it gets the IDs of `founder`, or those of a new cluster.
     pub fn open_as(
         root: &Path,
         now: std::time::Duration,
@@ -258,9 +258,9 @@ impl DataDir {
         now: std::time::Duration,
         founder: Option<Founder>,
     ) -> Result<Self, DataDirError> {
-        // Before anything is written: a directory of an unknown format stays untouched.
+        // Run all checks before writing, so that a directory of an unknown format stays untouched.
         match refuse_owner(root) {
-            // Some file systems give every file one owner, whoever makes it.
+            // Some file systems give all files the same owner, regardless of which user creates them.
             Err(DataDirError::Owner { owner, .. }) if makes_files_of(root, owner) => {}
             result => result?,
         }
@@ -270,7 +270,7 @@ impl DataDir {
             make_folder(root)?;
         }
         let lock = lock(root)?;
-        // Another process may have made it between the look and the lock.
+        // Another process may have initialized the directory between the first check and the lock.
         let identity = match read_identity(root)? {
             Some(identity) => identity,
             None => {
@@ -283,11 +283,11 @@ impl DataDir {
         if has_registry {
             refuse_lost_registry(root)?;
         }
-        // What may be lost is made again as it was, not readable by others.
+        // Recreate missing subdirectories, accessible only to the owner as before.
         for folder in ["registry", "manifests"] {
             make_folder(&root.join(folder))?;
         }
-        // Whoever opens the pool tells what is wrong there, and can do without it.
+        // Ignore errors here: the cache reports them when it opens, and can run without its disk tier.
         let _ = make_folder(&root.join("cache"));
         Ok(Self {
             root: root.to_owned(),
@@ -297,8 +297,8 @@ impl DataDir {
         })
     }
 
-    /// What [`DataDir::open`] would find or refuse, but only looked at: whose it is, and the
-    /// directories that its stores have had. `None`: it is still to be made.
+    /// Runs the checks of [`DataDir::open`] without locking or writing. Returns the identity and the recorded store
+    /// directories, or `None` if the directory is not initialized yet.
     pub fn look(root: &Path) -> Result<Option<(Identity, StoreRoots)>, DataDirError> {
         refuse_owner(root)?;
         let Some(identity) = read_identity(root)? else {
@@ -311,40 +311,39 @@ impl DataDir {
         Ok(Some((identity, read_store_roots(root)?)))
     }
 
-    /// Who it belongs to.
+    /// Returns the directory's cluster and node identity.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
-    /// Records, durably, the id that the first members of a new cluster have agreed on.
+    /// Durably records the ID that the first members of a new cluster have agreed on.
     pub(crate) fn keep_cluster_id(&mut self, cluster_id: String) -> Result<(), DataDirError> {
         (self.identity.cluster_id, self.identity.is_founding) = (cluster_id, false);
         write(&self.root, "FORMAT", &self.identity)
     }
-    /// The directory.
+    /// Returns the path of the data directory.
     pub fn root(&self) -> &Path {
         &self.root
     }
-    /// The log and the tables.
+    /// Returns the directory of the replicated log and the tables.
     pub fn registry(&self) -> PathBuf {
         self.root.join("registry")
     }
-    /// The pool.
+    /// Returns the directory of the disk cache.
     pub fn cache(&self) -> PathBuf {
         self.root.join("cache")
     }
-    /// Manifest bodies.
+    /// Returns the directory of the manifest bodies.
     pub fn manifests(&self) -> PathBuf {
         self.root.join("manifests")
     }
 
-    /// Whether a registry had been begun in this directory when it was opened: then one must be
-    /// there, and an empty or missing one is not made anew, since what it acknowledged would be gone
-    /// without a word.
+    /// Returns true if a registry had already been created when the directory was opened. In that case, an empty or
+    /// missing registry must not be recreated, because acknowledged writes would be lost silently.
     pub fn has_registry(&self) -> bool {
         self.has_registry
     }
 
-    /// Notes, durably, that a registry was begun. To be called before anything else is kept.
+    /// Durably records that a registry has been created. Call this before persisting anything else.
     pub fn keep_registry(&self) -> Result<(), DataDirError> {
         if !self.root.join(REGISTRY_MARK).exists() {
             let text = "A registry was begun here: the folder `registry` must hold it.\n";
@@ -354,17 +353,17 @@ impl DataDir {
         remove(&self.root, JOINING_MARK)
     }
 
-    /// Whether its registry is in a database.
+    /// Returns true if this node's registry is in a database.
     pub fn is_of_database(&self) -> bool {
         Self::is_database_at(&self.root)
     }
 
-    /// The same of the directory `root`.
+    /// Returns true if the registry of the data directory at `root` is in a database.
     pub fn is_database_at(root: &Path) -> bool {
         root.join(DATABASE_MARK).exists()
     }
 
-    /// Notes that, durably. To be called before anything else is kept.
+    /// Durably records that the registry is in a database. Call this before persisting anything else.
     pub fn keep_database(&self) -> Result<(), DataDirError> {
         if self.is_of_database() {
             return Ok(());
@@ -376,36 +375,39 @@ impl DataDir {
         )
     }
 
-    /// Whether an import into the directory `root` has begun and not ended.
+    /// Returns true if a registry import into `root` has started and not finished.
     pub fn is_importing(root: &Path) -> bool {
         root.join(IMPORT).exists()
     }
 
-    /// What is kept of that.
+    /// Reads the saved state of an unfinished registry import, if any.
     pub fn import<T: DeserializeOwned>(&self) -> Result<Option<T>, DataDirError> {
         read(&self.root, IMPORT)
     }
 
-    /// Keeps it, durably. Before `root` is a data directory: a node would begin an empty registry there.
+    /// Durably saves the state of a registry import. Call this before `root` is initialized, or a node could start an
+    /// empty registry there.
     pub fn keep_import(root: &Path, kept: &impl Serialize) -> Result<(), DataDirError> {
         make_folder(root)?;
         write(root, IMPORT, kept)
     }
 
-    /// Gives that up: its copy is the node's mirror again.
+    /// Abandons a registry import. The imported copy becomes the node's mirror of the database again.
     pub fn forget_import(&self) -> Result<(), DataDirError> {
         remove(&self.root, IMPORT)
     }
 
-    /// Makes it that of the first voter of a group, whose registry is there.
+    /// Completes a registry import, making this the directory of the first voter of a Raft group. The registry must
+    /// already be in place.
     pub fn end_import(self) -> Result<(), DataDirError> {
         self.keep_registry()?;
-        // Whoever waits for the end of the import is to find no lock.
+        // Release the lock first, so that a node waiting for the import to end can take it.
         drop(self._lock);
         remove(&self.root, IMPORT)
     }
 
-    /// Makes that of a node on a database one of a new member of a group, which has all but its registry.
+    /// Converts the directory of a database-backed node into that of a new member of a Raft group. Everything except
+    /// the local registry is kept.
     pub fn leave_database(self, members: &impl Serialize) -> Result<(), DataDirError> {
         let (root, registry) = (&self.root, self.registry());
         fs::remove_dir_all(&registry).map_err(at(&registry))?;
@@ -415,13 +417,13 @@ impl DataDir {
         sync_folder(root)
     }
 
-    /// Who the members of its cluster are; `None`: it is alone.
+    /// Reads the members of the cluster, or returns `None` if the node runs alone.
     pub fn members<T: DeserializeOwned>(&self) -> Result<Option<T>, DataDirError> {
         read(&self.root, MEMBERS)
     }
 
-    /// Makes a new directory, whose members are these from the moment on at which it is one: else it would be that of a
-    /// node that is alone.
+    /// Creates the data directory of a cluster member. `MEMBERS` is written before `FORMAT`, so that the directory
+    /// never looks like that of a standalone node.
     pub fn make_member(
         root: &Path,
         now: std::time::Duration,
@@ -434,29 +436,29 @@ impl DataDir {
         Self::make_or_open(root, now, Some(founder)).map(drop)
     }
 
-    /// Keeps what [`DataDir::members`] gives, durably, in the directory `root` that this process has open.
+    /// Durably saves the list that [`DataDir::members`] returns. This process must have `root` open.
     pub fn keep_members(root: &Path, members: &impl Serialize) -> Result<(), DataDirError> {
         write(root, MEMBERS, members)
     }
 
-    /// The directories that each store has had, oldest first.
+    /// Returns the directories that each store uses or has used, oldest first.
     pub fn store_roots(&self) -> Result<StoreRoots, DataDirError> {
         read_store_roots(&self.root)
     }
 
-    /// Keeps what [`DataDir::store_roots`] gives, durably. To be called before anything is put
-    /// into a directory that is not among them yet.
+    /// Durably saves the map that [`DataDir::store_roots`] returns. Call this before writing to a store directory that
+    /// is not recorded yet.
     pub fn keep_store_roots(&self, roots: &StoreRoots) -> Result<(), DataDirError> {
         let text = toml::to_string(roots).map_err(|cause| DataDirError::Damaged {
             path: self.root.join("STORES"),
-            // A path that is no Unicode text, most likely.
+            // The likely cause is a path that is not valid Unicode.
             cause: format!("the stores' directories cannot be noted: {cause}"),
         })?;
         replace(&self.root, "STORES", &checksum::prepend(&text))
     }
 }
 
-/// An I/O error with its place.
+/// Returns a function that adds `path` to an I/O error.
 fn at(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
     let path = path.to_owned();
     move |cause| DataDirError::Io { path, cause }
@@ -475,7 +477,7 @@ fn read_text(path: &Path) -> Result<Option<String>, DataDirError> {
     }
 }
 
-/// What a file of the root says; `None`: it is not there.
+/// Parses a TOML file in the data directory and verifies its checksum. Returns `None` if the file is missing.
 fn read<T: DeserializeOwned>(root: &Path, name: &str) -> Result<Option<T>, DataDirError> {
     let path = root.join(name);
     let Some(text) = read_text(&path)? else {
@@ -489,7 +491,7 @@ fn read<T: DeserializeOwned>(root: &Path, name: &str) -> Result<Option<T>, DataD
     Ok(Some(read))
 }
 
-/// Makes a file of the root say that, durably and at once.
+/// Writes a checksummed TOML file in the data directory, atomically and durably.
 fn write(root: &Path, name: &str, value: &impl Serialize) -> Result<(), DataDirError> {
     let text = toml::to_string(value).map_err(|cause| DataDirError::Damaged {
         path: root.join(name),
@@ -498,7 +500,7 @@ fn write(root: &Path, name: &str, value: &impl Serialize) -> Result<(), DataDirE
     replace(root, name, &checksum::prepend(&text))
 }
 
-/// Removes a file of the root if it is there, durably.
+/// Durably removes a file from the data directory, if it exists.
 fn remove(root: &Path, name: &str) -> Result<(), DataDirError> {
     match fs::remove_file(root.join(name)) {
         Ok(()) => sync_folder(root),
@@ -507,7 +509,7 @@ fn remove(root: &Path, name: &str) -> Result<(), DataDirError> {
     }
 }
 
-/// By the mark, or by what is written only once there is a registry.
+/// Detects whether a replicated registry was created, from its marker or from files that are only written afterwards.
 fn has_registry(root: &Path) -> Result<bool, DataDirError> {
     if root.join(DATABASE_MARK).exists() || root.join(JOINING_MARK).exists() {
         return Ok(false);
@@ -532,7 +534,7 @@ fn refuse_lost_registry(root: &Path) -> Result<(), DataDirError> {
     Ok(())
 }
 
-/// Refuses a directory whose `FORMAT` is another user's.
+/// Rejects a directory whose `FORMAT` belongs to another user.
 fn refuse_owner(root: &Path) -> Result<(), DataDirError> {
     let path = root.join("FORMAT");
     let ours = rustix::process::geteuid().as_raw();
@@ -544,8 +546,8 @@ fn refuse_owner(root: &Path) -> Result<(), DataDirError> {
     }
 }
 
-/// Whether a file that this process makes here is that user's: NFS, CIFS and others may give it
-/// another owner than the process has.
+/// Returns true if a file that this process creates in `root` is owned by `owner`. NFS, CIFS and others may assign an
+/// owner other than the process's user.
 fn makes_files_of(root: &Path, owner: u32) -> bool {
     let path = root.join(format!("OWNER-{:016x}", rand::random::<u64>()));
     let mut options = OpenOptions::new();
@@ -559,7 +561,7 @@ fn makes_files_of(root: &Path, owner: u32) -> bool {
 }
 
 fn read_identity(root: &Path) -> Result<Option<Identity>, DataDirError> {
-    /// What every version has.
+    /// The fields that `FORMAT` has in every version.
     #[derive(Deserialize)]
     struct Versions {
         version: u32,
@@ -574,7 +576,7 @@ fn read_identity(root: &Path) -> Result<Option<Identity>, DataDirError> {
         path: path.clone(),
         cause: cause.message().to_owned(),
     };
-    // The versions first: the rest may have another form in another version.
+    // Check the versions first, because other versions may structure the rest differently.
     let found: Versions = toml::from_str(&text).map_err(|cause| damaged(&cause))?;
     let log = root.join("registry/log");
     let in_log = glimpse_replication::found_log_format(&log).map_err(at(&log))?;
@@ -605,7 +607,8 @@ fn read_identity(root: &Path) -> Result<Option<Identity>, DataDirError> {
     Ok(Some(identity))
 }
 
-/// What this program does not know, in words. The log also says its version itself.
+/// Describes each format version that this build does not support. `in_log` is the version found in the log files
+/// themselves.
 fn unknown_formats(layout: u32, found: Formats, in_log: Option<u32>) -> Vec<String> {
     let mut known = formats();
     known.insert("layout".to_owned(), FORMAT_VERSION);
@@ -626,8 +629,8 @@ fn unknown_formats(layout: u32, found: Formats, in_log: Option<u32>) -> Vec<Stri
         .collect()
 }
 
-/// Refuses a directory without `FORMAT` that holds anything: somebody else's files, or a data
-/// directory that lost its identity. Empty folders of ours are a first start that was cut.
+/// Rejects a non-empty directory without `FORMAT`, which holds unrelated files or is a data directory that lost its
+/// identity. The standard subdirectories are allowed if empty, because an interrupted first start leaves them.
 fn refuse_foreign(root: &Path) -> Result<(), DataDirError> {
     let entries = match fs::read_dir(root) {
         Ok(entries) => entries,
@@ -685,7 +688,7 @@ fn lock(root: &Path) -> Result<File, DataDirError> {
     Ok(file)
 }
 
-/// Makes everything durable; `FORMAT` comes last and at once.
+/// Initializes the data directory durably. `FORMAT` is written last, and atomically.
 fn create(
     root: &Path,
     now: std::time::Duration,
@@ -711,7 +714,7 @@ fn create(
     Ok(identity)
 }
 
-/// Gives a file of the root new content, durably and at once.
+/// Replaces the content of a file in the data directory, atomically and durably.
 pub(crate) fn replace(root: &Path, name: &str, text: &str) -> Result<(), DataDirError> {
     let path = root.join(name);
     let new = root.join(format!("{name}.new"));
@@ -730,14 +733,14 @@ pub(crate) fn replace(root: &Path, name: &str, text: &str) -> Result<(), DataDir
     sync_folder(root)
 }
 
-/// A version 4 UUID.
+/// Generates a version 4 UUID.
 fn random_uuid() -> [u8; 16] {
     *uuid::Builder::from_random_bytes(rand::random())
         .as_uuid()
         .as_bytes()
 }
 
-/// Makes a folder, readable by its owner only, and its entry durable. Not those above it.
+/// Durably creates a directory that only its owner can access. Does not create parent directories.
 fn make_folder(path: &Path) -> Result<(), DataDirError> {
     glimpse_store::file::disk::make_folder(path, 0o700).map_err(at(path))
 }

@@ -1,4 +1,6 @@
-//! Questions that are on their way: whoever asks the same waits for that answer.
+//! Single flight: concurrent requests with the same key share one call and its result.
+//!
+//! The number of calls in flight is limited. Results are not cached here; that is up to the caller.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -8,21 +10,21 @@ use futures_util::{
 };
 use parking_lot::Mutex;
 
-/// A hash of the question.
+/// A hash that identifies a call.
 type Key = [u8; 32];
 type Flight<V> = Shared<BoxFuture<'static, Result<V, NoAnswer>>>;
 type Open<V> = Arc<Mutex<HashMap<Key, Flight<V>>>>;
 
-/// Why a question was not asked to its end.
+/// Why a call produced no result.
 #[derive(Debug, Clone)]
 pub(crate) enum NoAnswer {
-    /// Too many others are on their way.
+    /// Too many other calls are in flight.
     Full,
-    /// Its task has ended so.
+    /// The call's task panicked or was cancelled, with this message.
     Broken(String),
 }
 
-/// See the module.
+/// Deduplicates concurrent calls by key.
 #[derive(Debug)]
 pub(crate) struct Flights<V> {
     open: Open<V>,
@@ -30,7 +32,7 @@ pub(crate) struct Flights<V> {
 }
 
 impl<V: Clone + Send + Sync + 'static> Flights<V> {
-    /// So many at once.
+    /// Creates an empty set with the given limit on calls in flight.
     pub(crate) fn new(most: usize) -> Self {
         Self {
             open: Arc::default(),
@@ -38,13 +40,13 @@ impl<V: Clone + Send + Sync + 'static> Flights<V> {
         }
     }
 
-    /// Whether the question of this key is on its way.
+    /// Returns true if a call for this key is in flight.
     pub(crate) fn has(&self, key: &Key) -> bool {
         self.open.lock().contains_key(key)
     }
 
-    /// The answer to the question of this key: of one that is on its way, or else of `ask`. What
-    /// landed just before is in `known`.
+    /// Joins the call in flight for `key`, or starts one with `ask`. Before starting, it checks `known` for the result
+    /// of a call that has just finished.
     pub(crate) async fn answer<F>(
         &self,
         key: Key,
@@ -72,11 +74,11 @@ impl<V: Clone + Send + Sync + 'static> Flights<V> {
         flight.await
     }
 
-    /// In a task of its own, so that a client that leaves takes nothing from others who wait for the same.
+    /// Runs the call in its own task, so that a client that disconnects does not cancel it for the other waiters.
     fn take_off(&self, key: Key, asking: impl Future<Output = V> + Send + 'static) -> Flight<V> {
         let open = Arc::clone(&self.open);
         let task = tokio::spawn(async move {
-            // However this ends, the next request may ask again.
+            // Remove the entry however the task ends, so that the next request can start a new call.
             let _landing = Landing(open, key);
             asking.await
         });

@@ -1,5 +1,7 @@
-//! The key manager (Barbican, API v1), asked with the token of whom a request comes from: it decides who may
-//! have what. Only keys of deleted images may be deleted as this service. Nothing of its answers is in a log or an error.
+//! A client for the Barbican key manager (API v1).
+//!
+//! Calls use the token of the requesting user, so Barbican decides who may access a secret. The service's own account
+//! is used only to delete the keys of deleted images. Response bodies never appear in logs or errors.
 
 use std::sync::{Arc, OnceLock};
 
@@ -16,25 +18,25 @@ use crate::{
     workers::purger::secrets::Tokens,
 };
 
-/// What catalogs call it.
+/// Barbican's service type in the catalog.
 const SERVICE: &str = "key-manager";
 
 const JSON: &str = "application/json";
 const BYTES: &str = "application/octet-stream";
 
-/// Why the key manager did not do what it was asked.
+/// Why a call to the key manager failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// Neither the configuration nor the caller's catalog names one.
+    /// Neither the configuration nor the caller's catalog names a key manager.
     #[error("there is no key manager")]
     Nowhere,
-    /// It has no such secret.
+    /// The secret does not exist.
     #[error("the key manager has no such secret")]
     NotFound,
-    /// The caller may not have it.
+    /// The key manager denied the caller access.
     #[error("the key manager refuses the caller")]
     Refused,
-    /// It cannot be reached, is late or answers nonsense: 503. The text is for the log.
+    /// The key manager is unreachable, timed out or sent an invalid response (503). The message is only logged.
     #[error("the key manager cannot be asked: {0}")]
     Unavailable(String),
 }
@@ -55,16 +57,16 @@ impl From<keystone::Error> for Error {
 #[derive(Debug)]
 pub struct KeyManager {
     config: KeyManagerConfig,
-    /// Has the catalog.
+    /// The Keystone client, for catalog lookups and the service's own token.
     keystone: Option<Arc<Keystone>>,
-    /// Made at the first call, since it may read what the system trusts.
+    /// Created on first use, because that may read the system's CA certificates.
     transport: OnceLock<Transport>,
-    /// Of those whose keys are still to be deleted.
+    /// The tokens of users whose keys are still waiting to be deleted.
     pub(crate) tokens: Tokens,
 }
 
 impl KeyManager {
-    /// Of this configuration; `keystone` is there in the mode that has one. Calls nobody.
+    /// Creates a client without making network calls. `keystone` is `None` unless the auth mode is `keystone`.
     pub fn new(config: &KeyManagerConfig, keystone: Option<&Arc<Keystone>>) -> Self {
         Self {
             config: config.clone(),
@@ -74,7 +76,7 @@ impl KeyManager {
         }
     }
 
-    /// What a secret holds.
+    /// Fetches the payload of a secret.
     pub async fn payload(&self, id: Uuid, token: Option<&HeaderValue>) -> Result<Bytes, Error> {
         let path = format!("/secrets/{id}/payload");
         let answer = self.call(Method::GET, &path, BYTES, token).await?;
@@ -89,14 +91,15 @@ impl KeyManager {
             .map(drop)
     }
 
-    /// Fails unless the caller manages the secret. Barbican shows who may read one to those of its project who may delete
-    /// it: not to those who may only read it, nor to admins of other projects, who may delete any.
+    /// Fails unless the caller manages the secret, by requesting its ACL. Barbican shows the ACL to users of the
+    /// secret's project who may delete it. It does not show it to mere readers, nor to admins of other projects,
+    /// although those may delete any secret.
     pub async fn is_managed_by(&self, id: Uuid, token: Option<&HeaderValue>) -> Result<(), Error> {
         let path = format!("/secrets/{id}/acl");
         self.call(Method::GET, &path, JSON, token).await.map(drop)
     }
 
-    /// The id of the user who has made a secret.
+    /// Returns the ID of the user who created a secret.
     pub async fn creator(&self, id: Uuid, token: &HeaderValue) -> Result<Option<String>, Error> {
         let path = format!("/secrets/{id}");
         let answer = self.call(Method::GET, &path, JSON, Some(token)).await?;
@@ -105,7 +108,7 @@ impl KeyManager {
         Ok(secret["creator_id"].as_str().map(str::to_owned))
     }
 
-    /// That of this service's account; `None` without `use_service_account`.
+    /// Returns a token for the service's own account, or `None` unless `use_service_account` is set.
     pub(crate) async fn own_token(&self) -> Result<Option<HeaderValue>, Error> {
         match &self.keystone {
             Some(keystone) if self.config.use_service_account => {
@@ -148,7 +151,7 @@ impl KeyManager {
         }
     }
 
-    /// Where version 1 of its API is.
+    /// Returns the base URL of the v1 API, from the configuration or from the caller's catalog.
     async fn endpoint(&self, token: Option<&HeaderValue>) -> Result<String, Error> {
         let config = &self.config;
         let base = match (config.endpoint.as_str(), &self.keystone, token) {
@@ -173,7 +176,7 @@ impl KeyManager {
         let config = &self.config;
         let reach = Reach {
             section: "key_manager",
-            // The catalog may name several.
+            // No fixed base URL, because catalogs may name different endpoints.
             base: String::new(),
             plain: config.endpoint.starts_with("http://"),
             cafile: config.cafile.as_ref(),

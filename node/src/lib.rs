@@ -1,6 +1,8 @@
-//! The Glimpse node: the Image API, auth and policy, image data in and out, workers, command line.
-//! It is the only crate that knows HTTP, the Image API and the configuration file; it joins
-//! `registry`, `cache` and `store`, which know nothing of each other.
+//! The Glimpse node: the Image API, authentication and policy, image data transfer, background workers and the command
+//! line.
+//!
+//! This is the only crate that knows about HTTP, the Image API and the configuration file. It ties together `registry`,
+//! `cache` and `store`, which are independent of each other.
 
 pub mod admin;
 pub mod api;

@@ -1,16 +1,16 @@
-//! The `glimpse` binary: arguments in, exit code out. Everything else is in the library.
+//! The `glimpse` binary. It parses the arguments and returns the exit code; everything else is in the library.
 
 use std::process::ExitCode;
 
 use clap::Parser as _;
 
-/// Threads that each free what another one has taken are what it is made for, and it gives memory back in time.
+/// jemalloc is designed for threads that free each other's allocations, and it returns memory to the system promptly.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// jemalloc's options. They are set here so that `cargo install` gets them too.
+/// jemalloc's options. They are set here so that they also apply with `cargo install`.
 ///
-/// By default a thread trims its cache after each 64 KiB that it allocates, which is about once per request.
+/// By default, a thread trims its cache after every 64 KiB that it allocates, which is about once per request.
 // SAFETY: jemalloc declares this symbol weakly, as a pointer to a C string, for the program to define.
 #[allow(unsafe_code)]
 #[unsafe(export_name = "_rjem_malloc_conf")]

@@ -1,9 +1,9 @@
-//! Every metric of the node: names, meaning and registration in one place.
+//! The names, descriptions and registration of all of the node's metrics.
 //!
-//! Names are `<part>_<noun>_<unit>`, counters end in `_total`. What happens is counted where it
-//! happens, through the public fields; what other parts count themselves (cache, registry, the
-//! process) is copied in by [`Metrics::observe`] when somebody asks. `ops/METRICS.md` is
-//! [`Metrics::document`], asserted by a test.
+//! Names have the form `<part>_<noun>_<unit>`, and counters end in `_total`. Events are counted where they happen,
+//! through the public fields. Values that other components track themselves (the cache, the registry and the process)
+//! are copied in by [`Metrics::observe`] on each scrape. A test checks that `ops/METRICS.md` matches
+//! [`Metrics::document`].
 
 mod observed;
 mod stores;
@@ -28,73 +28,72 @@ use self::{
 };
 use crate::{app::App, auth::keystone::Tokens};
 
-/// Upper bounds of the request durations, seconds: from a metadata read to a large transfer.
+/// Histogram bucket boundaries in seconds, ranging from a metadata read to a large transfer.
 const SECONDS: [f64; 14] = [
     0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0,
 ];
 
-/// Pending deletes counted at most: more shows as this.
+/// The cap on counting pending deletions. A larger backlog is reported as this value.
 const MAX_PENDING: usize = 10_000;
 
 /// Labels of [`Metrics::http_requests`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct RequestLabels {
-    /// The route's template, never the path.
+    /// The route template, never the actual path.
     route: &'static str,
-    /// `GET` …, or `other`.
+    /// The HTTP method, or `other` for an uncommon one.
     method: &'static str,
-    /// `2xx` …
+    /// The status class, such as `2xx`.
     status: &'static str,
 }
 
 /// Label of [`Metrics::http_request_duration`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct RouteLabel {
-    /// The route's template.
+    /// The route template.
     route: &'static str,
 }
 
-/// Why something was refused or broke.
+/// A label for why a request was refused or failed.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct ReasonLabel {
-    /// One of few words.
+    /// The reason, from a small fixed set.
     pub reason: &'static str,
 }
 
-/// How something that was asked for came out.
+/// A label for the outcome of an operation.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct OutcomeLabel {
-    /// One of few words.
+    /// The outcome, from a small fixed set.
     pub outcome: &'static str,
 }
 
 /// Label of [`Metrics::node_build`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct BuildLabel {
-    /// Of this program.
+    /// The Glimpse version.
     version: &'static str,
-    /// `node.name`
+    /// The configured `node.name`.
     name: String,
-    /// The node's id in its group.
+    /// The node's Raft ID.
     raft_id: u64,
 }
 
-/// How one metric is described.
+/// The documentation of one metric.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Description {
-    /// As it is scraped.
+    /// The name as it appears in a scrape.
     pub name: &'static str,
-    /// `counter`, `gauge` or `histogram`.
+    /// The metric type: `counter`, `gauge` or `histogram`.
     pub kind: &'static str,
-    /// What it counts.
+    /// The help text.
     pub help: &'static str,
 }
 
-/// Declares the struct, its registration and the copying of descriptions from one list of
-/// `field: type = "name", "help"`.
+/// Generates the metrics struct, its registration and its descriptions from one list of `field: type = "name", "help"`.
 macro_rules! metrics {
     ($($(#[$attribute:meta])* $field:ident: $kind:ty = $name:literal, $help:literal;)*) => {
-        /// The metrics of one node. Counters and gauges are atomics: cheap from any thread.
+        /// The metrics of one node. Counters and gauges are atomics, so they are cheap to update from any thread.
         #[derive(Debug)]
         pub struct Metrics {
             $(#[doc = $help] $(#[$attribute])* pub $field: $kind,)*
@@ -118,7 +117,7 @@ macro_rules! metrics {
     };
 }
 
-/// A metric at its beginning.
+/// Constructs a metric in its initial state.
 trait Make {
     fn make() -> Self;
 }
@@ -166,7 +165,7 @@ fn register<M: Metric + Clone>(
         MetricType::Histogram => "histogram",
         MetricType::Info | MetricType::Unknown => "unknown",
     };
-    // The library adds the suffix itself, and a full stop to the help.
+    // The library appends `_total` to counter names itself, and a full stop to the help text.
     let bare = name.strip_suffix("_total").unwrap_or(name);
     registry.register(bare, help, metric.clone());
     descriptions.push(Description { name, kind, help });
@@ -468,15 +467,15 @@ metrics! {
     nbd_errors: Counter = "nbd_errors_total", "Those of them that were answered with an error";
 }
 
-/// Why an upload or a download is refused; every reason is shown from the start, as 0.
+/// This list and the following ones hold the label values that are exported as 0 from startup.
 const VALIDATIONS: &[&str] = &["valid", "invalid", "failed"];
 const TASK_ENDS: &[&str] = &["success", "failure", "cancelled"];
 const UPLOAD_REASONS: &[&str] = &["slots"];
 const DOWNLOAD_REASONS: &[&str] = &["slots", "unreadable", "cache", "manifest"];
 
 impl Metrics {
-    /// The metrics of a node that starts. What has a reason is there before its first event, so that
-    /// a rate over it sees that one too.
+    /// Creates the metrics for a starting node. Series with a reason or outcome label are created up front, so that a
+    /// rate over them includes the first event.
     pub fn new() -> Self {
         let metrics = Self::default();
         for (family, reasons) in [
@@ -498,22 +497,22 @@ impl Metrics {
         metrics
     }
 
-    /// Counts one validation of a token.
+    /// Counts a token validation with the given outcome.
     pub fn count_validation(&self, outcome: &'static str) {
         self.auth_validations
             .get_or_create(&OutcomeLabel { outcome })
             .inc();
     }
 
-    /// Counts one task that has ended.
+    /// Counts a finished task with the given outcome.
     pub fn count_task(&self, outcome: &'static str) {
         self.task_ended
             .get_or_create(&OutcomeLabel { outcome })
             .inc();
     }
 
-    /// Counts one answered request. `route` is the template (`/v2/images/{id}`), never the path:
-    /// each one costs memory.
+    /// Records a completed request. `route` must be the template (`/v2/images/{id}`), never the path, because each
+    /// distinct value costs memory.
     pub fn request(
         &self,
         route: &'static str,
@@ -538,13 +537,13 @@ impl Metrics {
         self.http_last_panic.set(unix_seconds());
     }
 
-    /// Whether a handler panicked less than `within` ago.
+    /// Returns true if a handler panicked less than `within` ago.
     pub fn panicked_lately(&self, within: Duration) -> bool {
         let within = i64::try_from(within.as_secs()).unwrap_or(i64::MAX);
         self.http_panics.get() > 0 && unix_seconds() - self.http_last_panic.get() < within
     }
 
-    /// Counts one upload that a bound of this node refused.
+    /// Counts an upload that was refused because of one of this node's limits.
     pub fn refuse_upload(&self, reason: &'static str) {
         self.upload_refused
             .get_or_create(&ReasonLabel { reason })
@@ -558,7 +557,7 @@ impl Metrics {
             .inc();
     }
 
-    /// Copies what the other parts know of themselves.
+    /// Copies in the current values that other components track themselves.
     pub fn observe(&self, app: &App) {
         let data = &app.data.counters;
         let now = app.registry.clock();
@@ -658,7 +657,7 @@ impl Metrics {
         self.node_build.get_or_create(&label).set(1);
     }
 
-    /// The OpenMetrics text.
+    /// Encodes all metrics in the OpenMetrics text format.
     pub fn encode(&self) -> String {
         let mut out = String::with_capacity(16 << 10);
         // Writing to a string does not fail.
@@ -666,12 +665,12 @@ impl Metrics {
         out
     }
 
-    /// Every metric.
+    /// Returns the descriptions of all metrics.
     pub fn descriptions(&self) -> &[Description] {
         &self.descriptions
     }
 
-    /// The content of `ops/METRICS.md`.
+    /// Generates the content of `ops/METRICS.md`.
     pub fn document() -> String {
         let mut out = String::from(
             "# Metrics\n\n\

@@ -1,4 +1,4 @@
-//! The running node: its parts are built in order, run, and are stopped in reverse.
+//! The lifecycle of a node: its components are built in order, run, and stopped in reverse order.
 
 mod founding;
 mod home;
@@ -47,80 +47,80 @@ use crate::{
     workers::{self, WorkersHandle},
 };
 
-/// A part of the start that takes so long has a line of its own in the log.
+/// A startup step that takes at least this long is logged.
 const WORTH_SAYING: Duration = Duration::from_secs(1);
 
-/// Why a node does not start.
+/// Why a node failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The data directory.
+    /// The data directory could not be opened.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// The other nodes.
+    /// The cluster membership could not be set up.
     #[error(transparent)]
     Members(#[from] MembersError),
-    /// The registry.
+    /// The replicated registry could not be opened.
     #[error("registry in {}: {cause}{}", dir.display(), next_step(cause))]
     Registry {
-        /// Where it is.
+        /// The registry's directory.
         dir: PathBuf,
-        /// Why.
+        /// The underlying error.
         cause: glimpse_registry::OpenError,
     },
-    /// The database.
+    /// The database could not be opened.
     #[error("{url}: {cause}")]
     Database {
-        /// Without its password.
+        /// The database URL, without its password.
         url: String,
-        /// Why.
+        /// The underlying error.
         cause: glimpse_sql::Error,
     },
-    /// The registry is not that of the data directory.
+    /// The metadata backend is unusable, for example because it does not match the data directory.
     #[error("{0}")]
     Home(String),
-    /// The pool or the manifests.
+    /// The disk cache or the manifests could not be opened.
     #[error("cache: {0}{hint}", hint = cache_next_step(.0))]
     Cache(#[from] glimpse_cache::Error),
-    /// A store.
+    /// A store could not be opened.
     #[error(transparent)]
     Store(#[from] StoreRefused),
-    /// The policy's files, or those of property protections.
+    /// The policy or property protection files could not be loaded.
     #[error("{}: {_0}", .0.key())]
     Policy(PolicyError),
-    /// What is to ask the servers that the policy names.
+    /// The client for remote policy checks could not be created.
     #[error("{0}")]
     Remote(String),
-    /// What only an edge has.
+    /// An edge-specific component failed to start.
     #[error("{0}")]
     Edge(String),
-    /// Staging.
+    /// The staging directory could not be opened.
     #[error("import.staging_dir: {0}")]
     Staging(String),
-    /// The client of the identity service.
+    /// The Keystone client could not be created.
     #[error(transparent)]
     Keystone(#[from] crate::keystone::SetupError),
-    /// The certificate of the API listener.
+    /// The certificate of the API listener could not be loaded.
     #[error("api.tls: {0}")]
     Tls(#[from] TlsError),
-    /// A listener.
+    /// A listener could not be bound.
     #[error("{key} ({address}): {cause}")]
     Listen {
-        /// The key with the address.
+        /// The configuration key that holds the address.
         key: &'static str,
-        /// The address.
+        /// The configured address.
         address: String,
-        /// Why.
+        /// The underlying error.
         cause: std::io::Error,
     },
     /// The node was told to stop before its new cluster had a quorum.
     #[error("stopped before the cluster had formed")]
     Stopped,
-    /// A part's start was broken off.
+    /// A startup task panicked or was cancelled.
     #[error("the start was broken off: {0}")]
     Aborted(#[from] tokio::task::JoinError),
 }
 
-/// What to do about a cache that does not open.
+/// Returns advice to append to an error from opening the cache.
 fn cache_next_step(cause: &glimpse_cache::Error) -> &'static str {
     match matches!(cause, glimpse_cache::Error::Format { .. }) {
         true => {
@@ -131,7 +131,7 @@ fn cache_next_step(cause: &glimpse_cache::Error) -> &'static str {
     }
 }
 
-/// What to do about a registry that does not open.
+/// Returns advice to append to an error from opening the registry.
 fn next_step(cause: &glimpse_registry::OpenError) -> String {
     use glimpse_registry::OpenError;
     use glimpse_replication::{SYNC_MARKER, StartError as Group};
@@ -154,38 +154,38 @@ fn next_step(cause: &glimpse_registry::OpenError) -> String {
     }
 }
 
-/// Why a node that ran has ended other than as told.
+/// Why a running node did not shut down cleanly.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// The registry's disk or program failed.
+    /// The registry failed because of a disk error or a bug.
     #[error("the registry has failed: {0}")]
     Faulted(String),
-    /// A part could not be ended in order; what was acknowledged is durable all the same.
+    /// A component did not stop cleanly. Acknowledged writes are still durable.
     #[error("{part} did not stop in order: {cause}")]
     Stop {
-        /// Which one.
+        /// The name of the component.
         part: &'static str,
-        /// Why.
+        /// A description of the error.
         cause: String,
     },
 }
 
-/// A node that serves.
+/// A running node.
 pub struct Node {
     app: Arc<App>,
     api: Running,
     admin: Option<Running>,
     workers: WorkersHandle,
     stopping: CancellationToken,
-    /// What hears the other nodes, until the registry has ended.
+    /// The task that serves peers. It runs until the registry has stopped.
     _peers: Option<AbortOnDropHandle<()>>,
-    /// What answers `glimpse registry`.
+    /// The task that serves the socket for `glimpse registry`.
     socket: AbortOnDropHandle<()>,
-    /// Held until everything else has ended.
+    /// Holds the directory lock until everything else has stopped.
     data_dir: DataDir,
 }
 
-/// A listener at work.
+/// A running listener.
 struct Running {
     address: SocketAddr,
     stop: CancellationToken,
@@ -208,8 +208,8 @@ impl Running {
 }
 
 impl Node {
-    /// Builds the parts in order and starts serving. The configuration must be one without
-    /// [`Config::problems`]. At the first start of a cluster from `cluster.bootstrap`, this waits for a quorum.
+    /// Builds the components in order and starts serving. The configuration must have no [`Config::problems`]. At the
+    /// first start of a cluster from `cluster.bootstrap`, this waits for a quorum.
     pub async fn start(config: Config) -> Result<Self, StartError> {
         Self::start_unless(config, std::future::pending()).await
     }
@@ -222,13 +222,14 @@ impl Node {
         let started = Instant::now();
         let clock = SystemClock::default();
         let home = Home::of(&config).await?;
-        // The lock first: a second start is told who holds the directory, not which port is taken.
+        // Take the lock first, so that a second instance reports which process holds the directory rather than a port
+        // in use.
         let founder = home.founder(&config)?;
         let mut data_dir = DataDir::open_as(&config.node.data_dir, clock.wall(), founder)?;
         home.claim(&data_dir).await?;
         let cluster = Cluster::open(&config, &data_dir)?.map(Arc::new);
-        // Then the addresses, before a large registry is opened. Connections wait in the kernel
-        // until the node serves.
+        // Bind the addresses before opening a potentially large registry. Connections queue in the kernel until the
+        // node serves.
         let metrics = Arc::new(Metrics::new());
         metrics
             .node_start
@@ -361,17 +362,17 @@ impl Node {
         Ok(node)
     }
 
-    /// Where the API listens.
+    /// Returns the address of the API listener.
     pub fn api_address(&self) -> SocketAddr {
         self.api.address
     }
 
-    /// Where the admin listener listens, if it does.
+    /// Returns the address of the admin listener, if it is enabled.
     pub fn admin_address(&self) -> Option<SocketAddr> {
         self.admin.as_ref().map(|admin| admin.address)
     }
 
-    /// Says where it listens, where data lives, and what is insecure about the settings.
+    /// Logs the listen addresses, the data directory, the environment overrides and any warnings.
     fn announce(&self, took: Duration) {
         let identity = self.data_dir.identity();
         tracing::info!(
@@ -399,7 +400,7 @@ impl Node {
         }
     }
 
-    /// Serves until `shutdown` resolves or the registry faults; then stops everything in reverse.
+    /// Serves until `shutdown` resolves or the registry fails, and then stops all components in reverse order.
     pub async fn run(self, shutdown: impl Future<Output = ()>) -> Result<(), RunError> {
         let fault = tokio::select! {
             () = shutdown => None,
@@ -419,8 +420,8 @@ impl Node {
         }
     }
 
-    /// Has another node lead, if this one does and there is one, while requests are still answered: none waits
-    /// for an election then.
+    /// Transfers leadership to a reachable voter, if this node is the leader. This runs while requests are still being
+    /// served, so that none has to wait for an election.
     async fn hand_over(&self) {
         let registry = &self.app.registry;
         let election = registry.election();
@@ -437,14 +438,15 @@ impl Node {
         }
     }
 
-    /// Stops in reverse: no new connections, running transfers, workers, registry, cache. Every
-    /// part is stopped, whatever another one says; the first error is returned. Transfers get
-    /// `limits.drain_timeout`, and all that comes after them together once more as long, the
-    /// registry at least half of that.
+    /// Stops the components in reverse order: new connections, running transfers, workers, the registry and the cache.
+    /// Every component is stopped even if another fails, and the first error is returned.
+    ///
+    /// Transfers get `limits.drain_timeout` to finish. The remaining steps share a second period of the same length, of
+    /// which the registry gets at least half.
     async fn stop(self) -> Result<(), RunError> {
         let patience = self.app.config.limits.drain_timeout;
         self.stopping.cancel();
-        // It holds all parts, which are to be closed when this returns.
+        // The socket task holds a reference to all components, which must be closed when this function returns.
         self.socket.abort();
         self.hand_over().await;
         let leaderless = AbortOnDropHandle::new(tokio::spawn(end_leaderless(self.app.clone())));
@@ -470,7 +472,7 @@ impl Node {
         }
         let registry = self.app.registry.status();
         if self.app.config.is_alone() || registry.leader == 0 || registry.away.is_some() {
-            // It has no duties but its own, or nobody takes them back.
+            // Nothing to release: the node runs alone, or the registry cannot take its leases back.
         } else if let Err(late) = tokio::time::timeout(half, workers::leave(&self.app)).await {
             tracing::debug!(%late, "the duties of this node end with their leases");
         }
@@ -511,8 +513,8 @@ async fn watch_load(app: Arc<App>, stopping: CancellationToken) {
     overload::watch(&app.overload, now, stopping).await;
 }
 
-/// Ends the registry of a node that stops once it has heard no leader for two elections, or for longer while an upload
-/// might still finish. Requests and workers would wait for one until their time is over, each in its turn.
+/// During shutdown, stops the registry once no leader has been heard for two election timeouts, or for longer while an
+/// upload might still finish. Otherwise requests and workers would wait for a leader and time out one after another.
 async fn end_leaderless(app: Arc<App>) {
     let config = &app.config;
     let patience = || match app.data.is_busy() {
@@ -531,11 +533,11 @@ async fn end_leaderless(app: Arc<App>) {
         tokio::time::sleep(config.registry.tick).await;
     }
     tracing::info!("no leader is heard: what waits for the registry is broken off");
-    // Its end is asked for again, and a failure told then.
+    // The regular shutdown stops the registry again and reports any failure.
     drop(app.registry.stop().await);
 }
 
-/// Logs an error at the stop and keeps the first one.
+/// Logs a shutdown error, and stores it in `result` if it is the first.
 fn note(result: &mut Result<(), RunError>, part: &'static str, cause: impl std::fmt::Display) {
     tracing::error!(part, %cause, "did not stop in order");
     if result.is_ok() {
@@ -563,7 +565,7 @@ pub(crate) fn bind(
     Server::bind(address, settings, counters).map_err(failed)
 }
 
-/// Opens what blocks: cache, stores, and the registry unless it is `opened` already.
+/// Opens the components whose startup blocks: the cache, the stores and, unless it is already `opened`, the registry.
 fn build(
     config: Config,
     metrics: Arc<Metrics>,
@@ -578,7 +580,7 @@ fn build(
     let limits_client = Keystone::for_limits(&config)?.map(Arc::new);
     let auth_client = auth.tokens().map(Tokens::keystone);
     let quotas = Quotas::new(&config, limits_client.as_ref().or(auth_client));
-    // Before the log is touched: a pool of another format stops the start.
+    // Check before the log is touched, because a disk cache in another format aborts the start.
     glimpse_cache::check_pool(&data_dir.cache())?;
     let manifests = Arc::new(glimpse_cache::Manifests::open(data_dir.manifests())?);
     let known_roots = data_dir.store_roots()?;
@@ -588,7 +590,7 @@ fn build(
     })?;
     let staging = open_staging(&config, data_dir)?;
     let pool = cache_config(&config, data_dir);
-    // Side by side: neither needs the other, and a large pool takes as long as a large registry.
+    // Open both in parallel: they are independent, and a large cache takes as long to open as a large registry.
     let (cache, registry) = std::thread::scope(|scope| {
         let cache = scope.spawn(|| {
             timed("the cache and its index", || {
@@ -653,7 +655,7 @@ fn open_staging(config: &Config, data_dir: &DataDir) -> Result<Staging, StartErr
     .map_err(StartError::Staging)
 }
 
-/// Does one part of the start, and says so if that took its time.
+/// Runs a startup step, and logs its duration if it was slow.
 fn timed<T>(part: &'static str, work: impl FnOnce() -> T) -> T {
     let begun = Instant::now();
     let done = work();
@@ -664,7 +666,7 @@ fn timed<T>(part: &'static str, work: impl FnOnce() -> T) -> T {
     done
 }
 
-/// Compiles the policy: the defaults with the rules of the files over them.
+/// Compiles the policy from the default rules and the configured files that override them.
 pub(crate) fn build_policy(config: &Config, metrics: &Metrics) -> Result<Policy, StartError> {
     let failures = metrics.policy_remote_failures.clone();
     let remote = Remote::new(&config.auth.remote, failures).map_err(StartError::Remote)?;
@@ -688,14 +690,14 @@ pub(crate) fn cache_config(config: &Config, data_dir: &DataDir) -> glimpse_cache
     }
 }
 
-/// For people: relative to nothing.
+/// Formats a path as an absolute path, for display.
 fn absolute(path: &std::path::Path) -> String {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     path.display().to_string()
 }
 
-/// Serves until SIGTERM or SIGINT. A second signal ends the process at once; one during the start
-/// takes effect when it is done. SIGHUP has the configuration read again.
+/// Serves until SIGTERM or SIGINT. A signal during startup takes effect once startup is complete, and a second signal
+/// exits immediately. SIGHUP reloads the configuration.
 pub async fn serve(
     mut config: Config,
     log: Arc<telemetry::Guard>,
@@ -753,7 +755,7 @@ pub async fn serve(
     let hangups = tokio::spawn(async move {
         while hangup.recv().await.is_some() {
             let app = Arc::clone(&app);
-            // Which says in the log what came of it.
+            // The reload logs its own result.
             drop(tokio::task::spawn_blocking(move || reload::reload(&app)).await);
         }
     });

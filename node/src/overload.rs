@@ -1,6 +1,8 @@
-//! Whether the node has more to do than it can. A task that has nothing to do tells how long work waits for a
-//! processor; while that is too long, new downloads are refused at once, so that those that run end in time
-//! and not all too late. It also tells how busy clients keep the node, so that workers give way long before that.
+//! Detects overload by measuring scheduling delay.
+//!
+//! A periodic probe task that does no work measures how long tasks wait for a CPU. While that delay is too long, new
+//! downloads are rejected immediately, so that running ones finish in time instead of all being late. The probe also
+//! estimates client load, so that background workers yield long before the node is overloaded.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
@@ -11,31 +13,31 @@ use tokio_util::sync::CancellationToken;
 
 use crate::serve::Sparse;
 
-/// How often it looks.
+/// The interval between probes.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// Work that piles up makes a look late before it makes one too late, by this part of that at least. A machine that
-/// stood still for a moment does not.
+/// A late probe counts as overload only if the previous probe was late by at least the limit divided by this. A growing
+/// backlog shows such an early sign, but a brief pause of the whole machine does not.
 const SIGN: u32 = 8;
 
-/// The log speaks of it once in this time.
+/// The minimum interval between overload warnings in the log.
 const SAY_EVERY: Duration = Duration::from_secs(60);
 
-/// What the last look has found, and when the next one is due.
+/// The measurements of the last probe, and when the next one is due.
 #[derive(Debug)]
 pub(crate) struct Overload {
     begin: Instant,
-    /// Milliseconds after `begin`.
+    /// When the next probe is due, in milliseconds after `begin`.
     due: AtomicU64,
-    /// Milliseconds.
+    /// The delay of the last probe, in milliseconds.
     late: AtomicU64,
-    /// The last look was too late, and the one before was a sign of it.
+    /// Whether the last probe exceeded the limit after the previous one showed an early sign of overload.
     over: AtomicBool,
-    /// Microseconds that requests have taken which were answered since the last look.
+    /// The total duration of the requests completed since the last probe, in microseconds.
     served: AtomicU64,
-    /// Thousandths of requests and transfers that were in progress at once, lately.
+    /// The recent number of concurrent requests and transfers, in thousandths.
     clients: AtomicU64,
-    /// Thousandths of their time for which the serving threads have worked, lately.
+    /// The recent utilization of the serving threads, in thousandths.
     busy: AtomicU64,
 }
 
@@ -54,7 +56,8 @@ impl Default for Overload {
 }
 
 impl Overload {
-    /// Whether a new download is to be refused, where work may wait for so long at `most`; 0: however long.
+    /// Returns true if a new download must be rejected, given the limit on scheduling delay. A limit of zero never
+    /// rejects.
     pub(crate) fn refuses(&self, most: Duration) -> bool {
         self.refuses_at(self.begin.elapsed(), most)
     }
@@ -65,44 +68,48 @@ impl Overload {
             && (self.over.load(Ordering::Relaxed) || self.is_over(now.saturating_sub(due), most))
     }
 
-    /// Whether a look that is so late, after the last one, is a matter of too much work.
+    /// Returns true if a probe delay of `late`, following the previous probe's delay, indicates overload.
     fn is_over(&self, late: Duration, most: Duration) -> bool {
         late >= most && self.lateness() >= most / SIGN
     }
 
-    /// How late the last look was.
+    /// Returns the scheduling delay of the last probe.
     pub(crate) fn lateness(&self) -> Duration {
         Duration::from_millis(self.late.load(Ordering::Relaxed))
     }
 
-    /// A request was answered after so long.
+    /// Records the duration of a completed request.
     pub(crate) fn note_request(&self, took: Duration) {
-        // What took longer has waited, or is counted as a transfer.
+        // Cap the duration: a longer request was waiting rather than working, or is counted as a transfer.
         let micros = took.min(LOOK_EVERY).as_micros() as u64;
         self.served.fetch_add(micros, Ordering::Relaxed);
     }
 
-    /// How busy clients keep the node: 0 without any, a half with one at a time, and towards 1 with many.
+    /// Returns the client load: 0 with no clients, 0.5 with one request at a time, and approaching 1 with many.
     pub(crate) fn load(&self) -> f64 {
         let clients = self.clients.load(Ordering::Relaxed) as f64 / 1000.0;
         clients / (clients + 1.0)
     }
 
-    /// The part of the serving threads' time that clients use, from 0 to 1. A slow download uses next to none.
+    /// Returns the fraction of the serving threads' time that clients use, from 0 to 1. A slow download uses almost
+    /// none.
     pub(crate) fn crowding(&self) -> f64 {
         let busy = self.busy.load(Ordering::Relaxed) as f64 / 1000.0;
-        // Workers and other nodes use these threads too. With its socket a request takes about twice its handler's time.
+        // Workers and peers use these threads too, so cap the value by the client load. Including socket I/O, a
+        // request takes about twice its handler's time.
         busy.min(2.0 * self.load())
     }
 
-    /// Once for each look: the serving threads have worked for so much of their time. It is forgotten as clients are.
+    /// Records the utilization of the serving threads, once per probe. The value decays at the same rate as the client
+    /// count.
     fn count_busy(&self, part: f64) {
         let before = self.busy.load(Ordering::Relaxed);
         let busy = (part.min(1.0) * 1000.0) as u64;
         self.busy.store(busy.max(before * 2 / 3), Ordering::Relaxed);
     }
 
-    /// Once for each look. It rises at once, and is forgotten within a second or two.
+    /// Updates the number of concurrent clients, once per probe. The value rises immediately and decays within a second
+    /// or two.
     fn count_clients(&self, transfers: usize) {
         let requests = self.served.swap(0, Ordering::Relaxed) / LOOK_EVERY.as_millis() as u64;
         let before = self.clients.load(Ordering::Relaxed);
@@ -110,13 +117,13 @@ impl Overload {
         self.clients.store(clients, Ordering::Relaxed);
     }
 
-    /// Nobody looks any more.
+    /// Clears the overload state when probing stops.
     fn forget(&self) {
         self.due.store(u64::MAX, Ordering::Relaxed);
         self.over.store(false, Ordering::Relaxed);
     }
 
-    /// A look, and when the next one is due.
+    /// Records a probe that runs at `now`, and returns when the next one is due.
     fn look(&self, now: Duration, most: Duration) -> Duration {
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let next = now + LOOK_EVERY;
@@ -129,8 +136,8 @@ impl Overload {
     }
 }
 
-/// Looks until `stopping`; what runs on after that is not refused. `now` gives `limits.max_lateness` and the transfers
-/// that run.
+/// Runs probes until `stopping` is cancelled, after which nothing is rejected. `now` returns the current
+/// `limits.max_lateness` and the number of running transfers.
 pub(crate) async fn watch(
     overload: &Overload,
     now: impl Fn() -> (Duration, usize),
@@ -168,7 +175,7 @@ pub(crate) async fn watch(
     }
 }
 
-/// How long a serving thread has worked so far, on the average.
+/// Returns the average total busy time of the serving threads.
 fn worked() -> Duration {
     let runtime = tokio::runtime::Handle::current().metrics();
     let threads = runtime.num_workers();
@@ -176,12 +183,12 @@ fn worked() -> Duration {
     all.sum::<Duration>().div_f64(threads as f64)
 }
 
-/// Waits as long as a request whose first byte has just come. What was woken last runs next in tokio, and pushes the
-/// one before it to the end of the queue.
+/// Waits in the scheduler's queue as long as a newly arrived request would. Tokio runs the most recently woken task
+/// first, so a second task is spawned to push the first to the back of the queue.
 async fn queue() {
     let queued = tokio::spawn(async {});
     tokio::spawn(async {});
-    // It cannot fail.
+    // An empty task cannot fail.
     let _ = queued.await;
 }
 
@@ -213,7 +220,7 @@ mod tests {
         assert_eq!(overload.look(after(0), MOST), after(100));
         overload.look(after(300), MOST);
         assert_eq!(overload.lateness(), after(200));
-        // The next one is due at 400.
+        // The next probe is due at 400 ms.
         assert!(!refuses(1399));
         assert!(refuses(1400));
         overload.look(after(1500), MOST);

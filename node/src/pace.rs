@@ -1,8 +1,9 @@
-//! The least rate at which data must come from clients and sources, so that none holds a place for ever.
+//! Enforces a minimum transfer rate on clients and remote sources, so that a slow sender cannot hold a permit forever.
 
 use std::time::Duration;
 
-/// What came while a sender was waited for. Time that goes elsewhere is not the sender's.
+/// The bytes received from a sender and the time spent waiting for them. Time spent on anything else does not count
+/// against the sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Pace {
     pub(crate) bytes: u64,
@@ -10,8 +11,8 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// Adds what one wait brought. Fails, with what came, where that was less than `least` bytes a second on
-    /// the average of each `window`.
+    /// Records one wait and the bytes that it produced. After each `window` of waiting, fails with the totals if the
+    /// average rate was below the minimum, given in bytes per second.
     pub(crate) fn add(
         &mut self,
         waited: Duration,
@@ -49,7 +50,7 @@ mod tests {
             time: wait * 2,
         };
         assert_eq!(pace.add(wait, 0, window, 100), Err(came));
-        // 0: any.
+        // A minimum of 0 accepts any rate.
         assert_eq!(pace.add(wait * 2, 0, window, 0), Ok(()));
     }
 }

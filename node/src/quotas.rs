@@ -1,6 +1,7 @@
-//! What an owner may have (image-api 2.3): as configured, or as the identity service says (unified
-//! limits). The registry holds owners to it, one command after the other, so that no two requests slip
-//! through together.
+//! Looks up an owner's quotas, from the configuration or from Keystone's unified limits.
+//!
+//! The registry enforces them as it applies commands one at a time, so concurrent requests cannot exceed a quota
+//! together.
 
 use std::{
     sync::Arc,
@@ -16,44 +17,44 @@ use crate::{
     keystone::{Error, Keystone, Limits},
 };
 
-/// Bytes of all images, MiB.
+/// The unified limit on the total size of a project's images, in MiB.
 pub const SIZE_TOTAL: &str = "image_size_total";
-/// Bytes of what is staged, MiB.
+/// The unified limit on the total size of a project's staged data, in MiB.
 pub const STAGE_TOTAL: &str = "image_stage_total";
-/// Images.
+/// The unified limit on the number of a project's images.
 pub const COUNT_TOTAL: &str = "image_count_total";
-/// Images that take data in.
+/// The unified limit on the number of a project's images that are receiving data.
 pub const COUNT_UPLOADING: &str = "image_count_uploading";
 
 const MIB: u64 = 1 << 20;
 
-/// What one owner may have; `None`: as much as it likes.
+/// The quotas of one owner. `None` means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Allowed {
-    /// Bytes of its images.
+    /// The limit on the total size of the owner's images, in bytes.
     pub bytes: Option<u64>,
-    /// What the registry counts.
+    /// The limits on images, transfers and staged bytes, whose usage the registry tracks.
     pub bounds: Bounds,
 }
 
-/// See the module.
+/// Looks up the quotas of owners, and caches unified limits.
 #[derive(Debug)]
 pub struct Quotas {
     unified: Option<Unified>,
 }
 
-/// `limits.unified`
+/// The Keystone client and cache used when `limits.unified` is on.
 #[derive(Debug)]
 struct Unified {
     keystone: Arc<Keystone>,
-    /// By the hash of the project.
+    /// Cached limits, by the hash of the project ID.
     known: Arc<Cache<Arc<Limits>>>,
     flights: Flights<Result<Arc<Limits>, Error>>,
     keep: Duration,
 }
 
 impl Quotas {
-    /// `keystone` is the client that reads the limits if `limits.unified` is on.
+    /// Creates the quota lookup. `keystone` is the client that reads the limits if `limits.unified` is on.
     pub fn new(config: &Config, keystone: Option<&Arc<Keystone>>) -> Self {
         let unified = keystone.filter(|_| config.limits.unified);
         Self {
@@ -66,8 +67,8 @@ impl Quotas {
         }
     }
 
-    /// What this owner may have; `bytes` is `limits.user_storage_quota`. Images without an owner count
-    /// against nobody.
+    /// Returns an owner's quotas. `bytes` is `limits.user_storage_quota`, which applies unless unified limits are on.
+    /// Ownerless images have no quota.
     pub async fn of(&self, owner: Option<&str>, bytes: Option<u64>) -> Result<Allowed, Error> {
         let Some(owner) = owner else {
             return Ok(Allowed::default());
@@ -90,7 +91,7 @@ impl Quotas {
         })
     }
 
-    /// The unified limits of a project, where they are in use.
+    /// Returns a project's unified limits, or `None` if unified limits are off.
     pub async fn limits(&self, project: &str) -> Result<Option<Arc<Limits>>, Error> {
         let Some(unified) = &self.unified else {
             return Ok(None);
@@ -103,7 +104,8 @@ impl Quotas {
         let (keystone, known) = (Arc::clone(&unified.keystone), Arc::clone(&unified.known));
         let (project, keep) = (project.to_owned(), unified.keep);
         let ask = || async move {
-            // From the question on: what changes meanwhile may not be in the answer.
+            // The TTL starts when the request is sent, because the response may not reflect changes made in the
+            // meantime.
             let begun = Instant::now();
             let limits = Arc::new(keystone.limits(&project).await?);
             known.put(key, begun + keep, Arc::clone(&limits));
@@ -117,7 +119,7 @@ impl Quotas {
     }
 }
 
-/// A limit that is not registered is 0; a negative one is none.
+/// Looks up a limit. An unregistered limit is 0, and a negative one means unlimited (`None`).
 fn limit(limits: &Limits, name: &str) -> Option<u64> {
     u64::try_from(limits.get(name).copied().unwrap_or(0)).ok()
 }

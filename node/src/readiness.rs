@@ -1,4 +1,5 @@
-//! Whether the disks take what the node would write: asked by `/ready`, never for long.
+//! Checks for `/ready` that the node's directories are writable and that the log has room. The check has a short
+//! timeout, so a hung disk cannot block it.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -7,45 +8,45 @@ use tokio::sync::Semaphore;
 
 use crate::{app::Stores, config::Config};
 
-/// A disk that does not answer for so long is not ready.
+/// The node is not ready if the disk checks take longer than this.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// The directories that a node writes to.
 pub struct Disks {
     watched: Arc<[Watched]>,
-    /// Those that may be closed.
+    /// The stores, which may report that they are closed.
     stores: Stores,
-    /// One look at a time: a disk that hangs holds one thread, not one for each request.
+    /// Allows one check at a time, so that a hung disk blocks one thread rather than one per request.
     looking: Arc<Semaphore>,
 }
 
 struct Watched {
     what: String,
     path: PathBuf,
-    /// Bytes that must be free there, for the log.
+    /// Bytes that must be free in the directory, for the replicated log.
     least_free: u64,
-    /// Without it the node does not serve.
+    /// Whether the node cannot serve without this directory.
     needed: bool,
 }
 
-/// What is wrong with them.
+/// The problems found by the disk checks.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Found {
-    /// What keeps the node from writing.
+    /// Problems that keep the node from writing, and thus from being ready.
     pub reasons: Vec<String>,
-    /// Where the node can do without.
+    /// Problems that the node can keep serving with.
     pub warnings: Vec<String>,
 }
 
 impl Disks {
-    /// Those of a configuration.
+    /// Collects the directories to check from a configuration.
     pub fn of(config: &Config) -> Self {
         let data_dir = &config.node.data_dir;
-        // Each may be a file system of its own.
+        // Each directory may be on a separate file system.
         let mut watched: Vec<_> = [
             ("the data directory", data_dir.clone(), 0, true),
-            // Uploads leave node.keep_free, so a disk that they filled is no reason; one on which
-            // the log finds no room for its next segment is.
+            // Uploads leave `node.keep_free` unused, so a disk that they filled does not affect readiness. A disk
+            // without room for the log's next segment does.
             (
                 "the registry",
                 data_dir.join("registry"),
@@ -83,14 +84,15 @@ impl Disks {
         }
     }
 
-    /// And those stores, which know their places.
+    /// Adds the open stores, which check their own directories.
     #[must_use]
     pub fn and(mut self, stores: &Stores) -> Self {
         self.stores = stores.clone();
         self
     }
 
-    /// Looks at all of them: one that hangs holds up requests, whether it is needed or not.
+    /// Checks all directories. A hung disk makes the node not ready even if the directory is optional, because it
+    /// stalls requests.
     pub async fn look(&self) -> Found {
         let (watched, looking) = (Arc::clone(&self.watched), Arc::clone(&self.looking));
         let stores = self.stores.clone();

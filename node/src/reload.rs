@@ -1,6 +1,7 @@
-//! `SIGHUP`, `glimpse reload` and `POST /reload` of the admin listener: the configuration is read
-//! again; what can change does, and what cannot is named. All or nothing: with anything wrong, all
-//! stays as it was.
+//! Reloads the configuration on `SIGHUP`, `glimpse reload` or `POST /reload`.
+//!
+//! Reloadable keys take effect, and other changed keys are reported as needing a restart. If anything in the new
+//! configuration is invalid, nothing changes.
 
 use serde::Serialize;
 
@@ -12,43 +13,43 @@ use crate::{
     telemetry,
 };
 
-/// What a reload has come to.
+/// The result of a successful reload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Reloaded {
-    /// Keys whose new values hold now.
+    /// Keys whose new values are in effect.
     pub applied: Vec<String>,
     /// Keys that have changed since the start and need a restart.
     pub restart: Vec<String>,
-    /// What is insecure or without effect about what holds now.
+    /// Warnings about the configuration in effect, such as settings that are insecure or have no effect.
     pub warnings: Vec<Problem>,
 }
 
-/// Why nothing was changed.
+/// Why a reload was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum ReloadError {
-    /// The configuration cannot be read or is wrong.
+    /// The configuration is unreadable or invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The policy's files or the property protections.
+    /// The policy or property protection files cannot be loaded.
     #[error("{}: {_0}", .0.key())]
     Policy(#[from] PolicyError),
-    /// The log's level.
+    /// `log.level` is invalid.
     #[error("log.level: {0}")]
     Log(String),
-    /// What could change now fits only together with what cannot.
+    /// The reloadable changes are valid only together with changes that need a restart.
     #[error("only after a restart: {_0}")]
     Together(Problem),
-    /// Each change keeps a little memory.
+    /// The limit on reloads is reached. It exists because each changed configuration stays in memory.
     #[error("the configuration was changed too often since the start: restart the node")]
     TooOften,
 }
 
-/// Reads everything again. Blocks on the disk. Says in the log what it did.
+/// Reloads the configuration, the policy and the TLS certificate, and logs the result. Blocks on disk I/O.
 ///
 /// # Errors
-/// See [`ReloadError`]; then nothing has changed.
+/// See [`ReloadError`]. The configuration is unchanged on error.
 pub fn reload(app: &App) -> Result<Reloaded, ReloadError> {
-    // One at a time.
+    // Allow only one reload at a time.
     let _reloading = app.reloading.lock();
     let done = attempt(app);
     app.metrics.config_stale.set(done.is_err().into());
@@ -83,14 +84,14 @@ fn attempt(app: &App) -> Result<Reloaded, ReloadError> {
     }
     telemetry::parse_level(&next.log.level).map_err(ReloadError::Log)?;
     let (applied, restart): (Vec<_>, Vec<_>) = changed.into_iter().partition(|key| is_live(key));
-    // The last thing that may fail; read again even where no key has changed.
+    // This is the last step that validates input. The policy is reloaded even if no key has changed.
     app.policy.replace(Sources::of(&next.auth))?;
     app.metrics.policy_reloads.inc();
     telemetry::change(&next.log);
     if !applied.is_empty() && !app.config.replace(next) {
         return Err(ReloadError::TooOften);
     }
-    // A pair that cannot be used was refused with the rest, above.
+    // An unusable certificate or key was already rejected by the validation above.
     if let Some(certificate) = &app.certificate {
         certificate.reload_and_say();
     }

@@ -1,8 +1,8 @@
-//! Logs: human on a terminal, JSON otherwise, written by a thread of their own.
+//! Logging. By default, output is human-readable on a terminal and JSON otherwise.
 //!
-//! Whoever logs only appends a line to a buffer in memory; a thread hands the buffer to standard
-//! error. A reader of the log that does not keep up thus slows no request down: past the bound
-//! (`log.buffer`) lines are dropped and counted (`log_dropped_lines_total`).
+//! Logging only appends a line to a memory buffer, which a dedicated thread writes to standard error. A slow log reader
+//! therefore never delays requests. When the buffer (`log.buffer`) is full, lines are dropped and counted in
+//! `log_dropped_lines_total`.
 
 mod access;
 
@@ -24,27 +24,27 @@ use crate::config::{LogConfig, LogFormat};
 
 pub use access::{Access, AccessLog, access_log};
 
-/// The target of the line that each request leaves.
+/// The log target of access log lines.
 pub const ACCESS: &str = "glimpse::access";
 
 /// How long a line may wait in the buffer.
 const FLUSH_EVERY: Duration = Duration::from_millis(100);
 
-/// Lines dropped by all writers of this process, or lost on their way out.
+/// The number of lines in this process that were dropped or failed to be written.
 static DROPPED: AtomicU64 = AtomicU64::new(0);
 
-/// Lines dropped since the process began.
+/// Returns the number of log lines lost since the process started.
 pub fn dropped_lines() -> u64 {
     DROPPED.load(Ordering::Relaxed)
 }
 
-/// Reads `log.level`: a level, or a list of `target=level` with perhaps a level for the rest.
+/// Parses `log.level`: a level, or a list of `target=level` directives with an optional default level.
 pub fn parse_level(text: &str) -> Result<Targets, String> {
     if text.trim().is_empty() {
         return Err("must not be empty".to_owned());
     }
-    // `Targets` takes any word for a target, so a misspelt level would mean "everything of that
-    // target".
+    // `Targets` accepts any word as a target, so a misspelled level would be read as enabling everything for that
+    // target.
     for part in text.split(',') {
         let level = part
             .rsplit_once('=')
@@ -61,8 +61,8 @@ pub fn parse_level(text: &str) -> Result<Targets, String> {
         .map_err(|_| format!("{text:?} is not understood"))
 }
 
-/// Sets the logs of this process up. Dropping the guard writes what is buffered. A second call in
-/// one process keeps the first's set-up.
+/// Sets up logging for the process. Dropping the returned guard flushes the buffer. A second call leaves the first
+/// setup in place.
 pub fn start(config: &LogConfig) -> Result<Guard, String> {
     let human = match config.format {
         LogFormat::Human => true,
@@ -93,7 +93,7 @@ pub fn start(config: &LogConfig) -> Result<Guard, String> {
     Ok(guard)
 }
 
-/// What of the events is written, of `log.level` and `log.access`.
+/// Builds the event filter from `log.level` and `log.access`.
 fn filter(config: &LogConfig) -> Result<Targets, String> {
     let filter = parse_level(&config.level)?;
     Ok(match config.access {
@@ -102,14 +102,14 @@ fn filter(config: &LogConfig) -> Result<Targets, String> {
     })
 }
 
-/// The filter of this process.
+/// The handle for replacing the process's log filter at runtime.
 static FILTER: OnceLock<reload::Handle<Targets, tracing_subscriber::Registry>> = OnceLock::new();
 
-/// Takes `log.level` and `log.access` from now on, where they are in order.
+/// Applies new values of `log.level` and `log.access`. Does nothing if they are invalid.
 pub fn change(config: &LogConfig) {
     if let (Ok(filter), Some(handle)) = (filter(config), FILTER.get()) {
         access_log().switch(filter.would_enable(ACCESS, &Level::INFO));
-        // It fails only where the logs are gone.
+        // This fails only if the subscriber is gone.
         let _ = handle.reload(filter);
     }
 }
@@ -117,16 +117,16 @@ pub fn change(config: &LogConfig) {
 #[derive(Default)]
 struct Buffer {
     lines: Vec<u8>,
-    /// Write at once.
+    /// Whether the buffer must be written without waiting for the flush interval.
     urgent: bool,
     stopping: bool,
-    /// The thread is writing lines that it took out.
+    /// Whether the writer thread is writing lines that it took from the buffer.
     writing: bool,
 }
 
 struct Shared {
     buffer: Mutex<Buffer>,
-    /// To the thread: there is something urgent. From the thread: it has written.
+    /// Wakes the writer thread for urgent lines, and wakes waiting flushes after a write.
     changed: Condvar,
     bound: usize,
 }
@@ -140,7 +140,7 @@ impl Shared {
         }
     }
 
-    /// Appends the line that `write` appends.
+    /// Lets `write` append a line directly to the buffer. The line is dropped if it does not fit.
     fn append_with(&self, write: impl FnOnce(&mut Vec<u8>)) {
         let mut buffer = self.buffer.lock();
         let before = buffer.lines.len();
@@ -168,7 +168,7 @@ impl Shared {
     }
 }
 
-/// Where the formatted lines go.
+/// The log writer, which appends formatted lines to the shared buffer.
 #[derive(Clone)]
 struct Writer(Arc<Shared>);
 
@@ -181,7 +181,7 @@ impl Writer {
         });
         let guard = Guard {
             shared: Arc::clone(&shared),
-            // Without a thread (the machine has none to give) nothing is ever logged.
+            // If the thread cannot be spawned, nothing is ever logged.
             thread: thread.ok(),
         };
         (Self(shared), guard)
@@ -202,7 +202,7 @@ fn write_out(shared: &Shared, mut sink: impl Write) {
             buffer.stopping
         };
         if !lines.is_empty() {
-            // A broken standard error leaves nobody to tell but the metric.
+            // If standard error is broken, only the metric can report the loss.
             let lost = unwritten(&mut sink, &lines);
             DROPPED.fetch_add(lost, Ordering::Relaxed);
             lines.clear();
@@ -214,7 +214,7 @@ fn write_out(shared: &Shared, mut sink: impl Write) {
     }
 }
 
-/// Writes lines; gives how many did not get out whole.
+/// Writes the lines to `sink`, and returns how many could not be written completely.
 fn unwritten(sink: &mut impl Write, mut lines: &[u8]) -> u64 {
     while !lines.is_empty() {
         match sink.write(lines) {
@@ -223,12 +223,12 @@ fn unwritten(sink: &mut impl Write, mut lines: &[u8]) -> u64 {
             Ok(_) | Err(_) => break,
         }
     }
-    // What is flushed cannot be told apart any more; standard error has no buffer.
+    // A flush error cannot be attributed to specific lines, and standard error is unbuffered anyway.
     let _ = sink.flush();
     lines.iter().filter(|byte| **byte == b'\n').count() as u64
 }
 
-/// One event's line.
+/// The writer for a single log event.
 struct Line<'a> {
     shared: &'a Shared,
     urgent: bool,
@@ -262,14 +262,14 @@ impl<'a> MakeWriter<'a> for Writer {
     }
 }
 
-/// Writes what is buffered when it is dropped.
+/// Flushes the log buffer when dropped.
 pub struct Guard {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Guard {
-    /// Waits until what has been logged so far is written, at most `patience`.
+    /// Waits until everything logged so far has been written, or until the timeout expires.
     pub fn flush(&self, patience: Duration) {
         if self.thread.is_none() {
             return;
@@ -296,7 +296,7 @@ impl Drop for Guard {
         self.flush(Duration::from_secs(5));
         self.shared.buffer.lock().stopping = true;
         self.shared.changed.notify_all();
-        // A thread that is stuck in a full pipe must not keep the process from its end.
+        // Do not join a thread that is blocked on a full pipe, because that would keep the process from exiting.
         if let Some(thread) = self.thread.take()
             && !self.shared.buffer.lock().writing
         {
@@ -309,7 +309,7 @@ impl Drop for Guard {
 mod tests {
     use super::*;
 
-    /// A sink that shows what it was given, once it is let go.
+    /// A sink that records its input, and blocks while a test holds its second mutex.
     #[derive(Clone, Default)]
     struct Sink(Arc<(Mutex<Vec<u8>>, Mutex<()>)>);
 
@@ -355,7 +355,7 @@ mod tests {
         assert_eq!(written + dropped, 1000);
     }
 
-    /// Takes so many bytes, then its reader is gone.
+    /// A sink that accepts a fixed number of bytes and then reports a broken pipe.
     struct Closing(usize);
 
     impl Write for Closing {

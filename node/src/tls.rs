@@ -1,5 +1,5 @@
-//! TLS by rustls: the provider of cryptography that all of the process uses, and the certificate of
-//! the API listener, which is read again when its files change.
+//! TLS with rustls: the process-wide crypto provider, and the API listener's certificate, which is reloaded when its
+//! files change.
 
 use std::{
     path::{Path, PathBuf},
@@ -15,46 +15,46 @@ use rustls::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Makes ring the provider of the whole process. Clients of `reqwest` ask for one, also those that
-/// speak plain HTTP, and cannot be built before. Once is enough; more do no harm.
+/// Installs ring as the process-wide crypto provider. This must happen before any `reqwest` client is built, even one
+/// for plain HTTP. Repeated calls are harmless.
 pub fn use_ring() {
-    // An error says that there is one already.
+    // An error only means that a provider is already installed.
     let _ = ring::default_provider().install_default();
 }
 
-/// Why a certificate cannot be used. No text has anything of the key in it.
+/// Why a certificate cannot be used. The messages never contain key material.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file cannot be read.
     #[error("{}: {cause}", path.display())]
     Unreadable {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         cause: std::io::Error,
     },
-    /// A file holds nothing in PEM of what is looked for.
+    /// A file does not contain the expected PEM item.
     #[error("{}: no {what} in PEM form in it", path.display())]
     NotPem {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// What was looked for.
+        /// The kind of item that was expected.
         what: &'static str,
     },
-    /// The key is another certificate's, or of a kind that is not known.
+    /// The key does not match the certificate, or its type is not supported.
     #[error("{} and {} cannot be used: {cause}", cert.display(), key.display())]
     Refused {
-        /// The file of the chain.
+        /// The path of the certificate chain.
         cert: PathBuf,
-        /// The file of the key.
+        /// The path of the private key.
         key: PathBuf,
-        /// Why.
+        /// The error from rustls.
         cause: rustls::Error,
     },
 }
 
-/// Reads a chain and its key and proves that they belong together; gives what a listener needs (TLS
-/// 1.2 and 1.3, HTTP/1.1), and a digest of both files.
+/// Reads a certificate chain and its key, and verifies that they match. Returns a digest of both files and the listener
+/// configuration (TLS 1.2 and 1.3, HTTP/1.1).
 fn read(cert: &Path, key: &Path) -> (blake3::Hash, Result<Arc<ServerConfig>, TlsError>) {
     let unreadable = |path: &Path, cause| TlsError::Unreadable {
         path: path.to_owned(),
@@ -83,7 +83,7 @@ pub(crate) fn read_pem(path: &Path) -> std::io::Result<Vec<u8>> {
     glimpse_text::read(path).map(String::into_bytes)
 }
 
-/// Reads a chain and its key.
+/// Reads a certificate chain and a private key from PEM files.
 pub(crate) fn pair(
     cert: &Path,
     key: &Path,
@@ -135,12 +135,12 @@ fn parse(
     Ok(Arc::new(config))
 }
 
-/// Says whether a chain and a key can be used.
+/// Checks that a certificate chain and its key can be used by a listener.
 pub fn check(cert: &Path, key: &Path) -> Result<(), TlsError> {
     read(cert, key).1.map(drop)
 }
 
-/// The certificate of a listener.
+/// A listener's certificate, which can be reloaded from its files.
 pub struct Certificate {
     cert: PathBuf,
     key: PathBuf,
@@ -149,12 +149,12 @@ pub struct Certificate {
 
 struct Now {
     config: Arc<ServerConfig>,
-    /// Of the files as they were last looked at, also when they were refused.
+    /// The digest of the files when they were last read, even if they were rejected.
     seen: blake3::Hash,
 }
 
 impl Certificate {
-    /// Reads it.
+    /// Loads the certificate chain and its key from PEM files.
     pub fn open(cert: &Path, key: &Path) -> Result<Self, TlsError> {
         let (seen, config) = read(cert, key);
         Ok(Self {
@@ -167,7 +167,7 @@ impl Certificate {
         })
     }
 
-    /// One that is never read again.
+    /// Wraps a TLS configuration that is never reloaded.
     pub(crate) fn fixed(config: Arc<ServerConfig>) -> Self {
         let seen = blake3::hash(b"");
         Self {
@@ -177,14 +177,13 @@ impl Certificate {
         }
     }
 
-    /// What a new connection is to be accepted with.
+    /// Returns the TLS configuration for new connections.
     pub(crate) fn config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.now.lock().config)
     }
 
-    /// Reads the files again, and takes what they hold for the connections to come; those that are
-    /// there stay as they are. What cannot be used changes nothing, and is told once for each
-    /// content. Blocks; `None`: the files are as they were.
+    /// Reloads the files for new connections; existing connections are unaffected. Unusable files change nothing, and
+    /// are reported once per distinct content. Returns `None` if the files have not changed. Blocks.
     pub fn reload(&self) -> Option<Result<(), TlsError>> {
         let (seen, read) = read(&self.cert, &self.key);
         let mut now = self.now.lock();
@@ -195,7 +194,7 @@ impl Certificate {
         Some(read.map(|config| now.config = config))
     }
 
-    /// As [`Certificate::reload`], and says in the log what came of it.
+    /// Calls [`Certificate::reload`] and logs the result.
     pub fn reload_and_say(&self) {
         let cert = self.cert.display();
         match self.reload() {
@@ -208,7 +207,7 @@ impl Certificate {
         }
     }
 
-    /// Looks at the files so often, until `stop`.
+    /// Checks the files for changes every `interval`, until `stop` is cancelled.
     pub async fn watch(self: Arc<Self>, interval: Duration, stop: CancellationToken) {
         while stop
             .run_until_cancelled(tokio::time::sleep(interval))
@@ -216,7 +215,7 @@ impl Certificate {
             .is_some()
         {
             let this = Arc::clone(&self);
-            // It fails only while the process ends.
+            // This fails only while the process is exiting.
             let _ = tokio::task::spawn_blocking(move || this.reload_and_say()).await;
         }
     }
@@ -226,7 +225,7 @@ impl Certificate {
 mod tests {
     use super::*;
 
-    /// Writes a fresh pair into the folder.
+    /// Writes a new self-signed certificate and its key to `folder`.
     fn write(folder: &Path) -> (PathBuf, PathBuf) {
         let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
         let (cert, key) = (folder.join("cert.pem"), folder.join("key.pem"));

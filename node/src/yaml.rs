@@ -1,7 +1,7 @@
-//! Reads YAML, and so JSON, for policy files and `clouds.yaml`.
+//! Parses YAML, and therefore JSON, for policy files and `clouds.yaml`.
 //!
-//! Aliases, merge keys and repeated keys mean what they mean to PyYAML. Scalars stay text, so that a password of digits is
-//! not changed. Every node has its line, and no error quotes the file.
+//! Aliases, merge keys and repeated keys behave as in PyYAML. Scalars stay text, so that an all-digit password is not
+//! altered. Every node records its line number, and errors never quote the file.
 
 use std::collections::{HashMap, HashSet};
 
@@ -9,7 +9,7 @@ use saphyr_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
 
 const MAX_DEPTH: usize = 32;
 
-/// Limit on the memory that the copies made for anchors and aliases take.
+/// The maximum memory for the copies that anchors and aliases create.
 const MAX_COPIED_BYTES: usize = 16 << 20;
 
 /// A value and the line where it begins.
@@ -26,11 +26,11 @@ pub(crate) enum Kind {
     Bool(bool, String),
     Text(String),
     List(Vec<Node>),
-    /// If a key is repeated, its last member counts.
+    /// A mapping. If a key is repeated, its last entry applies.
     Map(Vec<Member>),
 }
 
-/// A key, its line and its value.
+/// An entry of a mapping, with the line number of its key.
 #[derive(Debug, Clone)]
 pub(crate) struct Member {
     pub(crate) line: usize,
@@ -38,7 +38,7 @@ pub(crate) struct Member {
     pub(crate) value: Node,
 }
 
-/// What is wrong with a file, and in which line.
+/// A parse error with its line number.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {message}")]
 pub(crate) struct Error {
@@ -53,7 +53,7 @@ impl Error {
     }
 }
 
-/// Returns the only document of the text, or null if there is none.
+/// Parses a single YAML document. Empty input yields null.
 pub(crate) fn read(text: &str) -> Result<Node, Error> {
     let mut reader = Reader {
         events: Parser::new_from_str(text.strip_prefix('\u{feff}').unwrap_or(text)),
@@ -207,7 +207,7 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// Refuses tags that change the meaning of a value, such as Ansible's `!vault`.
+    /// Rejects tags that change the meaning of a value, such as Ansible's `!vault`.
     fn check_tag(&self, tag: Option<&Tag>) -> Result<(), Error> {
         const KNOWN: [&str; 7] = ["str", "int", "float", "bool", "null", "seq", "map"];
         let is_known = |tag: &Tag| match tag.is_yaml_core_schema() {
@@ -262,8 +262,8 @@ fn resolve_unquoted(text: String) -> Kind {
 }
 
 impl Node {
-    /// Converts the node to JSON in which every scalar is text. A boolean that is the value of one of the keys
-    /// `switches` becomes `"true"` or `"false"`; any other keeps its spelling.
+    /// Converts the node to JSON, with every non-null scalar as a string. A boolean under one of the keys in `switches`
+    /// becomes `"true"` or `"false"`; other booleans keep their spelling.
     pub(crate) fn into_json(self, switches: &[&str]) -> serde_json::Value {
         let member = |Member { key, value, .. }: Member| {
             if let Kind::Bool(is_on, _) = value.kind

@@ -1,5 +1,7 @@
-//! `GET /doctor` names the checks, and `POST /doctor/{check}` runs one: it says what is wrong now and what would be done
-//! about it, and changes nothing. A check ends when who asked for it hangs up.
+//! The `/doctor` endpoints. `GET /doctor` lists the checks, and `POST /doctor/{check}` runs one.
+//!
+//! A check reports current problems and their remedies, and changes nothing. It is cancelled when the client
+//! disconnects.
 
 use std::sync::Arc;
 
@@ -25,10 +27,10 @@ use crate::{
 type Examined = Result<Vec<Finding>, StepError>;
 type Examine = fn(&Admin) -> BoxFuture<'_, Examined>;
 
-/// The check whose findings are worth knowing, and do not make a node ill.
+/// The name of the advisory check. Its findings do not mark the node as unhealthy.
 const ADVICE: &str = "configuration";
 
-/// Every check. That of a worker is the `examine` of its module.
+/// All checks, by name. Worker-specific checks are implemented in the worker's own module.
 const CHECKS: &[(&str, Examine)] = &[
     (ADVICE, |admin| Box::pin(async { Ok(configuration(admin)) })),
     ("node", |admin| Box::pin(node(admin))),
@@ -55,7 +57,8 @@ const CHECKS: &[(&str, Examine)] = &[
     }),
 ];
 
-/// Checks may read all that the stores have: there is room for one doctor, and for one that was just broken off.
+/// Creates the semaphore that limits concurrent checks, which may read entire stores. It has enough permits for one
+/// full `glimpse doctor` run plus one that was just aborted.
 pub(crate) fn places() -> Semaphore {
     Semaphore::new(2 * CHECKS.len())
 }
@@ -107,7 +110,7 @@ fn configuration(admin: &Admin) -> Vec<Finding> {
     told(admin.app.advice(), "change it, unless it is meant")
 }
 
-/// Why it is not ready, and which of its disks, stores and services are away.
+/// Reports why the node is not ready, and which of its disks, stores and external services are unavailable.
 async fn node(admin: &Admin) -> Examined {
     let Found { reasons, warnings } = admin.disks.look().await;
     let not_ready = |why| {
@@ -133,11 +136,12 @@ async fn node(admin: &Admin) -> Examined {
     Ok(found)
 }
 
-/// What its auditor finds; and of a database, whether it is still as a node needs it at its start.
+/// Runs the registry auditor's check. With a database backend, also checks that the schema is still one that a node can
+/// start on.
 async fn registry(admin: &Admin) -> Examined {
     let mut found = workers::registry_auditor::examine(&admin.app).await?;
     if let Ok(Some(database)) = admin.app.config.registry.database() {
-        // Its future is bound to one thread.
+        // The future is not `Send`, so it runs on a blocking thread.
         let runtime = tokio::runtime::Handle::current();
         let identify = move || runtime.block_on(glimpse_sql::identify(&database));
         if let Ok(Err(glimpse_sql::Error::Schema(wrong))) =
@@ -153,7 +157,7 @@ async fn registry(admin: &Admin) -> Examined {
     Ok(found)
 }
 
-/// Records and keys that the updater and the purger have not been able to see to yet.
+/// Reports the records and keys that the updater and the purger have not yet been able to process.
 fn upkeep(admin: &Admin) -> Vec<Finding> {
     found_by(admin, &[Updater::NAME, Purger::NAME])
 }
@@ -166,7 +170,7 @@ fn found_by(admin: &Admin, names: &[&str]) -> Vec<Finding> {
     those.flat_map(|it| it.status().report.findings).collect()
 }
 
-/// Workers that do not do their work, or not all of it.
+/// Reports workers that are paused, in dry-run mode or failing, or that have quarantined items.
 fn held_up(admin: &Admin) -> Vec<Finding> {
     let (registry, mut found) = (&admin.app.registry, Vec::new());
     for worker in &admin.workers {

@@ -1,6 +1,8 @@
-//! `GET /workers` and `/workers/{name}`; `POST /workers/{name}/run`, `/pause`, `/resume` and `/set?key=value&…`.
+//! Admin endpoints for workers: `GET /workers`, `GET /workers/{name}`, and `POST /workers/{name}/` followed by `run`,
+//! `pause`, `resume`, `confirm` or `set?key=value&…`.
 //!
-//! The listener asks for no password and may be open to who collects metrics, so orders are taken from this machine only.
+//! The admin listener has no authentication and may be exposed to a metrics collector, so commands are accepted only
+//! from the local machine.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -76,7 +78,7 @@ pub(super) async fn order(
         "resume" => notes::set_paused(registry, &name, false).await,
         "set" => {
             let query = request.uri().query().unwrap_or_default().to_owned();
-            // So that what was set through another node is not undone.
+            // Catch up first, so that a setting made through another node is not overwritten.
             if let Err(error) = registry.read().await {
                 return refusal(StatusCode::SERVICE_UNAVAILABLE, error);
             }
@@ -105,7 +107,7 @@ pub(super) async fn order(
     }
 }
 
-/// The settings with what a query says. An empty value takes a setting back.
+/// Applies the `key=value` pairs of a query string to a worker's settings. An empty value removes the override.
 fn changed(mut settings: Settings, query: &str, worker: &Control) -> Result<Settings, String> {
     let keys = [
         ("rate", worker.pace.rate.is_some()),
@@ -153,13 +155,14 @@ fn changed(mut settings: Settings, query: &str, worker: &Control) -> Result<Sett
     Ok(settings)
 }
 
-/// Whether a request is from this machine, and not from a page in a browser: that would have an origin.
+/// Returns true if the request comes from the local machine.
 pub(super) fn is_operator(admin: &Admin, request: &Request) -> bool {
     let client = request.extensions().get::<Client>();
     client.is_some_and(|client| is_near(client.address(), &admin.app.config.admin.listen))
 }
 
-/// Who connects to an address of his own machine comes from that address.
+/// Returns true if the client address is local. A local client that connects to a non-loopback listen address has that
+/// address as its source.
 fn is_near(client: IpAddr, listen: &str) -> bool {
     client.is_loopback()
         || listen
@@ -167,7 +170,7 @@ fn is_near(client: IpAddr, listen: &str) -> bool {
             .is_ok_and(|own: SocketAddr| own.ip() == client)
 }
 
-/// Several, where each store has one.
+/// Returns the workers with this name. There are several if the worker runs once per store.
 fn named<'a>(admin: &'a Admin, name: &'a str) -> impl Iterator<Item = &'a Arc<Control>> {
     admin
         .workers

@@ -1,4 +1,4 @@
-//! Who calls: every auth mode fills one [`Context`].
+//! Authentication. Each auth mode turns a request into a [`Context`] that describes the caller.
 
 pub mod keystone;
 mod none;
@@ -17,16 +17,16 @@ use crate::{
 use keystone::Tokens;
 pub(crate) use trusted_headers::NAMES as IDENTITY_HEADERS;
 
-/// The caller of one request.
+/// The identity and roles of a request's caller.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Context {
-    /// User id.
+    /// The user's ID.
     pub user_id: Option<String>,
-    /// Id of the user's domain.
+    /// The ID of the user's domain.
     pub user_domain_id: Option<String>,
-    /// Project id.
+    /// The project's ID.
     pub project_id: Option<String>,
-    /// Id of the project's domain.
+    /// The ID of the project's domain.
     pub project_domain_id: Option<String>,
     /// Role names, lower case.
     pub roles: Vec<String>,
@@ -34,59 +34,58 @@ pub struct Context {
     pub service_roles: Vec<String>,
     /// Whether the policy rule `context_is_admin` holds; computed once per request.
     pub is_admin: bool,
-    /// Token scoped to the system or a domain: no project rule applies to it.
+    /// Whether the token is scoped to the system or a domain, in which case no project rule applies to it.
     pub foreign_scope: bool,
     /// Keystone has an admin project and the token is not scoped to it, so `is_admin_project` is false in policy rules.
     pub outside_admin_project: bool,
-    /// May change nothing: an anonymous caller.
+    /// Whether the caller is barred from making changes, as anonymous callers are.
     pub read_only: bool,
 }
 
-/// What of a request says who calls.
+/// The parts of a request that authentication needs.
 #[derive(Debug, Clone, Copy)]
 pub struct Call<'a> {
-    /// The method.
+    /// The request method.
     pub method: &'a Method,
-    /// The path, decoded, as it is routed.
+    /// The decoded path, as used for routing.
     pub path: &'a str,
-    /// The headers.
+    /// The request headers.
     pub headers: &'a HeaderMap,
 }
 
-/// The request proves no identity: 401. The text is for the log; the client learns no more than
-/// that it is not authenticated.
+/// Why a request failed authentication with 401. The message is only logged; the client is told just that it is not
+/// authenticated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Unauthorized {
     /// `X-Identity-Status` is not `Confirmed`.
     #[error("the identity is not confirmed")]
     NotConfirmed,
-    /// An identity header is not printable ASCII, or is given more than once: it does not come
-    /// from the proxy.
+    /// An identity header is repeated or is not printable ASCII, so it cannot have come from the proxy.
     #[error("header `{0}` is malformed or given twice")]
     Malformed(&'static str),
-    /// There is none.
+    /// The request has no token.
     #[error("no token")]
     NoToken,
-    /// The identity service does not know it, or not any more.
+    /// Keystone does not recognize the token, or it is no longer valid.
     #[error("the token is invalid")]
     InvalidToken,
-    /// The application credential is not for this call.
+    /// The access rules of the application credential do not allow this call.
     #[error("no access rule of the application credential allows this")]
     AccessRules,
 }
 
-/// Why a request has no caller.
+/// Why a request could not be authenticated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AuthError {
-    /// 401
+    /// The credentials are missing or were rejected (401).
     #[error(transparent)]
     Unauthorized(#[from] Unauthorized),
-    /// Nobody can tell: 503. The text is for the log.
+    /// The token could not be validated (503). The message is only logged.
     #[error(transparent)]
     Unavailable(#[from] crate::keystone::Error),
 }
 
-/// The configured way to tell who calls.
+/// Authenticates requests in the configured auth mode.
 #[derive(Debug)]
 pub struct Auth {
     mode: Mode,
@@ -101,7 +100,7 @@ enum Mode {
 }
 
 impl Auth {
-    /// Of this configuration. Calls nobody.
+    /// Creates the authenticator for a configuration. Makes no network calls.
     pub fn new(config: &AuthConfig, metrics: &Arc<Metrics>) -> Result<Self, SetupError> {
         let mode = match config.mode {
             AuthMode::None => Mode::None,
@@ -117,7 +116,8 @@ impl Auth {
         })
     }
 
-    /// The caller of a request.
+    /// Authenticates a request. Falls back to the anonymous context if the credentials are missing or rejected and
+    /// `auth.allow_anonymous` is set.
     pub async fn caller(
         &self,
         call: &Call<'_>,
@@ -136,7 +136,7 @@ impl Auth {
         }
     }
 
-    /// Tokens of the identity service, in the mode that has them.
+    /// Returns the token validator, or `None` unless the auth mode is `keystone`.
     pub fn tokens(&self) -> Option<&Tokens> {
         match &self.mode {
             Mode::Keystone(tokens) => Some(tokens),
@@ -145,9 +145,10 @@ impl Auth {
     }
 }
 
-/// `auth.allow_anonymous`: who proves no identity sees what a reader of any project sees. The project is
-/// one that there is not: no token and no proxy can name it, and no image or member is of it. Without
-/// one, rules about the caller's own project would refuse even a list of what is public.
+/// The context of unauthenticated callers under `auth.allow_anonymous`: a reader in a project that does not exist.
+///
+/// No token or proxy can name that project, and no image or member belongs to it. A project is needed because rules
+/// that refer to the caller's project would otherwise deny even listing public images.
 static ANONYMOUS: LazyLock<Arc<Context>> = LazyLock::new(|| {
     Arc::new(Context {
         project_id: Some(String::new()),
@@ -157,12 +158,12 @@ static ANONYMOUS: LazyLock<Arc<Context>> = LazyLock::new(|| {
     })
 });
 
-/// The token that a request came with, for what is done with the caller's own rights elsewhere.
+/// Returns the request's user token, for calling other services on the user's behalf.
 pub fn token(headers: &HeaderMap) -> Option<&HeaderValue> {
     keystone::user_token(headers).ok().flatten()
 }
 
-/// Whether the policy calls this caller an admin; it is asked about the caller itself.
+/// Evaluates the `context_is_admin` rule with the caller's own project as the target.
 fn is_admin(policy: &Policy, context: &Context) -> bool {
     let own_project = Target {
         owner: context.project_id.as_deref(),

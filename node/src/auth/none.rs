@@ -1,5 +1,5 @@
-//! `auth.mode = "none"`: whoever reaches the node is an admin of project "default". Start-up warns
-//! of it, and the configuration keeps it on loopback.
+//! `auth.mode = "none"`: every caller is an admin of the project "default". The node warns about this at startup, and
+//! configuration validation restricts the mode to loopback.
 
 use std::sync::{Arc, LazyLock};
 
@@ -15,7 +15,7 @@ static ADMIN: LazyLock<Arc<Context>> = LazyLock::new(|| {
     })
 });
 
-/// The one caller there is; shared, so that a request allocates nothing.
+/// Returns the admin context, which is shared so that requests need no allocation.
 pub(super) fn context() -> Arc<Context> {
     ADMIN.clone()
 }

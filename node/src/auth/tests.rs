@@ -1,4 +1,4 @@
-//! What each auth mode makes of a request's headers.
+//! Tests of how each auth mode interprets request headers.
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 
@@ -13,7 +13,7 @@ use crate::{
     policy::Policy,
 };
 
-/// Who a request is from, in a mode that asks nobody.
+/// Authenticates a request in a mode that makes no network calls.
 fn authenticate(
     config: AuthConfig,
     headers: &HeaderMap,
@@ -133,7 +133,7 @@ fn the_old_name_of_the_project_counts_only_where_the_new_one_is_absent() {
     }
 }
 
-/// What a proxy does not set it does not remove either, so it is the client's.
+/// A proxy does not strip headers that it never sets, so their values come from the client.
 #[test]
 fn names_that_only_a_client_sends_give_it_nothing() {
     let context = ask(&[

@@ -1,16 +1,16 @@
-//! `auth.mode = "trusted-headers"`: an authenticating proxy in front, like keystonemiddleware, has
-//! removed the client's identity headers and set its own (image-api 4.1). Whoever reaches the node
-//! past the proxy is whom it says it is; the network must see to that.
+//! `auth.mode = "trusted-headers"`: takes the caller's identity from headers set by an authenticating proxy such as
+//! keystonemiddleware. The proxy must strip any identity headers that the client sent. A client that bypasses the proxy
+//! can claim any identity, so the network must prevent direct access.
 //!
-//! Other old names that middleware sets beside the new ones (`X-Role`, `X-Tenant`, `X-User`) are not
-//! read: a proxy that does not know them does not remove them from what the client sends.
+//! The legacy headers `X-Role`, `X-Tenant` and `X-User`, which the middleware also sets, are ignored, because a proxy
+//! that does not know them would pass the client's values through.
 
 use http::HeaderMap;
 
 use super::{Context, Unauthorized};
 use crate::policy::Policy;
 
-/// The headers that are read.
+/// The identity headers that this mode reads.
 pub(crate) const NAMES: [&str; 12] = [
     "x-identity-status",
     "x-service-identity-status",
@@ -26,7 +26,7 @@ pub(crate) const NAMES: [&str; 12] = [
     "x-service-roles",
 ];
 
-/// Reads the identity headers. An empty value is an absent one.
+/// Builds the caller's context from the identity headers. Empty values are treated as absent.
 pub(super) fn context(headers: &HeaderMap, policy: &Policy) -> Result<Context, Unauthorized> {
     let said = Said::read(headers)?;
     if said.of("x-identity-status") != Some("Confirmed") {
@@ -52,12 +52,13 @@ pub(super) fn context(headers: &HeaderMap, policy: &Policy) -> Result<Context, U
     Ok(context)
 }
 
-/// The values of [`NAMES`], found in one pass over all headers: this is done for each request.
+/// The values of the headers in [`NAMES`]. They are collected in a single pass, because this runs for every request.
 #[derive(Default)]
 struct Said<'h>([Option<&'h str>; NAMES.len()]);
 
 impl<'h> Said<'h> {
-    /// Two values of a name mean that one is not the proxy's, and there is no telling which.
+    /// Collects the identity headers. A repeated header is rejected: one of the values is not from the proxy, and there
+    /// is no way to tell which.
     fn read(headers: &'h HeaderMap) -> Result<Self, Unauthorized> {
         let mut said = Self::default();
         for (name, value) in headers {
@@ -70,7 +71,7 @@ impl<'h> Said<'h> {
         Ok(said)
     }
 
-    /// The value, empty or not.
+    /// Returns a header's value, even if it is empty.
     fn raw(&self, name: &str) -> Option<&'h str> {
         let mut values = NAMES.iter().zip(&self.0);
         *values.find(|(known, _)| **known == name)?.1
@@ -80,9 +81,9 @@ impl<'h> Said<'h> {
         self.raw(name).filter(|text| !text.is_empty())
     }
 
-    /// `X-Tenant-Id` is the old name of `X-Project-Id`, and speaks only where there is no header of the
-    /// new name at all: an empty one says that there is no project. A proxy that knows the new names
-    /// only lets the old one of a client pass, so one that says something else is the client's.
+    /// Returns the project ID. The legacy `X-Tenant-Id` is used only if `X-Project-Id` is absent; an empty
+    /// `X-Project-Id` means no project. A conflicting `X-Tenant-Id` is rejected, because it must be a client's header
+    /// that a proxy unaware of the legacy name let through.
     fn project(&self) -> Result<Option<&'h str>, Unauthorized> {
         let (project, tenant) = (self.of("x-project-id"), self.of("x-tenant-id"));
         if self.raw("x-project-id").is_none() {

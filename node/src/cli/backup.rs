@@ -1,4 +1,4 @@
-//! `glimpse cluster snapshot`: backups of the registry.
+//! `glimpse cluster snapshot`: saves, inspects and restores backups of the registry.
 
 use std::{
     fs, io,
@@ -25,7 +25,7 @@ use crate::{
     outbound::shown,
 };
 
-/// For a node that writes its registry down.
+/// How long to wait for the node to write a backup.
 const PATIENCE: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Subcommand)]
@@ -75,7 +75,7 @@ pub(super) fn run(command: &SnapshotCommand) -> ExitCode {
         } => match config.load() {
             Err(error) => return fail(USAGE, &error),
             Ok(config) if *skip_damaged => {
-                // redb may panic on a damaged page. The rescue goes on without that page.
+                // redb may panic on a damaged page. The salvage continues without that page.
                 std::panic::set_hook(Box::new(|panic| {
                     let cause = panic.payload_as_str().unwrap_or_default();
                     eprintln!("glimpse: a page of the tables cannot be read: {cause}");
@@ -133,7 +133,8 @@ fn describe(left_out: &LeftOut) -> String {
     }
 }
 
-/// Has the running node write the file into its data directory, which only its user can read, and takes it.
+/// Asks the running node to write a backup to its data directory, where only the node's user can read it, and then
+/// moves the backup to `file`.
 fn save(config: &Config, file: &Path) -> Result<(), String> {
     if file.exists() {
         return Err(format!("{} exists already", file.display()));
@@ -154,7 +155,7 @@ fn save(config: &Config, file: &Path) -> Result<(), String> {
         }
     };
     let made = Path::new(path.ok_or("the node does not say where the snapshot is")?);
-    // Whoever answers there could have any file moved.
+    // Check the path, or any process listening on the admin address could make this command move an arbitrary file.
     let is_made = made.file_name().is_some_and(|name| name == backup::MADE)
         && made.with_file_name("FORMAT").is_file();
     if !is_made {

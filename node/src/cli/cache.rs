@@ -1,4 +1,4 @@
-//! `glimpse cache`: what the caches of all nodes have, are to fetch, to keep and to drop.
+//! `glimpse cache`: inspects the caches of all nodes, and fetches, pins and evicts images.
 
 use std::{cell::Cell, process::ExitCode};
 
@@ -121,16 +121,17 @@ pub(super) fn run(command: &CacheCommand) -> ExitCode {
     })
 }
 
-/// The caches of all nodes, or that of the one that answers.
+/// A client for the cache API, addressing either all nodes or only the node that receives the request.
 struct Caches<'c> {
     client: &'c Client,
     here: bool,
-    /// A node did not change what it should.
+    /// Set if some node did not carry out a requested change.
     missed: Cell<bool>,
 }
 
 impl Caches<'_> {
-    /// Asks about a path below `/v2/cache`, which ends in its query. Says which nodes were not reached.
+    /// Sends a request to a path under `/v2/cache`, and reports any nodes that were not reached. `path` must end in a
+    /// query string, which may be just `?`.
     async fn ask(&self, method: Method, path: &str) -> Result<Value, String> {
         let path = format!("/v2/cache{path}&everywhere={}", !self.here);
         let changes = method != Method::GET;
@@ -143,7 +144,7 @@ impl Caches<'_> {
         answer.json()
     }
 
-    /// Has an image fetched, and waits for that.
+    /// Queues an image for caching and, unless `no_wait` is set, waits for the fetch to finish.
     async fn fetch(&self, path: &str, image: &str, no_wait: bool) -> Result<(), String> {
         let image = self.change(Method::PUT, path, image).await?;
         match no_wait {
@@ -152,9 +153,9 @@ impl Caches<'_> {
         }
     }
 
-    /// Changes something of an image by its name or id. Its id.
+    /// Sends a cache request for an image given by name or ID, and returns the image's ID.
     async fn change(&self, method: Method, path: &str, image: &str) -> Result<String, String> {
-        // The cache may have something of one that is gone.
+        // Do not look up an ID, because the cache may still hold data of a deleted image.
         let id = match image.parse::<ImageId>() {
             Ok(id) => id.to_string(),
             Err(_) => id(&find(self.client, image).await?).to_owned(),
@@ -179,7 +180,7 @@ impl Caches<'_> {
             if let Some(held) = one["held"].as_u64() {
                 text += &format!(", {}", at_hand(held, one["missed"].as_u64()));
             } else if let Some(missed) = one["missed"].as_u64() {
-                // A node that has not been upgraded yet.
+                // Older nodes report only the number of misses.
                 text += &format!(", {missed} chunks were not at hand");
             }
             if one["error"].is_string() {
@@ -241,7 +242,7 @@ impl Caches<'_> {
         Ok(print(columns(&table).as_bytes(), 0))
     }
 
-    /// Follows a fetch to its end.
+    /// Shows the progress of a fetch until it finishes.
     async fn follow(&self, image: &str) -> Result<(), String> {
         let is_it = |row: &&Value| row["image_id"] == image;
         let followed = progress::follow(async |bar| {
@@ -267,7 +268,7 @@ impl Caches<'_> {
     }
 }
 
-/// How many chunks of a download were at hand. `missed`: not known where the cache was not asked.
+/// Describes how many chunks of a download were cache hits. `missed` is `None` if the download bypassed the cache.
 fn at_hand(held: u64, missed: Option<u64>) -> String {
     match (held, missed) {
         (_, None) => "past the cache".to_owned(),
@@ -277,7 +278,7 @@ fn at_hand(held: u64, missed: Option<u64>) -> String {
     }
 }
 
-/// One of the lists of an answer.
+/// Iterates over the named array of a JSON response.
 fn rows<'a>(state: &'a Value, list: &str) -> impl Iterator<Item = &'a Value> {
     state[list].as_array().into_iter().flatten()
 }

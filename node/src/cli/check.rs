@@ -1,4 +1,4 @@
-//! `glimpse check`: what is wrong with a configuration, and what is worth knowing about it here.
+//! `glimpse check`: reports errors and warnings about a configuration, including those specific to this machine.
 
 use std::{fmt::Write as _, process::ExitCode};
 
@@ -14,15 +14,15 @@ use crate::{
     policy::{Policy, Sources},
 };
 
-/// What `-o json` writes.
+/// The output of `-o json`.
 #[derive(Serialize)]
 struct Report<'a> {
     ok: bool,
     problems: Vec<Problem>,
     warnings: Vec<Problem>,
-    /// Keys that the environment sets.
+    /// Keys that are set by environment variables.
     overrides: &'a [Override],
-    /// What holds, secrets hidden; only without problems.
+    /// The effective configuration, with secrets redacted. `None` if there are errors.
     config: Option<&'a Config>,
 }
 
@@ -37,7 +37,7 @@ pub(super) fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCo
     let mut warnings = Vec::new();
     if let Some(config) = &config {
         warnings = config.warnings();
-        // What only the reader of the policy file can tell.
+        // Policy problems show up only when the policy file is loaded.
         match Policy::load(Sources::of(&config.auth)) {
             Ok(policy) => warnings.extend(policy.warnings()),
             Err(error) => problems.push(Problem::new(error.key(), error.to_string())),

@@ -1,5 +1,5 @@
-//! Which Image API a command asks, and as whom: that is said as to the `openstack` client, by `clouds.yaml` and the
-//! variables `OS_*`.
+//! Selects the Image API endpoint and credentials for client commands. As with the `openstack` client, they come from
+//! `clouds.yaml` and the `OS_*` environment variables.
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -46,7 +46,7 @@ pub(super) struct Server {
 }
 
 impl Server {
-    /// Does the work with a client, and says why where it fails.
+    /// Logs in and runs `work` with the client. Prints the error if either fails.
     pub(super) fn with(
         &self,
         work: impl AsyncFnOnce(&Client) -> Result<ExitCode, Failure>,
@@ -54,7 +54,7 @@ impl Server {
         self.with_own(async |client| work(&client).await)
     }
 
-    /// The same for work that keeps the client.
+    /// Logs in and runs `work`, which takes ownership of the client. Prints the error if either fails.
     pub(super) fn with_own(
         &self,
         work: impl AsyncFnOnce(Client) -> Result<ExitCode, Failure>,
@@ -62,14 +62,15 @@ impl Server {
         block_on(async { work(self.client_at(None).await?).await })
     }
 
-    /// Logs in, to ask the API at this endpoint, or at the one that the options say.
+    /// Logs in and returns a client for `endpoint`, or for the endpoint that the options select if it is `None`.
     pub(super) async fn client_at(&self, endpoint: Option<&str>) -> Result<Client, Failure> {
         let settings = self.settings(endpoint.or(self.endpoint.as_deref()));
         let (cloud, login, endpoint) = settings.map_err(Failure::Usage)?;
         Ok(Client::new(&cloud, login, endpoint, Stalls::Cut).await?)
     }
 
-    /// The cloud, how to log in there, and where the API is if the catalog is not to say it.
+    /// Returns the cloud, the login method and the API endpoint. The endpoint is `None` if it must be looked up in the
+    /// service catalog.
     fn settings(&self, endpoint: Option<&str>) -> Result<(Cloud, Login, Option<String>), String> {
         let is_local = self.config.config.is_some();
         let mut cloud = cloud::find(
@@ -98,7 +99,7 @@ impl Server {
         Ok((cloud, login, endpoint))
     }
 
-    /// Where a node of this configuration listens.
+    /// Returns the API URL of the local node, according to its configuration.
     fn local(&self) -> Result<String, String> {
         let config = self.config.load().map_err(|error| error.to_string())?;
         let scheme = match config.api.tls.files() {
@@ -109,7 +110,7 @@ impl Server {
     }
 }
 
-/// Does the work of a command, and says why where it fails.
+/// Runs a command on a single-threaded runtime. On failure, prints the error and returns the matching exit code.
 pub(super) fn block_on(work: impl Future<Output = Result<ExitCode, Failure>>) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -119,7 +120,7 @@ pub(super) fn block_on(work: impl Future<Output = Result<ExitCode, Failure>>) ->
         Err(cause) => return fail(1, &format!("cannot start: {cause}")),
     };
     let done = runtime.block_on(work);
-    // A read of standard input that nobody waits for any more may never end.
+    // Do not wait for blocking tasks, because an abandoned read of standard input may never return.
     runtime.shutdown_background();
     done.unwrap_or_else(|failure| match failure {
         Failure::Usage(cause) => fail(USAGE, &cause),

@@ -1,4 +1,4 @@
-//! `glimpse cluster`: who is a member, and who is to be.
+//! `glimpse cluster`: shows and changes cluster membership.
 
 use std::{process::ExitCode, time::Instant};
 
@@ -158,7 +158,8 @@ async fn ask(config: &Config, command: &ClusterCommand) -> Result<Option<Cluster
     ask_own(config, question).await
 }
 
-/// Says what the node has left, whenever that changes.
+/// Prints how much data a draining node still holds. If `waits` is set, polls until none is left and prints each
+/// change.
 async fn follow_drain(config: &Config, node: &str, waits: bool) -> Result<(), String> {
     let mut said = String::new();
     loop {
@@ -176,7 +177,7 @@ async fn follow_drain(config: &Config, node: &str, waits: bool) -> Result<(), St
         if left.images == 0 || !waits {
             return Ok(());
         }
-        // Each answer takes a walk through all records.
+        // Each query scans all records, so poll less often when queries are slow.
         tokio::time::sleep(config.workers.replicator.poll + asked.elapsed() * 10).await;
     }
 }

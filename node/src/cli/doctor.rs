@@ -1,4 +1,4 @@
-//! `glimpse doctor`: has a running node do all its checks at once, and prints what they find.
+//! `glimpse doctor`: runs a node's checks in parallel and prints their findings.
 
 use std::{collections::BTreeMap, process::ExitCode, sync::mpsc, time::Duration};
 
@@ -58,7 +58,8 @@ pub(super) fn run(command: &DoctorCommand) -> ExitCode {
     }
 }
 
-/// What each check has come to, by its name. Meanwhile a terminal shows which are still running.
+/// Runs the checks in parallel and returns their results by name. On a terminal, a spinner lists the checks that are
+/// still running.
 fn all_at_once<'a>(
     config: &Config,
     checks: &'a [String],

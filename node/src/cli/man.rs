@@ -1,4 +1,5 @@
-//! The manual pages: what the definition of the arguments says, and what it cannot say.
+//! Generates the manual pages from the argument definitions, and adds sections that those cannot express, such as exit
+//! codes and signals.
 
 use std::{fs::File, io, path::Path};
 
@@ -10,7 +11,7 @@ use clap_mangen::{
 
 use super::Cli;
 
-/// A section: its name, and terms with their meaning.
+/// A manual section: its heading, and a list of terms with their descriptions.
 type Section = (&'static str, &'static [(&'static str, &'static str)]);
 
 const EXIT_STATUS: Section = (
@@ -158,7 +159,7 @@ fn page(command: &Command, out: &mut impl io::Write) -> io::Result<()> {
     text.to_writer(out)
 }
 
-/// The command with its options, their values by name.
+/// Builds the synopsis line of a command, with its options and their value names.
 fn synopsis(command: &Command) -> String {
     let mut usage = command
         .get_bin_name()
@@ -179,7 +180,8 @@ fn synopsis(command: &Command) -> String {
     usage
 }
 
-/// ` FILE` of an option that takes one.
+/// Returns an argument's value placeholder with a leading space, such as ` FILE`, or an empty string if it takes no
+/// value.
 fn value_of(argument: &Arg) -> String {
     match argument.get_action().takes_values() {
         true => argument

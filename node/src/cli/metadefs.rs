@@ -1,6 +1,6 @@
-//! `glimpse metadefs`: loads metadata definitions from files in the form that the reference ships and
-//! exports, and writes them to such files. It asks a node through its API, so that it works from
-//! anywhere, with the rights of its caller, beside whatever else the node does.
+//! `glimpse metadefs`: loads and exports metadata definitions in the file format that Glance ships and exports.
+//!
+//! It uses the API, so it works remotely, with the caller's permissions, and while the node is serving.
 
 mod export;
 mod load;
@@ -51,11 +51,11 @@ pub(super) struct Existing {
     overwrite: bool,
 }
 
-/// What became of one file or namespace.
+/// The result for one file or namespace.
 #[derive(Debug, Serialize)]
 struct Line {
     file: String,
-    /// Empty where the file could not be read.
+    /// The namespace name. Empty if the file could not be read.
     namespace: String,
     /// `created`, `skipped`, `merged`, `replaced`, `written` or `failed`.
     result: &'static str,
@@ -80,7 +80,7 @@ pub(super) fn run(command: &MetadefsCommand) -> ExitCode {
     }
 }
 
-/// The path of a namespace, and of what is in it by these names.
+/// Builds the API path of a namespace, with the segments of `rest` appended.
 fn path(namespace: &str, rest: &[&str]) -> String {
     let mut path = "/v2/metadefs/namespaces".to_owned();
     for part in std::iter::once(&namespace).chain(rest) {

@@ -1,5 +1,5 @@
-//! The command line. Exit codes: 2 for a wrong configuration or usage, 1 for what fails at run
-//! time, 3 where a conversion lost something, 0 otherwise.
+//! The command-line interface. The exit code is 0 on success, 1 for a runtime failure, 2 for invalid usage or
+//! configuration, and 3 if a configuration conversion lost a setting.
 
 mod backup;
 mod cache;
@@ -37,7 +37,7 @@ use crate::{
     telemetry,
 };
 
-/// What is wrong with the configuration or the command.
+/// The exit code for invalid usage or configuration.
 const USAGE: u8 = 2;
 
 /// Glimpse: an OpenStack Image API v2 node.
@@ -145,7 +145,8 @@ impl ConfigFile {
         Config::load(self.config.as_deref(), std::env::vars_os())
     }
 
-    /// The same for a command of edges: without one, that which `glimpse edge up` has written here, if it has.
+    /// Loads the configuration for an edge command. Without `--config`, uses the file that `glimpse edge up` wrote in
+    /// the current directory, if it exists.
     fn load_edge(&self) -> Result<Config, ConfigError> {
         let written = Some(std::path::Path::new(edge::CONFIG_FILE)).filter(|file| file.exists());
         Config::load(self.config.as_deref().or(written), std::env::vars_os())
@@ -159,7 +160,7 @@ struct OutputFormat {
     output: Output,
 }
 
-/// Runs what the arguments ask for.
+/// Runs the selected command and returns its exit code.
 pub fn run(cli: &Cli) -> ExitCode {
     let default = Command::Serve(ConfigFile { config: None });
     match cli.command.as_ref().unwrap_or(&default) {
@@ -209,12 +210,12 @@ fn serve(config: Config) -> ExitCode {
         Err(cause) => return fail(1, &format!("cannot start threads: {cause}")),
     };
     let result = runtime.block_on(node::serve(config, Arc::clone(&log)));
-    // What still runs on the blocking threads (a worker's store call) is not waited for.
+    // Wait only briefly for blocking tasks that are still running, such as a worker's store call.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // After the log, so that the reason is the last line.
+            // Flush the log first, so that the error is the last line.
             log.flush(std::time::Duration::from_secs(1));
             let code = match error.downcast_ref() {
                 Some(StartError::Policy(_) | StartError::Remote(_)) => USAGE,

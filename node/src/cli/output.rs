@@ -1,5 +1,5 @@
-//! Standard output and standard error. Either may be closed, or a disk that is full: that ends a
-//! command, but must not look like a fault of the program.
+//! Writes command output to standard output and standard error. Either may be closed or point to a full disk, which may
+//! fail the command but must not cause a panic.
 
 use std::{
     fmt::Display,
@@ -26,12 +26,12 @@ pub(super) enum Output {
     Json,
 }
 
-/// Why a command fails.
+/// Why a command failed.
 #[derive(Debug)]
 pub(super) enum Failure {
-    /// What was asked for makes no sense; exit code 2.
+    /// The arguments or settings are invalid (exit code 2).
     Usage(String),
-    /// It did not work; exit code 1.
+    /// The operation failed (exit code 1).
     Failed(String),
 }
 
@@ -50,8 +50,8 @@ impl From<NoClient> for Failure {
     }
 }
 
-/// Does the same with each of several things, and says what became of it: `done` or `failed`, which
-/// keeps no other waiting. Exit code 1 if any failed.
+/// Runs `work` on each item and prints each result, as the `done` label or as "failed". A failure does not stop the
+/// other items, but makes the exit code 1.
 pub(super) async fn each(
     asked: &[String],
     done: &'static str,
@@ -95,7 +95,7 @@ pub(super) async fn each(
     }
 }
 
-/// Shows one thing as the server says it.
+/// Prints a JSON object from the server in the selected output format.
 pub(super) fn show(thing: &Value, output: Output) -> ExitCode {
     match output {
         Output::Json => print_json(thing, 0),
@@ -103,8 +103,8 @@ pub(super) fn show(thing: &Value, output: Output) -> ExitCode {
     }
 }
 
-/// Rows below each other in columns, the first one being their names. What others have written
-/// cannot steer the terminal.
+/// Formats rows as aligned columns, with the first row as the header. Cells are escaped so that untrusted text cannot
+/// control the terminal.
 pub(super) fn columns(rows: &[Vec<String>]) -> String {
     let rows: Vec<Vec<String>> = rows
         .iter()
@@ -130,12 +130,12 @@ pub(super) fn columns(rows: &[Vec<String>]) -> String {
     text
 }
 
-/// Writes to standard output and gives the exit code: `code`, or 1 where it cannot be written.
+/// Writes to standard output. Returns `code`, or exit code 1 if the write fails for a reason other than a broken pipe.
 pub(super) fn print(text: &[u8], code: u8) -> ExitCode {
     finish(write(&mut io::stdout().lock(), text), code)
 }
 
-/// As [`print()`], as JSON.
+/// Like [`print()`], but writes a value as JSON.
 pub(super) fn print_json(value: &impl Serialize, code: u8) -> ExitCode {
     match serde_json::to_string_pretty(value) {
         Ok(text) => print(format!("{text}\n").as_bytes(), code),
@@ -143,7 +143,7 @@ pub(super) fn print_json(value: &impl Serialize, code: u8) -> ExitCode {
     }
 }
 
-/// All text that a command prints passes here, so no command can forget to escape it.
+/// Escapes and writes text. All command output goes through here, so no command can forget to escape it.
 fn write(out: &mut impl Write, text: &[u8]) -> io::Result<()> {
     out.write_all(escape_output(&String::from_utf8_lossy(text)).as_bytes())?;
     out.flush()
@@ -152,29 +152,29 @@ fn write(out: &mut impl Write, text: &[u8]) -> io::Result<()> {
 fn finish(written: io::Result<()>, code: u8) -> ExitCode {
     match written {
         Ok(()) => ExitCode::from(code),
-        // Who reads has enough of it.
+        // The reader closed the pipe because it has read enough.
         Err(cause) if cause.kind() == io::ErrorKind::BrokenPipe => ExitCode::from(code),
         Err(cause) => fail(1, &format!("stdout: {cause}")),
     }
 }
 
-/// Says why on standard error and gives the exit code.
+/// Prints an error to standard error and returns `code` as the exit code.
 pub(super) fn fail(code: u8, error: &dyn Display) -> ExitCode {
     say(&error.to_string());
     ExitCode::from(code)
 }
 
-/// Says something on standard error.
+/// Prints a message to standard error, with `glimpse:` before each line.
 pub(super) fn say(lines: &str) {
     let mut text = String::new();
     for line in lines.lines() {
         text.push_str(&format!("glimpse: {line}\n"));
     }
-    // Without a standard error there is nobody to tell.
+    // If standard error is unwritable, there is nowhere to report that.
     let _ = write(&mut io::stderr().lock(), text.as_bytes());
 }
 
-/// Names the settings of a cloud that have no effect, on standard error.
+/// Warns on standard error about cloud settings that have no effect.
 pub(super) fn warn_of_cloud(cloud: &Cloud) {
     for warning in &cloud.warnings {
         say(&format!("warning: {}", plain(warning)));

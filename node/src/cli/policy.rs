@@ -1,5 +1,5 @@
-//! `glimpse policy`: what the rules are, whether a file of them can be used, and why a rule allows
-//! or refuses. It reads the files as a node would, and asks no node.
+//! `glimpse policy`: lists the rules, validates a policy, and explains why a rule allows or denies a request. It reads
+//! the policy files as a node would, and does not contact a node.
 
 use std::{fmt::Write as _, path::PathBuf, process::ExitCode};
 
@@ -78,7 +78,7 @@ pub(super) struct Asked {
     member: Option<String>,
 }
 
-/// What `list -o json` writes for each rule.
+/// One rule in the output of `list -o json`.
 #[derive(Serialize)]
 struct Listed<'a> {
     name: &'a str,
@@ -86,7 +86,7 @@ struct Listed<'a> {
     from: &'a str,
 }
 
-/// What `check -o json` writes.
+/// The output of `check -o json`.
 #[derive(Serialize)]
 struct Report {
     ok: bool,
@@ -94,7 +94,7 @@ struct Report {
     warnings: Vec<String>,
 }
 
-/// What `explain -o json` writes.
+/// The output of `explain -o json`.
 #[derive(Serialize)]
 struct Explanation<'a> {
     rule: &'a str,
@@ -126,7 +126,7 @@ pub(super) fn run(command: &PolicyCommand) -> ExitCode {
     }
 }
 
-/// The configured rules, or those of one file over the defaults.
+/// Loads the configured rules or, if `file` is given, the defaults overridden by that file alone.
 fn rules(config: &ConfigFile, file: Option<&PathBuf>) -> Result<Rules, String> {
     let config = config.load().map_err(|error| error.to_string())?;
     let mut sources = Sources::of(&config.auth);

@@ -1,15 +1,15 @@
-//! Progress on standard error, where that is a terminal.
+//! Progress bars and spinners, shown on standard error if it is a terminal.
 
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// What is followed is looked at so often.
+/// The interval for polling an operation and for redrawing the spinner.
 const LOOK: Duration = Duration::from_millis(500);
-/// It is followed no longer where no answer comes for so long.
+/// How long polls may keep failing before the command gives up.
 const PATIENCE: Duration = Duration::from_secs(300);
 
-/// Bytes of a transfer; without a total where nobody knows it.
+/// Creates a progress bar for a transfer of `total` bytes, or a plain byte counter if the total is unknown.
 pub(super) fn bytes(total: Option<u64>) -> ProgressBar {
     let (bar, template) = match total {
         Some(total) => (
@@ -24,14 +24,15 @@ pub(super) fn bytes(total: Option<u64>) -> ProgressBar {
     styled(bar, template)
 }
 
-/// For work of which only its message tells how far it is.
+/// Creates a spinner for work that reports its progress only as a message.
 pub(super) fn spinner() -> ProgressBar {
     let bar = styled(ProgressBar::no_length(), "{spinner} {elapsed} {msg}");
     bar.enable_steady_tick(LOOK);
     bar
 }
 
-/// Follows what a server works on until `look` gives its end. The work goes on whether the server answers or not.
+/// Polls a server-side operation until the callback returns a result. Failed polls are retried for a while, because the
+/// operation continues even if the server does not respond.
 pub(super) async fn follow<T>(
     look: impl AsyncFn(&ProgressBar) -> Result<Option<T>, String>,
 ) -> Result<T, String> {

@@ -1,5 +1,5 @@
-//! `glimpse reload`: has a running node read its configuration again, through its admin listener,
-//! which can answer what was applied; a signal could not.
+//! `glimpse reload`: makes a running node reload its configuration. It uses the admin listener, which, unlike a signal,
+//! can report which keys were applied.
 
 use std::{fmt::Write as _, process::ExitCode};
 
@@ -24,7 +24,8 @@ pub(super) fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCo
     }
 }
 
-/// The exit code and the node's answer, or `error` with what kept it from one.
+/// Requests the reload. Returns the exit code and the node's response, or an object with an `error` field if the
+/// request failed.
 fn ask(config: &Config) -> (u8, Value) {
     if config.edge.is_on() {
         return (
@@ -39,7 +40,8 @@ fn ask(config: &Config) -> (u8, Value) {
     };
     match status::exchange(address, "POST /reload", status::PATIENCE) {
         Ok((200, answer)) => (0, answer),
-        // The node reads the file by itself: it may be another one, or have changed.
+        // The node rejected its configuration. It reads the file itself, which may differ from the one loaded here or
+        // have changed since.
         Ok((400, answer)) => (USAGE, answer),
         Ok((status, _)) => (1, json!({"error": format!("{listen} answered {status}")})),
         Err(cause) => {

@@ -1,4 +1,4 @@
-//! `glimpse status`: asks the admin listener of a running node.
+//! `glimpse status`: queries the admin listener of a running node.
 
 use std::{
     io::{self, Read as _, Write as _},
@@ -15,17 +15,17 @@ use super::{
 };
 use crate::config::{Config, ConfigError};
 
-/// For each step of the question.
+/// The timeout for each step of an admin request: connecting, writing and, by default, reading.
 pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Bytes of an answer at most.
+/// The maximum size of a response, in bytes.
 const ANSWER_BYTES: u64 = 64 << 20;
 
 pub(super) fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCode {
     show(loaded, output, look)
 }
 
-/// Shows what `look` finds.
+/// Fetches a status with the given function and prints it. The exit code is 1 if the node is not ready.
 pub(super) fn show(
     loaded: Result<Config, ConfigError>,
     output: Output,
@@ -53,7 +53,7 @@ pub(super) fn show(
     }
 }
 
-/// What the node says, with `ready` in front, or why there is no answer.
+/// Fetches the node's status and adds a `ready` field to it.
 pub(super) fn look(config: &Config) -> Result<Value, String> {
     let mut status = match call(config, "GET /status", PATIENCE)? {
         (200, status) => status,
@@ -74,7 +74,7 @@ fn is_ready(status: &Value) -> bool {
     status.get("ready") == Some(&Value::Bool(true))
 }
 
-/// [`exchange`] with the admin listener of a configuration.
+/// Sends a request to the configured admin listener, using [`exchange`].
 pub(super) fn call(
     config: &Config,
     request: &str,
@@ -98,8 +98,9 @@ pub(super) fn call(
         .map_err(|cause| format!("no answer from {listen} (admin.listen): {cause}"))
 }
 
-/// One request (method and path) in HTTP/1.0, whose answer ends with the connection: no client
-/// library is needed. Gives status and JSON; `patience`: for the answer.
+/// Sends one request (method and path), and returns the status code and the JSON body. `patience` is the read timeout.
+///
+/// It uses HTTP/1.0, where the response ends with the connection, so no HTTP client library is needed.
 pub(crate) fn exchange(
     address: SocketAddr,
     request: &str,
@@ -119,7 +120,7 @@ pub(crate) fn exchange(
     Ok((status, value.map_err(io::Error::other)?))
 }
 
-/// The answer as lines of `key  value`, nested keys with dots.
+/// Formats a JSON value as `key  value` lines, joining nested keys with dots.
 pub(super) fn table(status: &Value) -> String {
     let mut rows = Vec::new();
     flatten("", status, &mut rows);
@@ -149,7 +150,7 @@ fn flatten(prefix: &str, value: &Value, rows: &mut Vec<(String, String)>) {
                 rows.push((prefix.to_owned(), "-".to_owned()));
             }
             for item in items {
-                // A warning is one line, not two.
+                // Print a warning's key and message on a single line.
                 match (item.get("key"), item.get("message")) {
                     (Some(Value::String(key)), Some(Value::String(message))) => {
                         rows.push((prefix.to_owned(), format!("{key}: {message}")));

@@ -1,6 +1,7 @@
-//! What a configuration meets on this machine: directories, disk, addresses. Only looked at, never
-//! changed, and never a reason to call the configuration wrong: it may be meant for another
-//! machine, and a node that runs holds its addresses itself.
+//! Checks a configuration against this machine: directories, disk size, memory and listen addresses.
+//!
+//! The checks change nothing and produce only warnings, because the configuration may be meant for another machine, and
+//! a running node holds its own addresses.
 
 use std::{
     io,
@@ -17,7 +18,8 @@ use crate::{
     stores,
 };
 
-/// What would keep a node with these settings from starting here, or from its full size.
+/// Returns warnings about anything that would keep the node from starting here or from reaching its configured cache
+/// size.
 pub(super) fn warnings(config: &Config) -> Vec<Problem> {
     let mut found = Vec::new();
     let data_dir = &config.node.data_dir;
@@ -35,7 +37,7 @@ pub(super) fn warnings(config: &Config) -> Vec<Problem> {
         for (path, _) in store.places() {
             let place = directory(path, true);
             let message = place.or_else(|| {
-                // Whose the store would have to be is not known of a data directory that is refused.
+                // If the data directory is invalid, the store's expected owner is unknown.
                 let data = data.as_ref().ok()?.as_ref();
                 let cluster = data.map(|(identity, _)| identity.cluster_id.as_str());
                 let known = data.is_some_and(|(_, roots)| roots.contains_key(&store.name));
@@ -57,7 +59,7 @@ pub(super) fn warnings(config: &Config) -> Vec<Problem> {
         ("admin.listen", &config.admin.listen),
         ("edge.site.listen", &config.edge.site.listen),
     ] {
-        // One that is no address is a problem of the configuration.
+        // An unparsable address is reported by configuration validation.
         if let Ok(address) = listen.parse()
             && let Err(cause) = bind(address)
         {
@@ -67,7 +69,8 @@ pub(super) fn warnings(config: &Config) -> Vec<Problem> {
     found
 }
 
-/// Says what is wrong with a directory that the node makes if it is missing, with or without its parents.
+/// Returns the problem, if any, with a directory that the node creates when it is missing. `makes_parents` says whether
+/// the node also creates its parents.
 fn directory(path: &Path, makes_parents: bool) -> Option<String> {
     let shown = path.display();
     match path.metadata() {
@@ -95,7 +98,7 @@ fn cannot_write(path: &Path) -> Option<String> {
     Some(format!("{} cannot be written: {cause}", path.display()))
 }
 
-/// The directory above, in which a relative one lies, too.
+/// Returns the parent directory, which is `.` for a single relative component.
 fn above(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
@@ -104,14 +107,14 @@ fn above(path: &Path) -> &Path {
     }
 }
 
-/// Whether a pool of that size is more than its whole file system.
+/// Returns a warning if the disk cache is larger than its whole file system.
 pub(crate) fn size(data_dir: &Path, pool: u64) -> Option<String> {
-    // One that is not there yet will be on the file system of what is above it.
+    // A directory that does not exist yet will be on the file system of its nearest existing ancestor.
     let path: PathBuf = std::path::absolute(data_dir).ok()?;
     let there = path.ancestors().find(|path| path.metadata().is_ok())?;
     let system = statvfs(there).ok()?;
     let whole = system.f_blocks.saturating_mul(system.f_frsize);
-    // Some file systems do not know their size.
+    // Some file systems report a size of zero.
     (whole != 0 && pool > whole).then(|| {
         format!(
             "{} is more than the whole file system of {} holds, which is {}",
@@ -122,7 +125,7 @@ pub(crate) fn size(data_dir: &Path, pool: u64) -> Option<String> {
     })
 }
 
-/// Whether the cache takes more memory than the machine has.
+/// Returns a warning if the memory cache is larger than the machine's memory.
 pub(crate) fn memory(cache: u64) -> Option<String> {
     let all = std::fs::read_to_string("/proc/meminfo").ok()?;
     let total = all
@@ -136,7 +139,7 @@ pub(crate) fn memory(cache: u64) -> Option<String> {
     })
 }
 
-/// Takes the address for a moment, as the node would, but listens to nobody.
+/// Briefly binds the address as the node would, without listening on it.
 fn bind(address: SocketAddr) -> io::Result<()> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_reuse_address(true)?;
@@ -235,7 +238,7 @@ mod tests {
         let config = config(dir.path());
         std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o500)).unwrap();
         let found = keys(&config);
-        // Nothing is forbidden to root, here as at the start.
+        // Root ignores permissions, both in this check and at startup.
         match rustix::process::geteuid().is_root() {
             true => assert_eq!(found, [""; 0]),
             false => assert_eq!(found, ["node.data_dir"]),

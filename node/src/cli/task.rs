@@ -1,4 +1,4 @@
-//! `glimpse task`: what the server works on for its images.
+//! `glimpse task`: lists, shows and cancels the server's image tasks.
 
 use std::process::ExitCode;
 
@@ -13,7 +13,7 @@ use super::{
     progress,
 };
 
-/// Tasks on a page; servers give fewer if they like.
+/// The requested page size. Servers may return fewer tasks.
 const PAGE: usize = 1000;
 
 #[derive(Debug, Args)]
@@ -113,7 +113,7 @@ async fn list(
     Ok(print(columns(&rows).as_bytes(), 0))
 }
 
-/// The tasks of an image, the newest first; none where the service shows none.
+/// Returns an image's tasks, newest first. The list is empty if the service does not expose tasks.
 pub(super) async fn of_image(client: &Client, image: &str) -> Result<Vec<Value>, String> {
     let answer = client.find(&format!("/v2/images/{image}/tasks")).await?;
     let tasks = answer.map(|mut answer| answer["tasks"].take());
@@ -125,7 +125,7 @@ pub(super) async fn of_image(client: &Client, image: &str) -> Result<Vec<Value>,
     Ok(tasks)
 }
 
-/// Follows a task of an image to its end, which it gives.
+/// Polls an image's task until it ends, and returns its final state.
 pub(super) async fn follow(client: &Client, image: &str, task: Value) -> Result<Value, String> {
     let has_ended = |task: &Value| matches!(task["status"].as_str(), Some("success" | "failure"));
     if has_ended(&task) {

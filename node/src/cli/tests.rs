@@ -1,4 +1,4 @@
-//! Arguments, and what the commands print.
+//! Tests of argument parsing and command output.
 
 use clap::{CommandFactory as _, Parser as _};
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! `glimpse worker`: the background work of a running node, through its admin listener.
+//! `glimpse worker`: shows and controls the background workers of a running node through its admin listener.
 
 use std::{process::ExitCode, time::Duration};
 
@@ -96,7 +96,7 @@ pub(super) fn run(command: &WorkerCommand) -> ExitCode {
     print(text.as_bytes(), 0)
 }
 
-/// The workers that the node answers with, or an exit code and its cause.
+/// Sends a request and returns the workers in the response, or an exit code and an error message.
 fn ask(config: &Config, request: &str) -> Result<Vec<Value>, (u8, String)> {
     let patience = status::PATIENCE + config.registry.timeout;
     match status::call(config, request, patience).map_err(|cause| (1, cause))? {
@@ -106,7 +106,7 @@ fn ask(config: &Config, request: &str) -> Result<Vec<Value>, (u8, String)> {
     }
 }
 
-/// A line for each worker.
+/// Formats a table with one row per worker.
 fn list(workers: &[Value]) -> String {
     let head = "NAME STORE STATE LAST_PASS NEXT_PASS FOUND HEALED BACKLOG RATE LAST_ERROR";
     let row = |worker: &Value| {
@@ -157,7 +157,7 @@ fn rate(per_second: &Value) -> String {
     }
 }
 
-/// A line for each value, and one for each finding.
+/// Formats a worker's full status, followed by its findings.
 fn whole(mut worker: Value) -> String {
     let report = worker.get_mut("report").and_then(Value::as_object_mut);
     let findings = match report.and_then(|report| report.remove("findings")) {
@@ -167,7 +167,7 @@ fn whole(mut worker: Value) -> String {
     format!("{}\n{findings}", status::table(&worker))
 }
 
-/// A line for each.
+/// Formats a table with one row per finding.
 pub(super) fn findings(all: &[Value]) -> String {
     let keys = ["subject", "wrong", "remedy"];
     let head = keys.map(str::to_uppercase).to_vec();

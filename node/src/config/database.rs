@@ -1,4 +1,4 @@
-//! The keys of `[registry]` that are for a database: their checks, and the settings that they come to.
+//! Validates the database keys of `[registry]`, and turns them into settings for the SQL backend.
 
 use std::{
     path::PathBuf,
@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::{Config, Problem, RegistryConfig, values::Secret};
 
-/// `registry.page` at most: each id is a value of a statement, in SQLite up to three.
+/// The maximum of `registry.page`. Each ID in a page takes one statement parameter, or up to three in SQLite.
 const MOST_PAGE: usize = 10_000;
 
 const SAY_EVERY: Duration = Duration::from_secs(3);
@@ -22,7 +22,7 @@ impl RegistryConfig {
         self.kind != "replicated"
     }
 
-    /// The database, if there is to be one. Reads the files of its secrets.
+    /// Returns the database settings, or `None` for a replicated registry. Reads the password and key files.
     pub fn database(&self) -> Result<Option<glimpse_sql::Config>, Problem> {
         let dialect = match self.kind.as_str() {
             "replicated" if self.url.is_empty() && self.read_url.is_empty() => return Ok(None),
@@ -54,7 +54,8 @@ impl RegistryConfig {
         }))
     }
 
-    /// One that a command names. Without a `key` it has that of the configuration, whose password it never gets.
+    /// Returns the settings for a database given on the command line. The encryption key defaults to the configured
+    /// one, but the configured password is never used.
     pub fn database_at(
         &self,
         url: &str,
@@ -92,7 +93,7 @@ impl RegistryConfig {
     }
 }
 
-/// Tells of long work every few seconds.
+/// Wraps a progress callback so that it is called at most once every few seconds.
 pub(crate) fn now_and_then(tell: impl Fn(&str, u64) + Send + Sync + 'static) -> Progress {
     let last = Mutex::new(Instant::now());
     Arc::new(move |what, count| {
@@ -113,7 +114,7 @@ fn secret(key: &'static str, file: Option<&PathBuf>) -> Result<Option<String>, P
 }
 
 impl Config {
-    /// Whether no other node can have the same registry.
+    /// Returns true if no other node can share this node's registry.
     pub fn is_alone(&self) -> bool {
         self.cluster.listen.is_empty() && !self.registry.is_database()
     }

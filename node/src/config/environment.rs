@@ -1,7 +1,7 @@
-//! The environment over the file: `GLIMPSE_API__LISTEN` is `api.listen`.
+//! Overrides configuration keys from environment variables: `GLIMPSE_API__LISTEN` sets `api.listen`.
 //!
-//! The type of the key's default says how a text is read: a string as it is, a number or boolean
-//! parsed, a list as a TOML list or separated by commas, a table as a TOML inline table.
+//! The type of the key's default determines how the value is parsed. A string is taken as is, a number or boolean is
+//! parsed, a list is a TOML array or comma-separated, and a table is a TOML inline table.
 
 use std::ffi::OsString;
 
@@ -10,7 +10,7 @@ use toml::{Table, Value};
 
 use super::{Problem, schema};
 
-/// What all names begin with. A name with this prefix that is no key is refused.
+/// The prefix of all variable names. A variable with this prefix that matches no key is an error.
 const PREFIX: &str = "GLIMPSE_";
 
 /// A key whose value comes from the environment.
@@ -18,12 +18,12 @@ const PREFIX: &str = "GLIMPSE_";
 pub struct Override {
     /// The key in dotted form.
     pub key: String,
-    /// The variable.
+    /// The name of the environment variable.
     pub variable: String,
 }
 
-/// Lays the variables over `table` and says which keys they set. Reports names that are no keys and
-/// values of a wrong type.
+/// Applies the variables to `table`. Returns the keys that they set, and the errors for unknown names and values of the
+/// wrong type.
 pub(super) fn overlay<E>(
     known: &Table,
     table: &mut Table,
@@ -38,7 +38,7 @@ where
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value)))
         .filter(|(name, _)| name.starts_with(PREFIX))
         .collect();
-    // So that a whole table comes before one key of it, and reports do not move about.
+    // Sort so that a whole table is set before its individual keys, and so that errors have a stable order.
     variables.sort();
     for (variable, value) in variables {
         let placed = match value.into_string() {
@@ -53,7 +53,7 @@ where
     (overrides, problems)
 }
 
-/// What to say of a variable that is no key's: the nearest that is one, if one is near.
+/// Builds the error message for an unknown variable, suggesting a similar valid name if there is one.
 fn unknown(known: &Table, path: &str) -> String {
     fn collect(known: &Table, prefix: &str, names: &mut Vec<String>) {
         for (key, value) in known {
@@ -75,7 +75,7 @@ fn unknown(known: &Table, path: &str) -> String {
     }
 }
 
-/// Puts one variable at its place, and gives the key.
+/// Stores one variable's value in `table` and returns its dotted key.
 fn place(all: &Table, table: &mut Table, name: &str, text: &str) -> Result<String, String> {
     let path = name
         .strip_prefix(PREFIX)
@@ -119,7 +119,7 @@ fn place(all: &Table, table: &mut Table, name: &str, text: &str) -> Result<Strin
     Err(unknown(all, &path))
 }
 
-/// Reads a text as a value of the type of `default`.
+/// Parses `text` as a value of the same type as `default`.
 fn typed(default: &Value, text: &str) -> Result<Value, String> {
     match default {
         Value::String(_) => Ok(Value::String(text.to_owned())),

@@ -1,4 +1,4 @@
-//! `[import]`: how image data comes in by other ways than one upload (image-api 3).
+//! `[import]`: settings for image import, which brings in data by other means than a direct upload.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -9,7 +9,7 @@ use super::{
     values::{self, strings},
 };
 
-/// The import methods that are built.
+/// The supported import methods.
 pub(super) const METHODS: [&str; 4] = [
     "glance-direct",
     "web-download",
@@ -17,10 +17,10 @@ pub(super) const METHODS: [&str; 4] = [
     GLANCE_DOWNLOAD,
 ];
 
-/// The one that needs tokens of an identity service.
+/// The import method that requires Keystone tokens.
 pub(super) const GLANCE_DOWNLOAD: &str = "glance-download";
 
-/// The plugins that are built.
+/// The supported import plugins.
 pub(super) const PLUGINS: [&str; 4] = [
     "no_op",
     "inject_image_metadata",
@@ -32,31 +32,32 @@ pub(super) const PLUGINS: [&str; 4] = [
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ImportConfig {
-    /// Import methods that are offered.
+    /// The enabled import methods.
     pub methods: Vec<String>,
-    /// Plugins that run, in order.
+    /// The plugins to run, in order.
     pub plugins: Vec<String>,
-    /// Where staged data lies. Empty in the file means `staging` below the data directory.
+    /// The directory for staged data. If empty in the file, it defaults to `staging` under the data directory.
     pub staging_dir: PathBuf,
-    /// Bytes of staged data at most.
+    /// Maximum total size of staged data, in bytes.
     #[serde(with = "values::size")]
     pub staging_size: u64,
-    /// Tasks that run at once.
+    /// Maximum number of import tasks that run concurrently.
     pub concurrent_jobs: usize,
-    /// Tasks that run or wait at most.
+    /// Maximum number of running and queued import tasks.
     pub max_jobs: usize,
-    /// Stores that one import fills at once; a copy fills one after the other.
+    /// Maximum number of stores that one import writes to concurrently. A copy between stores always writes to one at a
+    /// time.
     pub max_parallel_stores: usize,
-    /// How often a running task says how far it is.
+    /// How often a running task reports its progress.
     #[serde(with = "values::duration")]
     pub progress_interval: Duration,
-    /// A task that gave no sign of life for so long loses its image to the next one.
+    /// How long a task may show no activity before another import can take over its image.
     #[serde(with = "values::duration")]
     pub lock_timeout: Duration,
-    /// How long the record of a task stays after its end.
+    /// How long a task's record is kept after the task ends.
     #[serde(with = "values::duration")]
     pub task_time_to_live: Duration,
-    /// The longest `Retry-After` that an import waits for in full. A longer one is cut to `outbound.max_retry_after`.
+    /// The longest `Retry-After` that an import honours in full. A longer one is reduced to `outbound.max_retry_after`.
     #[serde(with = "values::duration")]
     pub max_retry_after: Duration,
     /// `[import.inject]`
@@ -67,17 +68,17 @@ pub struct ImportConfig {
     pub conversion: ConversionConfig,
     /// `[import.glance_download]`
     pub glance_download: GlanceDownloadConfig,
-    /// Where imports may fetch from.
+    /// Restricts the URLs that imports may fetch from.
     pub uri_filter: UriFilter,
 }
 
-/// `[import.inject]`: plugin `inject_image_metadata`.
+/// `[import.inject]`: settings of the `inject_image_metadata` plugin.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct InjectConfig {
-    /// `name=value`
+    /// The properties to inject, as `name=value`.
     pub properties: Vec<String>,
-    /// Images of callers with one of these roles are left as they are.
+    /// Nothing is injected if the caller has one of these roles.
     pub ignore_user_roles: Vec<String>,
 }
 
@@ -91,7 +92,7 @@ impl Default for InjectConfig {
 }
 
 impl InjectConfig {
-    /// The properties; those that are the service's are left out (image-api 3.4).
+    /// Returns the properties as name-value pairs, skipping reserved names that start with `os_glance`.
     pub fn pairs(&self) -> impl Iterator<Item = (String, String)> {
         self.properties
             .iter()
@@ -101,11 +102,11 @@ impl InjectConfig {
     }
 }
 
-/// `[import.glance_download]`: images of other regions.
+/// `[import.glance_download]`: settings for importing images from other regions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GlanceDownloadConfig {
-    /// Beginnings of the names of properties that are taken over.
+    /// Name prefixes of the properties that are copied from the source image.
     pub extra_properties: Vec<String>,
 }
 
@@ -117,13 +118,13 @@ impl Default for GlanceDownloadConfig {
     }
 }
 
-/// `[import.decompression]`: plugin `image_decompression`.
+/// `[import.decompression]`: settings of the `image_decompression` plugin.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DecompressionConfig {
-    /// Bytes that come of each compressed one at most, past 64 MiB; 0: any.
+    /// Maximum ratio of decompressed to compressed size, enforced beyond the first 64 MiB. 0 means unlimited.
     pub max_ratio: u64,
-    /// How long it may take.
+    /// Timeout for one decompression.
     #[serde(with = "values::duration")]
     pub timeout: Duration,
 }
@@ -137,21 +138,21 @@ impl Default for DecompressionConfig {
     }
 }
 
-/// `[import.conversion]`: plugin `image_conversion`.
+/// `[import.conversion]`: settings of the `image_conversion` plugin.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ConversionConfig {
-    /// raw | qcow2 | vmdk
+    /// The target format: `raw`, `qcow2` or `vmdk`.
     pub output_format: String,
-    /// `qemu-img`: a name or a path.
+    /// The name or path of the `qemu-img` program.
     pub program: String,
-    /// Processor time of one conversion.
+    /// CPU time limit for one conversion.
     #[serde(with = "values::duration")]
     pub cpu_time: Duration,
-    /// Bytes of its address space.
+    /// Address space limit for one conversion, in bytes.
     #[serde(with = "values::size")]
     pub memory: u64,
-    /// How long it may take.
+    /// Timeout for one conversion.
     #[serde(with = "values::duration")]
     pub timeout: Duration,
 }
@@ -192,7 +193,7 @@ impl Default for ImportConfig {
 }
 
 impl ImportConfig {
-    /// Whether the method is offered.
+    /// Returns true if the import method is enabled.
     pub fn offers(&self, method: &str) -> bool {
         self.methods.iter().any(|offered| offered == method)
     }

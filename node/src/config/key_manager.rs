@@ -1,5 +1,4 @@
-//! `[key_manager]`: the key manager (Barbican), which has the certificates of signed images and the keys
-//! of encrypted ones.
+//! `[key_manager]`: access to Barbican, which holds the certificates of signed images and the keys of encrypted images.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -11,32 +10,33 @@ use super::{AuthMode, Config, Problem, values};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeyManagerConfig {
-    /// Base URL; `/v1` is added where it is missing. Empty: what the catalog of the caller's token says.
+    /// Barbican's base URL; `/v1` is appended if missing. If empty, the URL comes from the service catalog of the
+    /// caller's token.
     pub endpoint: String,
-    /// Which URL of the catalog.
+    /// The catalog interface to use: `public`, `internal` or `admin`.
     pub interface: String,
-    /// Of which region; empty: any.
+    /// The catalog region to use. Empty means any region.
     pub region_name: String,
-    /// Who signs its certificate, PEM; `None`: whom the system trusts.
+    /// PEM file of the CAs that sign Barbican's certificate. `None` uses the system's CAs.
     #[serde(with = "values::optional_path")]
     pub cafile: Option<PathBuf>,
-    /// Take any certificate.
+    /// Skip verification of Barbican's TLS certificate.
     pub insecure: bool,
-    /// How long a connection may take to come about.
+    /// Timeout for connecting to Barbican.
     #[serde(with = "values::duration")]
     pub http_connect_timeout: Duration,
-    /// How long an answer may take, with the wait for a turn and all attempts; then 503.
+    /// Total timeout for a call, including queueing and retries. When it expires, the request fails with 503.
     #[serde(with = "values::duration")]
     pub timeout: Duration,
-    /// Attempts after one that did not connect, or was answered 502, 503 or 504.
+    /// Number of retries after a connection failure or a 502, 503 or 504 response.
     pub http_request_max_retries: u32,
-    /// Calls at once.
+    /// Maximum number of concurrent calls to Barbican.
     pub concurrent_calls: usize,
-    /// Bytes of an answer, which is a certificate, at most.
+    /// Maximum size of a response, which holds a certificate, in bytes.
     #[serde(with = "values::size")]
     pub answer_size: usize,
-    /// Delete the key of a deleted image as the account of `[auth.keystone]` where the caller's token is lost or has
-    /// expired, and only if the caller could have.
+    /// Use the `[auth.keystone]` account to delete a deleted image's key when the caller's token is lost or expired.
+    /// This is done only if the caller could have deleted the key.
     pub use_service_account: bool,
 }
 

@@ -1,5 +1,5 @@
-//! `[auth.keystone]`: how this node speaks to the identity service, and what it makes of tokens. Keys
-//! that the reference has too are named as there (image-api 4.1).
+//! `[auth.keystone]`: how the node connects to Keystone and handles tokens. Keys that also exist in Glance have the
+//! same names.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -17,101 +17,102 @@ const NOT_A_URL: &str = "must be a URL such as \"https://identity.example.org/v3
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeystoneConfig {
-    /// Base URL of the identity service; `/v3` is added where it is missing.
+    /// Keystone's base URL; `/v3` is appended if missing.
     pub auth_url: String,
-    /// Where an answer 401 sends clients for a token; empty: to `auth_url`.
+    /// The URL that a 401 response directs clients to for a token. Empty means `auth_url`.
     pub www_authenticate_uri: String,
-    /// Who this node is there.
+    /// The name of the service user.
     pub username: String,
-    /// Its id; where there is one, `username` and its domain do not count.
+    /// The ID of the service user. If set, `username` and the user's domain are ignored.
     pub user_id: String,
-    /// Its password, or read from `password_file`.
+    /// The service user's password, set directly or read from `password_file`.
     pub password: Secret,
     /// File that holds the password.
     #[serde(with = "values::optional_path")]
     pub password_file: Option<PathBuf>,
-    /// Its project.
+    /// The name of the service user's project.
     pub project_name: String,
-    /// The project's id; where there is one, `project_name` and its domain do not count.
+    /// The ID of the project. If set, `project_name` and the project's domain are ignored.
     pub project_id: String,
-    /// Domain of the user.
+    /// The name of the user's domain.
     pub user_domain_name: String,
-    /// Its id; where there is one, its name does not count.
+    /// The ID of the user's domain. If set, `user_domain_name` is ignored.
     pub user_domain_id: String,
-    /// Domain of the project.
+    /// The name of the project's domain.
     pub project_domain_name: String,
-    /// Its id, likewise.
+    /// The ID of the project's domain. If set, `project_domain_name` is ignored.
     pub project_domain_id: String,
-    /// The application credential that this node uses instead of a password; empty: none.
+    /// The ID of an application credential to use instead of a password. Empty means none.
     pub application_credential_id: String,
-    /// Its name, where it is told by that and its user.
+    /// The name of the application credential, to identify it by name and user instead of by ID.
     pub application_credential_name: String,
-    /// Its secret, or read from `application_credential_secret_file`.
+    /// The application credential's secret, set directly or read from `application_credential_secret_file`.
     pub application_credential_secret: Secret,
-    /// File that holds the secret.
+    /// File that holds the application credential's secret.
     #[serde(with = "values::optional_path")]
     pub application_credential_secret_file: Option<PathBuf>,
-    /// Who signs the identity service's certificate, PEM; `None`: whom the system trusts.
+    /// PEM file of the CAs that sign Keystone's certificate. `None` uses the system's CAs.
     #[serde(with = "values::optional_path")]
     pub cafile: Option<PathBuf>,
-    /// This node's certificate for it, PEM.
+    /// PEM file of the client certificate that the node presents to Keystone.
     #[serde(with = "values::optional_path")]
     pub certfile: Option<PathBuf>,
-    /// Its key, PEM.
+    /// PEM file of the client certificate's private key.
     #[serde(with = "values::optional_path")]
     pub keyfile: Option<PathBuf>,
-    /// Take any certificate.
+    /// Skip verification of Keystone's TLS certificate.
     pub insecure: bool,
-    /// How long a connection may take to come about.
+    /// Timeout for connecting to Keystone.
     #[serde(with = "values::duration")]
     pub http_connect_timeout: Duration,
-    /// How long an answer may take, with the wait for a turn and all attempts; then 503.
+    /// Total timeout for a call, including queueing and retries. When it expires, the request fails with 503.
     #[serde(with = "values::duration")]
     pub timeout: Duration,
-    /// Attempts after one that did not connect, or was answered 502, 503 or 504.
+    /// Number of retries after a connection failure or a 502, 503 or 504 response.
     pub http_request_max_retries: u32,
-    /// Calls at once.
+    /// Maximum number of concurrent calls to Keystone.
     pub concurrent_calls: usize,
-    /// Validations that run or wait for their turn; one more is 503.
+    /// Maximum number of running and queued token validations. Further requests that need one get 503.
     pub queued_validations: usize,
-    /// Bytes of an answer at most.
+    /// Maximum size of a Keystone response, in bytes.
     #[serde(with = "values::size")]
     pub answer_size: usize,
-    /// How long a valid token is taken to be so still: after so long a revocation is honoured. 0: each
-    /// request asks.
+    /// How long a valid token is cached, and thus how long a revocation can take to apply. 0 validates on every
+    /// request.
     #[serde(with = "values::duration_or_zero")]
     pub token_cache_time: Duration,
-    /// How long an invalid token is taken to be so still.
+    /// How long an invalid token is cached.
     #[serde(with = "values::duration_or_zero")]
     pub invalid_token_cache_time: Duration,
-    /// Valid tokens remembered, and as many invalid ones.
+    /// Capacity of the cache of valid tokens, and of the separate cache of invalid ones.
     pub cached_tokens: usize,
-    /// Which tokens are refused because they are bound to another proof of who sends them.
+    /// Which tokens are rejected for being bound to another authentication mechanism.
     pub enforce_token_bind: TokenBind,
-    /// Roles that make a token the token of a service.
+    /// Roles that mark a token as a service token.
     pub service_token_roles: Vec<String>,
-    /// Whether a token sent as `X-Service-Token` counts only with one of them.
+    /// Whether an `X-Service-Token` is ignored unless it has one of `service_token_roles`.
     pub service_token_roles_required: bool,
-    /// What the access rules of application credentials and the catalog call this service.
+    /// This service's type in the catalog and in the access rules of application credentials.
     pub service_type: String,
-    /// Where limits must be set to count; empty: anywhere.
+    /// The region whose unified limits apply. Empty means any region.
     pub region_name: String,
 }
 
-/// `auth.keystone.enforce_token_bind`. This node takes no proof of identity but the token.
+/// `auth.keystone.enforce_token_bind`: which bound tokens are rejected. The node cannot verify a binding, because it
+/// accepts no proof of identity besides the token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TokenBind {
-    /// None.
+    /// Accept all bound tokens.
     Disabled,
-    /// Those bound to Kerberos.
+    /// Reject tokens that are bound to Kerberos.
     Permissive,
-    /// Those bound to anything.
+    /// Reject all bound tokens.
     Strict,
 }
 
 impl TokenBind {
-    /// Whether a token that is bound to these is refused.
+    /// Returns true if a token with these bindings must be rejected.
     pub fn refuses(self, binds: &[String]) -> bool {
         match self {
             Self::Disabled => false,
@@ -168,7 +169,7 @@ impl KeystoneConfig {
         !(self.application_credential_id.is_empty() && self.application_credential_name.is_empty())
     }
 
-    /// Where clients get tokens.
+    /// Returns the URL where clients obtain tokens, which defaults to `auth_url`.
     pub fn www_authenticate_uri(&self) -> &str {
         match self.www_authenticate_uri.as_str() {
             "" => &self.auth_url,
@@ -176,7 +177,7 @@ impl KeystoneConfig {
         }
     }
 
-    /// Reads the secrets that are in files.
+    /// Loads the password and the application credential secret from their files, if configured.
     pub(super) fn read_secrets(&mut self) -> Vec<Problem> {
         read_secret_files(
             "auth.keystone",

@@ -16,11 +16,11 @@ const SECTION: &str = "limits.keystone";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LimitsKeystoneConfig {
-    /// Base URL of Keystone. If it is empty, the account of `[auth.keystone]` reads the limits.
+    /// Keystone's base URL. If empty, the `[auth.keystone]` account reads the limits.
     pub auth_url: String,
     /// Name of the user.
     pub username: String,
-    /// Id of the user, instead of its name and domain.
+    /// The user's ID, as an alternative to its name and domain.
     pub user_id: String,
     /// Password of the user.
     pub password: Secret,
@@ -29,26 +29,26 @@ pub struct LimitsKeystoneConfig {
     pub password_file: Option<PathBuf>,
     /// Project that the token is scoped to. Without a project, the token is scoped to the system.
     pub project_name: String,
-    /// Id of the project, instead of its name and domain.
+    /// The project's ID, as an alternative to its name and domain.
     pub project_id: String,
     /// Name of the user's domain.
     pub user_domain_name: String,
-    /// Id of the user's domain, instead of its name.
+    /// The ID of the user's domain, as an alternative to its name.
     pub user_domain_id: String,
     /// Name of the project's domain.
     pub project_domain_name: String,
-    /// Id of the project's domain, instead of its name.
+    /// The ID of the project's domain, as an alternative to its name.
     pub project_domain_id: String,
-    /// Id of an application credential, instead of user and password.
+    /// The ID of an application credential to use instead of a user and password.
     pub application_credential_id: String,
     /// Name of an application credential of the user.
     pub application_credential_name: String,
     /// Secret of the application credential.
     pub application_credential_secret: Secret,
-    /// File that holds the secret.
+    /// File that holds the application credential's secret.
     #[serde(with = "values::optional_path")]
     pub application_credential_secret_file: Option<PathBuf>,
-    /// PEM file of the CAs that sign Keystone's certificate; `None`: the system's CAs.
+    /// PEM file of the CAs that sign Keystone's certificate. `None` uses the system's CAs.
     #[serde(with = "values::optional_path")]
     pub cafile: Option<PathBuf>,
     /// PEM file of the client certificate.
@@ -57,11 +57,11 @@ pub struct LimitsKeystoneConfig {
     /// PEM file of the client certificate's key.
     #[serde(with = "values::optional_path")]
     pub keyfile: Option<PathBuf>,
-    /// Accept any certificate.
+    /// Skip verification of Keystone's TLS certificate.
     pub insecure: bool,
-    /// Id of this service's endpoint in Keystone, which selects the service and the region of the limits.
+    /// The ID of this service's endpoint in Keystone, which selects the service and the region of the limits.
     pub endpoint_id: String,
-    /// Region whose limits count if there is no `endpoint_id`; empty: `auth.keystone.region_name`.
+    /// The region whose limits apply if there is no `endpoint_id`. Empty means `auth.keystone.region_name`.
     pub region_name: String,
 }
 
@@ -94,7 +94,7 @@ impl Default for LimitsKeystoneConfig {
 }
 
 impl LimitsKeystoneConfig {
-    /// Reads the secrets that are in files.
+    /// Loads the password and the application credential secret from their files, if configured.
     pub(super) fn read_secrets(&mut self) -> Vec<Problem> {
         read_secret_files(
             SECTION,

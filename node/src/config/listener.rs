@@ -1,4 +1,4 @@
-//! `[api.cors]` and `[api.tls]`: what the API listener does around its requests.
+//! `[api.cors]` and `[api.tls]`: the CORS and TLS settings of the API listener.
 
 use std::{
     path::{Path, PathBuf},
@@ -9,17 +9,17 @@ use serde::{Deserialize, Serialize};
 
 use super::values::{self, strings};
 
-/// `[api.cors]`: what pages of other origins may do (image-api 8.3).
+/// `[api.cors]`: what web pages from other origins may do.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CorsConfig {
-    /// Their origins (`https://host:port`), or `*`; none: nothing.
+    /// The allowed origins (`https://host:port`), or `*` for all. An empty list allows none.
     pub allowed_origin: Vec<String>,
-    /// Browsers may send what they know of the user.
+    /// Whether browsers may send credentials such as cookies.
     pub allow_credentials: bool,
-    /// Headers of answers that pages may read.
+    /// Response headers that pages may read.
     pub expose_headers: Vec<String>,
-    /// How long browsers may remember what they were allowed; 0: they are told nothing.
+    /// How long browsers may cache a preflight response. With 0, no duration is sent.
     #[serde(with = "values::duration_or_zero")]
     pub max_age: Duration,
     /// Methods that pages may use.
@@ -63,22 +63,22 @@ impl Default for CorsConfig {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Tls {
-    /// Certificate chain, PEM; none: plain HTTP.
+    /// PEM file of the certificate chain. `None` serves plain HTTP.
     #[serde(with = "values::optional_path")]
     pub cert: Option<PathBuf>,
-    /// Its key, PEM.
+    /// PEM file of the certificate's private key.
     #[serde(with = "values::optional_path")]
     pub key: Option<PathBuf>,
-    /// A handshake that takes longer is given up.
+    /// Timeout for the TLS handshake.
     #[serde(with = "values::duration")]
     pub handshake_timeout: Duration,
-    /// The files are looked at so often, and read again when they have changed.
+    /// How often the certificate and key files are checked for changes and reloaded.
     #[serde(with = "values::duration")]
     pub reload_interval: Duration,
 }
 
 impl Tls {
-    /// The files of chain and key, if both are named.
+    /// Returns the paths of the certificate chain and the key, if both are set.
     pub fn files(&self) -> Option<(&Path, &Path)> {
         self.cert.as_deref().zip(self.key.as_deref())
     }

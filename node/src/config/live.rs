@@ -1,7 +1,7 @@
-//! The configuration of a running node, which a reload may change in part.
+//! The configuration of a running node, part of which can be changed by a reload.
 //!
-//! Whoever looks at a key sees it as it is then. Versions are kept until the node ends, so that
-//! readers hold plain references: no lock, no count, and no call that has to be told of reloads.
+//! Every access sees the current version. Old versions are kept until the node exits, so readers can hold plain
+//! references without locks, reference counts or reload notifications.
 
 use std::{
     ops::Deref,
@@ -13,14 +13,14 @@ use std::{
 
 use super::Config;
 
-/// Versions of one run of a node at most; reloads that change nothing make none.
+/// The maximum number of configuration versions per process. A reload that changes nothing creates no version.
 const MAX: usize = 1024;
 
-/// Gives a configuration one key of another one.
+/// A function that copies one key from the second configuration into the first.
 type Take = fn(&mut Config, &Config);
 
-/// The keys that may change while the node runs, each with what takes it over: those that are looked
-/// at for each request, or that [`crate::reload`] hands on.
+/// The keys that can change at runtime, each with the function that copies it. A key qualifies if it is read on every
+/// request or if [`crate::reload`] propagates it.
 const KEYS: &[(&str, Take)] = {
     macro_rules! keys {
         ($($key:literal $($field:ident).+;)*) => {
@@ -77,16 +77,16 @@ pub(crate) fn is_live(key: &str) -> bool {
     KEYS.iter().any(|(live, _)| *live == key)
 }
 
-/// A configuration that changes while it is read.
+/// A configuration that can be replaced while other threads read it.
 pub struct Live {
     first: Config,
     later: Box<[OnceLock<Config>]>,
-    /// How many of `later` there are.
+    /// The number of filled slots in `later`.
     count: AtomicUsize,
 }
 
 impl Live {
-    /// As read at start.
+    /// Wraps the configuration that was read at startup.
     pub fn new(config: Config) -> Self {
         Self {
             first: config,
@@ -95,7 +95,7 @@ impl Live {
         }
     }
 
-    /// This configuration with the live keys of another one.
+    /// Returns a copy of the current configuration with the reloadable keys taken from `new`.
     pub(crate) fn with_live_keys_of(&self, new: &Config) -> Config {
         let mut next = Config::clone(self);
         for (_, take) in KEYS {
@@ -105,8 +105,8 @@ impl Live {
         next
     }
 
-    /// Makes `next` what holds from now on. Whether there was room for one more; one caller at a
-    /// time.
+    /// Makes `next` the current configuration. Returns false if the limit on versions is reached. Must not be called
+    /// concurrently.
     pub(crate) fn replace(&self, next: Config) -> bool {
         let count = self.count.load(Ordering::Acquire);
         let placed = self

@@ -1,8 +1,8 @@
-//! The configuration: one TOML file, every key with a default and an environment override.
+//! The configuration: one TOML file in which every key has a default and can be overridden by an environment variable.
 //!
-//! The defaults of the structs below are the one source of truth: written out as a TOML table they
-//! say which keys exist (anything else is refused by name), of what type an environment variable
-//! is, and what `ops/glimpse.example.toml` must hold.
+//! The defaults of these structs are the single source of truth. Serialized as a TOML table, they define which keys
+//! exist (any other key is rejected by name), how environment variables are parsed, and what `ops/glimpse.example.toml`
+//! must contain.
 
 pub(crate) mod database;
 mod environment;
@@ -97,10 +97,10 @@ pub struct Config {
     pub workers: WorkersConfig,
     /// `[log]`
     pub log: LogConfig,
-    /// What comes from the environment.
+    /// The keys that were set by environment variables.
     #[serde(skip)]
     pub overrides: Vec<Override>,
-    /// The file that it was read from.
+    /// The file that the configuration was read from.
     #[serde(skip)]
     pub file: Option<PathBuf>,
 }
@@ -136,12 +136,12 @@ impl Default for Config {
     }
 }
 
-/// Something wrong, or worth knowing, with one key.
+/// An error or warning about one configuration key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Problem {
     /// The key in dotted form, or the name of the environment variable.
     pub key: String,
-    /// What about it.
+    /// A description of the problem.
     pub message: String,
 }
 
@@ -153,7 +153,8 @@ impl Problem {
         }
     }
 
-    /// With the variable that set the key, where one did: the file is not to blame then.
+    /// Adds the name of the environment variable that set the key, if any, so that the operator does not search the
+    /// file for it.
     fn told(mut self, overrides: &[Override]) -> Self {
         let is_of = |set: &&Override| {
             let below = self.key.strip_prefix(&set.key);
@@ -172,26 +173,26 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Why there is no configuration.
+/// Why the configuration could not be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
     #[error("{}: {cause}", path.display())]
     Unreadable {
-        /// The file.
+        /// The path of the configuration file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         cause: std::io::Error,
     },
-    /// The file is not TOML; the text shows the place.
+    /// The file is not valid TOML.
     #[error("{}: {cause}", path.display())]
     Syntax {
-        /// The file.
+        /// The path of the configuration file.
         path: PathBuf,
-        /// Where and why.
+        /// The position and description of the error.
         cause: String,
     },
-    /// Keys that cannot be taken; never empty.
+    /// Some keys are unknown or invalid. The list is never empty.
     #[error("{}", lines(.0))]
     Invalid(Vec<Problem>),
 }
@@ -202,9 +203,8 @@ fn lines(problems: &[Problem]) -> String {
 }
 
 impl Config {
-    /// Reads the file (none: defaults only), lays the `GLIMPSE_…` variables of `environment` over
-    /// it, reads the secrets that are in files, and checks everything. All problems that can be
-    /// seen at once are reported at once.
+    /// Loads the configuration from `file`, or from the defaults if it is `None`. Applies the `GLIMPSE_…` variables of
+    /// `environment`, reads the secret files and validates the result, reporting as many problems as possible at once.
     pub fn load<E>(file: Option<&Path>, environment: E) -> Result<Self, ConfigError>
     where
         E: IntoIterator<Item = (std::ffi::OsString, std::ffi::OsString)>,
@@ -233,7 +233,7 @@ impl Config {
         }
     }
 
-    /// What a table says, checked as a file is.
+    /// Builds a configuration from a TOML table, with the same validation as for a file.
     pub(crate) fn of(table: toml::Table) -> Result<Self, Vec<Problem>> {
         let unknown = schema::unknown_keys(&schema::known(), &table);
         if !unknown.is_empty() {
@@ -263,7 +263,7 @@ impl Config {
         Ok(())
     }
 
-    /// Fills in what one key's default takes from another.
+    /// Fills in the defaults that depend on other keys.
     fn settle(&mut self) {
         for store in &mut self.stores {
             let named = !(store.path.as_os_str().is_empty() && store.directories.is_empty());
@@ -279,7 +279,7 @@ impl Config {
         }
     }
 
-    /// Of a whole node below `root`, small, at ports that are free.
+    /// Returns the configuration of a small test node that keeps its data under `root` and listens on free ports.
     #[cfg(test)]
     pub(crate) fn for_tests(root: &Path) -> Self {
         let mut config = Self::default();
@@ -300,7 +300,7 @@ fn read(path: &Path) -> Result<toml::Table, ConfigError> {
         cause,
     })?;
     text.parse::<toml::Table>().map_err(|cause| {
-        // The line itself is not shown: it may hold a password.
+        // Report only the position, because the line may contain a password.
         let before = cause
             .span()
             .and_then(|span| text.get(..span.start))

@@ -1,5 +1,5 @@
-//! Slips in `workers.prefetcher.pinned_sets`. A list takes any name for that of a property, and finds nothing for a value
-//! that no image can have: so a set with a slip would be taken, and pin nothing.
+//! Detects likely mistakes in `workers.prefetcher.pinned_sets`. A list query treats any unknown name as a property and
+//! matches nothing for an impossible value, so a mistyped set would otherwise be accepted and pin nothing.
 
 use glimpse_registry::{
     query::{Filter, ListQuery, TextColumn},
@@ -11,7 +11,7 @@ use crate::api::list_query;
 
 const KEY: &str = "workers.prefetcher.pinned_sets";
 
-/// What a list knows besides properties, and the properties that most images have.
+/// Names to suggest for a typo: the built-in list parameters and the most common properties.
 const NAMES: &str = "checksum container_format created_at disk_format id limit member_status min_disk min_ram name \
     os_hash_algo os_hash_value os_hidden owner protected size size_max size_min sort sort_dir sort_key status tag \
     updated_at virtual_size visibility architecture os_distro os_type os_version";
@@ -39,7 +39,7 @@ impl Config {
         }
     }
 
-    /// What is possible about a condition, and most likely not meant.
+    /// Returns a warning for a filter that is valid but probably unintended.
     fn doubt(&self, filter: &Filter) -> Option<String> {
         let unknown = |formats: &[String], known: &[String]| {
             let is_known = |format: &str| known.iter().any(|it| it.eq_ignore_ascii_case(format));

@@ -1,4 +1,4 @@
-//! `[auth.remote]`: the `remote_*` keys of oslo.policy (image-api 8.2).
+//! `[auth.remote]`: the equivalent of oslo.policy's `remote_*` options.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -6,34 +6,34 @@ use serde::{Deserialize, Serialize};
 
 use super::values;
 
-/// How servers are asked that rules of the policy name (`http:`, `https:`).
+/// Settings for calling the servers that `http:` and `https:` policy checks name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RemoteConfig {
-    /// Of the question.
+    /// The content type of the request body.
     pub content_type: RemoteContent,
-    /// Whether the server's certificate must be right.
+    /// Whether to verify the server's certificate.
     pub ssl_verify_server_crt: bool,
-    /// Who must have signed it, PEM; none: whom the system trusts.
+    /// PEM file of the CAs that sign the server's certificate. `None` uses the system's CAs.
     #[serde(with = "values::optional_path")]
     pub ssl_ca_crt_file: Option<PathBuf>,
-    /// This node's certificate, PEM.
+    /// PEM file of the client certificate.
     #[serde(with = "values::optional_path")]
     pub ssl_client_crt_file: Option<PathBuf>,
-    /// Its key, PEM.
+    /// PEM file of the client certificate's private key.
     #[serde(with = "values::optional_path")]
     pub ssl_client_key_file: Option<PathBuf>,
-    /// For one question, waiting for its turn included.
+    /// Timeout for one remote check, including the wait for a permit.
     #[serde(with = "values::duration")]
     pub timeout: Duration,
-    /// Questions at once.
+    /// Maximum number of concurrent remote checks.
     pub concurrency: usize,
 }
 
 /// `auth.remote.content_type`
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RemoteContent {
-    /// A form of three fields with JSON in them.
+    /// A form with three fields that each contain JSON.
     #[serde(rename = "application/x-www-form-urlencoded")]
     Form,
     /// One JSON object.

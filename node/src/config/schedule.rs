@@ -1,6 +1,6 @@
-//! When something is done: cron expressions, as moments ([`Schedule`]) and as spans of time ([`Window`]).
+//! Cron expressions, used as points in time ([`Schedule`]) or as periods ([`Window`]).
 //!
-//! They are in UTC, so that they mean the same on all nodes and on every day of the year.
+//! They are evaluated in UTC, so that they mean the same on all nodes and on every day of the year.
 
 use croner::{
     Cron,
@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 const SECOND: u64 = 1_000_000;
 const MINUTE: u64 = 60 * SECOND;
 
-/// The moments that an expression names: `"30 2 * * SUN"`, or with seconds in front. `""`: never.
+/// The times at which something runs, as a cron expression such as `"30 2 * * SUN"`, with an optional leading seconds
+/// field. An empty expression means never.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Schedule {
@@ -39,7 +40,7 @@ impl Schedule {
         }
     }
 
-    /// The first moment that is later than `time`.
+    /// Returns the first scheduled time after `time`.
     pub fn next_after(&self, time: Timestamp) -> Option<Timestamp> {
         let cron = self.cron.as_ref()?;
         let next = cron.find_next_occurrence(&civil(time)?, false).ok()?;
@@ -48,7 +49,7 @@ impl Schedule {
     }
 }
 
-/// Without the parts of a second.
+/// Converts a timestamp to a UTC date and time, truncated to whole seconds.
 fn civil(time: Timestamp) -> Option<DateTime> {
     let time = jiff::Timestamp::from_second(i64::try_from(time.0 / SECOND).ok()?).ok()?;
     Some(Offset::UTC.to_datetime(time))
@@ -67,20 +68,21 @@ impl From<Schedule> for String {
     }
 }
 
-/// The minutes that an expression names: `"* 22-23,0-5 * * *"` is open from ten at night until six. `""`: always.
+/// The minutes during which something is allowed, as a cron expression. For example, `"* 22-23,0-5 * * *"` is open from
+/// 22:00 to 06:00. An empty expression means always.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Window(Schedule);
 
 impl Window {
-    /// Whether `time` lies in it.
+    /// Returns true if the window is open at `time`.
     pub fn is_open(&self, time: Timestamp) -> bool {
         let minute = civil(Timestamp(time.0 - time.0 % MINUTE));
         let both = self.0.cron.as_ref().zip(minute);
         both.is_none_or(|(cron, minute)| cron.is_time_matching(&minute).unwrap_or(true))
     }
 
-    /// When it opens next; `None`: it is open.
+    /// Returns when the window next opens after `time`, or `None` if it is already open.
     pub fn opens(&self, time: Timestamp) -> Option<Timestamp> {
         self.0.next_after(time).filter(|_| !self.is_open(time))
     }

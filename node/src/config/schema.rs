@@ -1,23 +1,23 @@
-//! Which keys exist: those that the defaults write.
+//! Derives the set of valid keys from the serialized defaults, and uses it to find unknown and changed keys.
 
 use toml::{Table, Value};
 
 use super::{Config, Problem};
 
-/// Every key with its default, as TOML.
+/// Returns every key with its default, as a TOML table.
 pub(super) fn known() -> Table {
-    // The defaults hold nothing that TOML cannot say; the test of the example file proves it.
+    // The defaults can always be represented in TOML; the test of the example file verifies this.
     Table::try_from(Config::default()).unwrap_or_default()
 }
 
-/// The keys of `table` that do not exist, each by its dotted name.
+/// Returns a problem for each key of `table` that is not in `known`, by its dotted name.
 pub(super) fn unknown_keys(known: &Table, table: &Table) -> Vec<Problem> {
     let mut found = Vec::new();
     walk(known, table, "", &mut found);
     found
 }
 
-/// The keys whose values differ, each by its dotted name; a list as a whole.
+/// Returns the dotted names of the keys whose values differ. A list is compared as a whole.
 pub(crate) fn changed_keys(old: &Config, new: &Config) -> Vec<String> {
     fn compare(old: &Table, new: &Table, prefix: &str, found: &mut Vec<String>) {
         for (key, value) in new {
@@ -34,7 +34,7 @@ pub(crate) fn changed_keys(old: &Config, new: &Config) -> Vec<String> {
     let table = |config: &Config| Table::try_from(config).unwrap_or_default();
     let mut found = Vec::new();
     compare(&table(old), &table(new), "", &mut found);
-    // Secrets are all written alike.
+    // Secrets are redacted when serialized, so compare them separately.
     let secrets = |config: &Config| {
         let (auth, limits) = (&config.auth.keystone, &config.limits.keystone);
         [
@@ -82,13 +82,13 @@ fn walk(known: &Table, table: &Table, prefix: &str, found: &mut Vec<Problem>) {
                     }
                 }
             }
-            // A value of another type than the default's is told when it is read.
+            // A value of the wrong type is reported during deserialization.
             (Some(_), _) => {}
         }
     }
 }
 
-/// What to say of an unknown key: the nearest known one of the same table, if one is near.
+/// Builds the error message for an unknown key, suggesting a similar key of the same table if there is one.
 fn unknown(known: &Table, key: &str) -> String {
     match nearest(known.keys().map(String::as_str), key) {
         Some(name) => format!("unknown key; did you mean {name:?}?"),
@@ -96,13 +96,14 @@ fn unknown(known: &Table, key: &str) -> String {
     }
 }
 
-/// Which of some names a misspelt one may have been: two slips away, and most of it right.
+/// Returns the name closest to a misspelled one, if it is at most two edits away and the edits affect less than half of
+/// it.
 pub(crate) fn nearest<'a>(names: impl Iterator<Item = &'a str>, wrong: &str) -> Option<&'a str> {
     let (steps, name) = names.map(|name| (distance(name, wrong), name)).min()?;
     (steps <= 2 && steps * 2 < wrong.len()).then_some(name)
 }
 
-/// Edits of single characters that turn `a` into `b` (Levenshtein).
+/// Returns the Levenshtein distance between `a` and `b`.
 fn distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();

@@ -1,4 +1,4 @@
-//! The sections and keys that have an effect, with their defaults (image-api 2.3 and 8.2).
+//! The configuration sections, with their keys and defaults.
 
 mod api;
 mod auth;

@@ -1,4 +1,4 @@
-//! The contract: defaults, names, environment, refusals, secrets.
+//! Tests of configuration loading: defaults, key names, environment overrides, validation and secrets.
 
 mod stores;
 mod values;
@@ -39,7 +39,7 @@ fn problems(result: Result<Config, ConfigError>) -> Vec<Problem> {
     }
 }
 
-/// That exactly one problem is reported, with this key and these words.
+/// Asserts that exactly one problem is reported, for `key` and with `words` in its message.
 #[track_caller]
 fn refused(result: Result<Config, ConfigError>, key: &str, words: &str) {
     let problems = problems(result);
@@ -54,7 +54,8 @@ const EXAMPLE: &str = include_str!("../../../ops/glimpse.example.toml");
 fn the_example_file_is_the_defaults_key_by_key() {
     let example: toml::Table = EXAMPLE.parse().unwrap();
     let mut known = schema::known();
-    // An empty list cannot be written so that tables can be added to it; the example has one as a comment.
+    // Tables cannot be appended to a list that is written as empty, so the example file shows such lists only in
+    // comments.
     known.retain(|_, value| value.as_array().is_none_or(|list| !list.is_empty()));
     known["edge"].as_table_mut().unwrap().remove("nbd");
     let lines = |table: &toml::Table| {
@@ -156,7 +157,7 @@ fn the_documented_keys_of_all_versions_are_taken() {
     )
     .unwrap();
     assert_eq!(config.node.data_dir, PathBuf::from("/var/lib/glimpse"));
-    // What has no effect yet is told.
+    // Settings that have no effect produce warnings.
     let warned: Vec<String> = config.warnings().into_iter().map(|w| w.key).collect();
     assert_eq!(warned, ["auth.mode", "cluster.bootstrap"]);
 }
@@ -723,7 +724,7 @@ fn keystone_needs_an_account_and_may_be_served_beyond_loopback() {
     let weak = "insecure = true\nservice_token_roles_required = false\n";
     let config = load(&format!("{mode}password = \"x\"\n{weak}")).unwrap();
     assert_eq!(warned(&config).len(), 3);
-    // What another mode does not read.
+    // Keystone settings produce a warning in a mode that ignores them.
     let unread = load("[auth.keystone]\ninsecure = true\n").unwrap();
     assert!(warned(&unread).contains(&"auth.keystone".to_owned()));
 }

@@ -1,26 +1,25 @@
-//! Sections whose features come in later versions. Their keys are known, so that one file serves
-//! several versions; a value that asks for what is not there is refused by name
-//! (`validate.rs`), never ignored.
+//! `[import.uri_filter]`: restricts the schemes, hosts and ports of the URLs that the node fetches from.
 
 use serde::{Deserialize, Serialize};
 
 use super::values::strings;
 
-/// `[import.uri_filter]`: on each level a non-empty allow list wins (image-api 3.6).
+/// `[import.uri_filter]`. For each of scheme, host and port, a non-empty allow list takes precedence over the deny
+/// list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UriFilter {
-    /// Schemes that pass.
+    /// Allowed URL schemes.
     pub allowed_schemes: Vec<String>,
-    /// Schemes that do not.
+    /// Denied URL schemes.
     pub disallowed_schemes: Vec<String>,
-    /// Hosts that pass.
+    /// Allowed hosts.
     pub allowed_hosts: Vec<String>,
-    /// Hosts that do not.
+    /// Denied hosts.
     pub disallowed_hosts: Vec<String>,
-    /// Ports that pass.
+    /// Allowed ports.
     pub allowed_ports: Vec<u16>,
-    /// Ports that do not.
+    /// Denied ports.
     pub disallowed_ports: Vec<u16>,
 }
 

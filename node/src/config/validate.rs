@@ -1,4 +1,4 @@
-//! What a configuration must fulfil beyond the types of its values.
+//! Validates a configuration beyond the types of its values.
 
 mod bounds;
 mod cluster;
@@ -12,11 +12,11 @@ mod stores;
 
 use super::{Config, Problem};
 
-/// What a feature of a later version says.
+/// The message for a feature that this version does not implement.
 const NOT_BUILT: &str = "is not built yet in this version";
 
 impl Config {
-    /// Everything that keeps the node from starting with these settings.
+    /// Returns all errors that would prevent the node from starting with this configuration.
     pub fn problems(&self) -> Vec<Problem> {
         let mut found = Vec::new();
         self.check_node(&mut found);
@@ -109,7 +109,7 @@ impl Config {
         }
     }
 
-    /// Reads the secrets that are in files.
+    /// Loads the Keystone secrets that are configured as files.
     pub(super) fn read_secrets(&mut self) -> Vec<Problem> {
         let mut found = self.auth.keystone.read_secrets();
         found.extend(self.limits.keystone.read_secrets());
@@ -117,7 +117,7 @@ impl Config {
     }
 }
 
-/// Whether it is a URL of a server, which headers and links may carry as it is.
+/// Returns true if `text` is an HTTP or HTTPS URL that can be put in headers and links without escaping.
 pub(super) fn is_url(text: &str) -> bool {
     let plain = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b'"' | b'\\' | b'<' | b'>');
     ["http://", "https://"]

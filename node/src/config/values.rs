@@ -1,5 +1,5 @@
-//! How single values are written: sizes ("20GiB"), durations ("30s"), quotas (-1: unlimited),
-//! optional paths (""), secrets.
+//! Parses and formats configuration values: sizes ("20GiB"), durations ("30s"), quotas (-1 for unlimited), optional
+//! paths ("" for none) and secrets.
 
 use std::path::PathBuf;
 
@@ -9,7 +9,6 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use super::AuthMode;
 use crate::data::hashes::Algorithm;
 
-/// Owned strings.
 pub(super) fn strings(words: &[&str]) -> Vec<String> {
     words.iter().map(|&word| word.to_owned()).collect()
 }
@@ -49,11 +48,11 @@ impl<'de> Deserialize<'de> for Algorithm {
     }
 }
 
-/// The units of [`parse_size`] with their powers of 1024.
+/// The size units, largest first, each with its power of two. [`parse_size`] accepts further spellings.
 const SIZE_UNITS: [(&str, u32); 5] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10), ("B", 0)];
 
-/// Reads a size: a whole number and a unit. KB, MB, GB and TB are binary too, as the reference
-/// service has them (image-api 2.3); without a unit it is bytes.
+/// Parses a size: an integer with an optional unit, which defaults to bytes. KB, MB, GB and TB are powers of 1024 too,
+/// as in Glance.
 pub fn parse_size(text: &str) -> Result<u64, String> {
     let wrong = || format!("{text:?} is no size: write it as \"20GiB\"");
     let text = text.trim();
@@ -73,7 +72,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
         .ok_or_else(|| format!("{text:?} is too large"))
 }
 
-/// Writes a size with the largest unit that divides it.
+/// Formats a size with the largest unit that divides it evenly.
 pub fn show_size(bytes: u64) -> String {
     for (unit, shift) in SIZE_UNITS {
         if bytes != 0 && bytes.trailing_zeros() >= shift {
@@ -83,7 +82,7 @@ pub fn show_size(bytes: u64) -> String {
     "0B".to_owned()
 }
 
-/// The units of durations in milliseconds.
+/// The duration units, largest first, each with its length in milliseconds.
 const DURATION_UNITS: [(&str, u64); 5] = [
     ("d", 86_400_000),
     ("h", 3_600_000),
@@ -92,8 +91,8 @@ const DURATION_UNITS: [(&str, u64); 5] = [
     ("ms", 1),
 ];
 
-/// Reads a duration: a whole number and a unit (ms, s, m, h, d), or several ("1h30m"). Zero is
-/// refused: no timeout of this program may be 0.
+/// Parses a duration: one or more integers, each with a unit (ms, s, m, h or d), such as "1h30m". Rejects zero, which
+/// is not a valid timeout.
 pub fn parse_duration(text: &str) -> Result<std::time::Duration, String> {
     match parse_duration_or_zero(text)? {
         std::time::Duration::ZERO => Err("must be longer than 0".to_owned()),
@@ -101,7 +100,7 @@ pub fn parse_duration(text: &str) -> Result<std::time::Duration, String> {
     }
 }
 
-/// Likewise, and zero as well ("0s").
+/// Parses a duration such as "1h30m", and also accepts zero ("0s").
 fn parse_duration_or_zero(text: &str) -> Result<std::time::Duration, String> {
     let wrong = || format!("{text:?} is no duration: write it as \"30s\"");
     let mut rest = text.trim();
@@ -131,7 +130,7 @@ fn parse_duration_or_zero(text: &str) -> Result<std::time::Duration, String> {
     Ok(std::time::Duration::from_millis(total))
 }
 
-/// Writes a duration with the largest unit that divides it.
+/// Formats a duration with the largest unit that divides it evenly.
 pub fn show_duration(duration: std::time::Duration) -> String {
     let millis = duration.as_millis();
     if millis == 0 {
@@ -167,7 +166,7 @@ pub mod size {
     use super::{Deserialize, Deserializer, Serializer, WrittenSize, show_size};
     use serde::de::Error as _;
 
-    /// Writes it.
+    /// Serializes a byte count as a size with a unit.
     pub fn serialize<S: Serializer, T: Copy + TryInto<u64>>(
         bytes: &T,
         serializer: S,
@@ -176,7 +175,7 @@ pub mod size {
         serializer.serialize_str(&show_size(bytes))
     }
 
-    /// Reads it.
+    /// Deserializes a size from a string or a number of bytes.
     pub fn deserialize<'de, D: Deserializer<'de>, T: TryFrom<u64>>(
         deserializer: D,
     ) -> Result<T, D::Error> {
@@ -191,12 +190,12 @@ pub mod size {
 pub mod size_or_off {
     use super::{Deserializer, Serializer, size};
 
-    /// Writes it.
+    /// Serializes an optional size, writing `None` as zero.
     pub fn serialize<S: Serializer>(bytes: &Option<u64>, serializer: S) -> Result<S::Ok, S::Error> {
         size::serialize(&bytes.unwrap_or(0), serializer)
     }
 
-    /// Reads it.
+    /// Deserializes a size, reading zero as `None`.
     pub fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Option<u64>, D::Error> {
@@ -212,12 +211,12 @@ pub mod duration {
     use super::{Deserialize, Deserializer, Serializer, parse_duration, show_duration};
     use serde::de::Error as _;
 
-    /// Writes it.
+    /// Serializes a duration as a string with a unit.
     pub fn serialize<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&show_duration(*duration))
     }
 
-    /// Reads it.
+    /// Deserializes a duration, rejecting zero.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
         let text = String::deserialize(deserializer)?;
         parse_duration(&text).map_err(D::Error::custom)
@@ -233,26 +232,26 @@ pub mod duration_or_zero {
 
     pub use super::duration::serialize;
 
-    /// Reads it.
+    /// Deserializes a duration, accepting zero.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
         let text = String::deserialize(deserializer)?;
         parse_duration_or_zero(&text).map_err(D::Error::custom)
     }
 }
 
-/// Counts where -1 means unlimited, for `#[serde(with)]`. To the reference every negative number
-/// does (image-api 2.3); here another one is taken for a slip of the pen.
+/// Counts where -1 means unlimited, for `#[serde(with)]`. Glance treats every negative number as unlimited; here, any
+/// other is rejected as a likely typo.
 pub mod quota {
     use super::{Deserialize, Deserializer, Serializer};
     use serde::de::Error as _;
 
-    /// Writes it.
+    /// Serializes a quota, writing `None` as -1.
     pub fn serialize<S: Serializer>(count: &Option<u64>, serializer: S) -> Result<S::Ok, S::Error> {
         let count = count.map_or(-1, |count| i64::try_from(count).unwrap_or(i64::MAX));
         serializer.serialize_i64(count)
     }
 
-    /// Reads it.
+    /// Deserializes a quota, reading -1 as `None`.
     pub fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Option<u64>, D::Error> {
@@ -269,7 +268,7 @@ pub mod quota {
 pub mod optional_path {
     use super::{Deserialize, Deserializer, PathBuf, Serialize, Serializer};
 
-    /// Writes it.
+    /// Serializes an optional path, writing `None` as an empty string.
     pub fn serialize<S: Serializer>(
         path: &Option<PathBuf>,
         serializer: S,
@@ -277,7 +276,7 @@ pub mod optional_path {
         path.clone().unwrap_or_default().serialize(serializer)
     }
 
-    /// Reads it.
+    /// Deserializes a path, reading an empty string as `None`.
     pub fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Option<PathBuf>, D::Error> {
@@ -293,7 +292,7 @@ pub mod optional_duration {
     use super::{Deserialize, Deserializer, Serializer, parse_duration, show_duration};
     use serde::de::Error as _;
 
-    /// Writes it.
+    /// Serializes an optional duration, writing `None` as an empty string.
     pub fn serialize<S: Serializer>(
         duration: &Option<Duration>,
         serializer: S,
@@ -301,7 +300,7 @@ pub mod optional_duration {
         serializer.serialize_str(&duration.map(show_duration).unwrap_or_default())
     }
 
-    /// Reads it.
+    /// Deserializes a non-zero duration, reading an empty string as `None`.
     pub fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Option<Duration>, D::Error> {
@@ -312,18 +311,18 @@ pub mod optional_duration {
     }
 }
 
-/// Modes of files in octal digits ("0640") where "" means none, for `#[serde(with)]`.
+/// Octal file modes ("0640") where "" means none, for `#[serde(with)]`.
 pub mod file_mode {
     use super::{Deserialize, Deserializer, Serializer};
     use serde::de::Error as _;
 
-    /// Writes it.
+    /// Serializes a file mode as four octal digits, writing `None` as an empty string.
     pub fn serialize<S: Serializer>(mode: &Option<u32>, serializer: S) -> Result<S::Ok, S::Error> {
         let text = mode.map(|mode| format!("{mode:04o}")).unwrap_or_default();
         serializer.serialize_str(&text)
     }
 
-    /// Reads it.
+    /// Deserializes an octal file mode, reading an empty string as `None`.
     pub fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Option<u32>, D::Error> {
@@ -331,7 +330,7 @@ pub mod file_mode {
         if text.is_empty() {
             return Ok(None);
         }
-        // The owner must be able to read and write what the node itself serves and removes.
+        // The owner needs read and write access, because the node itself serves and removes these files.
         match u32::from_str_radix(&text, 8) {
             Ok(mode) if mode <= 0o777 && mode & 0o600 == 0o600 => Ok(Some(mode)),
             Ok(_) | Err(_) => Err(D::Error::custom(format!(

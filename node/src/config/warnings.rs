@@ -1,5 +1,4 @@
-//! What is worth a warning about a configuration that may be used: what is insecure, has no effect,
-//! or was most likely meant otherwise.
+//! Warns about valid settings that are insecure, have no effect or are probably mistakes.
 
 use std::net::SocketAddr;
 
@@ -9,7 +8,7 @@ use super::{
 };
 use crate::{cluster::doubt_tls, telemetry};
 
-/// Whose events there are in the log; each stands for everything below it, too.
+/// The known log targets. Each one also covers its submodules.
 const LOG_TARGETS: [&str; 8] = [
     "glimpse_node",
     "glimpse_registry",
@@ -21,16 +20,17 @@ const LOG_TARGETS: [&str; 8] = [
     "hyper_util",
 ];
 
-/// Bounds on the bytes of images below this one were meant in another unit.
+/// An image size limit or storage quota below this probably lacks its unit.
 const FEW_BYTES: u64 = 1 << 20;
 
 impl Config {
-    /// What is insecure about the settings, and what has no effect.
+    /// Returns warnings about settings that are insecure, have no effect or are probably mistakes.
     pub fn warnings(&self) -> Vec<Problem> {
         self.warnings_with_shared_stores(|_| false)
     }
 
-    /// Returns the warnings for a node that knows, by a store's name, whether several nodes mount its directory.
+    /// Returns the configuration warnings. `is_shared` tells, given a store's name, whether several nodes mount its
+    /// directory.
     pub(crate) fn warnings_with_shared_stores(
         &self,
         is_shared: impl Fn(&str) -> bool,
@@ -91,7 +91,7 @@ impl Config {
         }
         let origins = &self.api.cors.allowed_origin;
         for origin in origins.iter().filter(|origin| *origin != "*") {
-            // What browsers send (RFC 6454 6.2).
+            // Browsers send an origin as `scheme://host[:port]`, without a path (RFC 6454 6.2).
             let host = origin.split_once("://").map(|(_, host)| host);
             if !host.is_some_and(|host| !host.is_empty() && !host.contains('/')) {
                 found.push(Problem::new(
@@ -171,7 +171,7 @@ impl Config {
                 ));
             }
         }
-        // What a 401 names counts in every mode.
+        // These two keys are used for 401 responses in every auth mode.
         let keystone = KeystoneConfig {
             auth_url: self.auth.keystone.auth_url.clone(),
             www_authenticate_uri: self.auth.keystone.www_authenticate_uri.clone(),
@@ -189,9 +189,9 @@ impl Config {
         }
     }
 
-    /// What is possible, and most likely not meant.
+    /// Warns about values that are valid but probably unintended.
     fn warn_of_slips(&self, found: &mut Vec<Problem>) {
-        // Operators may have formats of their own, which are taken as they are.
+        // Unknown formats are only a warning, because operators may define their own.
         let (formats, mut known) = (&self.image_format, ImageFormatConfig::default());
         known.disk_formats.extend(strings(&["gpt", "luks"]));
         for (key, names, known) in [
@@ -212,7 +212,7 @@ impl Config {
                 found.push(Problem::new(key, message));
             }
         }
-        // A wrong level is a problem.
+        // An unparsable level is reported as an error elsewhere.
         let targets = telemetry::parse_level(&self.log.level).unwrap_or_default();
         for (target, _) in &targets {
             let below = |above: &str, name: &str| {
@@ -246,7 +246,7 @@ impl Config {
     }
 }
 
-/// Whether an address of the configuration is reachable from this host only.
+/// Returns true if a listen address is reachable only from this host.
 fn is_loopback(listen: &str) -> bool {
     listen
         .parse::<SocketAddr>()

@@ -1,7 +1,7 @@
 //! The checksum in the first line of the data directory's TOML files.
 //!
-//! A flipped bit in an id or a path often leaves valid TOML. The checksum is a comment, so release 8c8fe7e reads these files,
-//! and the files that it wrote are accepted without one.
+//! It is needed because a flipped bit in an ID or a path often leaves valid TOML. The checksum is a TOML comment, so
+//! older releases can read these files, and their files are accepted without one.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! The lock, the format, and what is refused untouched.
+//! Tests of locking and format checks, and that rejected directories stay untouched.
 
 use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
@@ -6,7 +6,7 @@ use super::{DataDir, DataDirError};
 
 const NOW: Duration = Duration::from_secs(1_700_000_000);
 
-/// Every file below `root` with its content and modification time.
+/// Returns the content and modification time of every file under `root`.
 fn picture(root: &Path) -> BTreeMap<String, (Vec<u8>, std::time::SystemTime)> {
     let mut found = BTreeMap::new();
     let mut folders = vec![root.to_owned()];
@@ -107,10 +107,10 @@ fn a_directory_of_another_user_is_refused_and_nothing_is_touched() {
     let path = temp.path().join("FORMAT");
     let ours = rustix::process::geteuid().as_raw();
     if std::os::unix::fs::chown(&path, Some(ours + 4711), None).is_err() {
-        // Only root can give files away.
+        // Only root can change a file's owner.
         return;
     }
-    // Whose a new file here is decides where the owner is not the process's.
+    // If the owner differs from the process's user, the owner of a newly created file decides.
     assert!(super::makes_files_of(temp.path(), ours));
     assert!(!super::makes_files_of(temp.path(), ours + 4711));
     let before = picture(temp.path());
@@ -169,7 +169,7 @@ fn a_registry_that_was_begun_is_known_by_its_mark_the_stores_or_a_manifest() {
     assert!(opened().has_registry());
 }
 
-/// The parts of a registry, without content.
+/// Creates the paths of a registry, without content.
 fn begin_registry(root: &Path) {
     fs::create_dir_all(root.join("registry/log")).unwrap();
     fs::write(root.join("registry/tables.redb"), "").unwrap();
@@ -198,7 +198,7 @@ fn a_registry_of_which_a_part_is_gone_is_refused_and_nothing_is_made_in_its_plac
             );
         }
         let mut after = picture(temp.path());
-        // The pid of who tried.
+        // Ignore `LOCK`, which holds the PID of the process that tried to open the directory.
         let lock = temp.path().join("LOCK").display().to_string();
         after.insert(lock.clone(), before[&lock].clone());
         assert_eq!(after, before);

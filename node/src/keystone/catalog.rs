@@ -1,4 +1,4 @@
-//! The catalog: where the other services of the cloud are.
+//! Looks up the endpoints of other services in Keystone's service catalog.
 
 use http::{HeaderValue, StatusCode};
 use reqwest::Method;
@@ -35,8 +35,8 @@ impl Endpoint {
 }
 
 impl Keystone {
-    /// The URL of a service of this type and interface in a region (empty: in any) by the catalog of a
-    /// caller's token; `None`: it has none, or the token does not hold.
+    /// Returns the URL of a service, by type, interface and region, from the catalog of a caller's token. An empty
+    /// `region` matches any. Returns `None` if there is no match or the token is invalid.
     pub async fn endpoint(
         &self,
         token: &HeaderValue,
@@ -67,7 +67,7 @@ impl Keystone {
     }
 }
 
-/// The body of an answer that says what was asked for.
+/// Parses the JSON body of a response, and fails unless the status is 200. `what` names the request in errors.
 pub(super) fn parsed<T: DeserializeOwned>(answer: &Answer, what: &str) -> Result<T, Error> {
     if answer.status != StatusCode::OK {
         return Err(Error::Answer(format!("{what} with {}", answer.status)));

@@ -1,4 +1,4 @@
-//! Unified limits: what a project may have of each resource of this service.
+//! Reads Keystone's unified limits, which are per-project quotas on this service's resources.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::config::Config;
 
-/// By the resource's name; -1: as much as it likes. What is not registered is not there.
+/// Limits by resource name, where -1 means unlimited. Unregistered resources are absent.
 pub type Limits = BTreeMap<String, i64>;
 
 #[derive(Deserialize)]
@@ -65,13 +65,13 @@ impl Keystone {
         Ok(Some(client))
     }
 
-    /// The limits of a project: its own, or else what is registered for all. Read with a role on the
-    /// system, which this node's user needs.
+    /// Returns a project's limits, falling back to the registered defaults. The service user needs a system-scoped role
+    /// to read them.
     pub async fn limits(&self, project: &str) -> Result<Limits, Error> {
         self.noted(self.limits_of(project).await)
     }
 
-    /// Returns this service's id in Keystone and the region whose limits count (empty: any).
+    /// Returns this service's ID in Keystone and the region whose limits apply. An empty region means any.
     async fn find_service(&self) -> Result<(String, String), Error> {
         let kind = &self.service_type;
         let services = match self.limits_endpoint.as_deref() {
@@ -79,7 +79,7 @@ impl Keystone {
                 let found: Catalog = self.read(&self.own, "/auth/catalog").await?;
                 found.catalog
             }
-            // Keystone gives a system-scoped token no catalog at `/auth/catalog`.
+            // Keystone returns no catalog at `/auth/catalog` for a system-scoped token.
             Some("") => {
                 let kind = utf8_percent_encode(kind, NON_ALPHANUMERIC);
                 let path = format!("/services?type={kind}");
@@ -116,13 +116,14 @@ impl Keystone {
         };
         let all = registered_limits.into_iter().chain(limits);
         let of_here = all.filter(here);
-        // The later one counts.
+        // The project's limits come last, so they override the registered defaults.
         Ok(of_here
             .map(|limit| (limit.resource_name, limit.limit))
             .collect())
     }
 
-    /// The catalog is a project's, the limits of all projects are the system's.
+    /// Fetches and parses a resource using `account`. The catalog needs a project-scoped token, and the limits of all
+    /// projects need a system-scoped one.
     async fn read<T: DeserializeOwned>(&self, account: &OwnToken, path: &str) -> Result<T, Error> {
         let answer = self.call(account, Method::GET, path, &[]).await?;
         parsed(&answer, path.split('?').next().unwrap_or_default())

@@ -1,8 +1,8 @@
-//! The identity service (Keystone, API v3) as this node uses it: its own token, renewed ahead of
-//! expiry, and what other tokens say.
+//! A client for Keystone (Identity API v3). It validates callers' tokens, and maintains the node's own token, which is
+//! renewed before it expires.
 //!
-//! Whatever the service answers is judged before it counts: an answer that is late, too large, or not
-//! what was asked for is an [`Error`], never a token. What a valid token entitles to is `auth/keystone.rs`.
+//! Every response is validated: one that is late, too large or unexpected results in an [`Error`], never in a token.
+//! The `auth::keystone` module decides what a valid token permits.
 
 mod catalog;
 mod limits;
@@ -24,30 +24,30 @@ use own_token::OwnToken;
 pub use token::{AccessRule, Project, Scope, Token, User};
 use transport::{Answer, Reach, Transport};
 
-/// The header with the token of who asks.
+/// The header with the token that authenticates the request.
 pub(crate) const AUTH_TOKEN: HeaderName = HeaderName::from_static("x-auth-token");
-/// The header with the token that is asked about, or was made.
+/// The header with the token to validate, or with a newly issued token.
 const SUBJECT_TOKEN: HeaderName = HeaderName::from_static("x-subject-token");
-/// Says that this node checks access rules of application credentials; without it Keystone calls such
-/// tokens invalid.
+/// The header that declares that this node enforces the access rules of application credentials. Without it, Keystone
+/// reports such tokens as invalid.
 const ACCESS_RULES: HeaderName = HeaderName::from_static("openstack-identity-access-rules");
 
-/// Why the identity service did not do what it was asked. The texts are for the log.
+/// Why a call to Keystone failed. The messages are only logged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// It cannot be reached.
+    /// Keystone is unreachable.
     #[error("the identity service cannot be reached: {0}")]
     Unreachable(String),
-    /// It did not answer within `auth.keystone.timeout`.
+    /// Keystone did not respond within `auth.keystone.timeout`.
     #[error("the identity service did not answer in time")]
     Late,
-    /// It refuses this node's own user or application credential.
+    /// Keystone rejected the node's own user or application credential.
     #[error("the identity service refuses this node's own account with status {0}")]
     Refused(StatusCode),
-    /// It answered what it should not.
+    /// Keystone sent an unexpected or invalid response.
     #[error("the identity service answered wrongly: {0}")]
     Answer(String),
-    /// It is not asked: as many questions are on their way as may be.
+    /// The call was not made, because too many validations are already running or queued.
     #[error("auth.keystone.queued_validations are running or waiting")]
     Busy,
 }
@@ -61,38 +61,38 @@ impl From<NoAnswer> for Error {
     }
 }
 
-/// Why the HTTP client to a service cannot be made.
+/// Why the HTTP client for a service could not be created.
 #[derive(Debug, thiserror::Error)]
 #[error("{section}.{key}: {cause}")]
 pub struct SetupError {
-    /// The section of the configuration.
+    /// The configuration section at fault.
     pub section: &'static str,
-    /// The key in it.
+    /// The key within that section.
     pub key: &'static str,
-    /// Why.
+    /// A description of the error.
     pub cause: String,
 }
 
-/// A client of the identity service with this node's account.
+/// A Keystone client that authenticates with the node's service account.
 #[derive(Debug)]
 pub struct Keystone {
     transport: Transport,
     own: OwnToken,
     system: OwnToken,
-    /// What the catalog calls this service,
+    /// This service's type in the catalog.
     service_type: String,
-    /// and where it is; empty: anywhere.
+    /// The region whose limits apply. Empty means any region.
     region: String,
-    /// `limits.keystone.endpoint_id`, if this client has the account of that section.
+    /// `limits.keystone.endpoint_id`, if this client uses the account of that section.
     limits_endpoint: Option<String>,
-    /// For a call with all that it needs.
+    /// The total timeout for a call, including queueing, login and retries.
     timeout: Duration,
-    /// Whether the log has been told that the service fails.
+    /// Whether an outage is ongoing and has already been logged.
     failing: AtomicBool,
 }
 
 impl Keystone {
-    /// Of this configuration. Reads the certificates; calls nobody.
+    /// Creates a client from `[auth.keystone]`. Reads the certificates, but makes no network calls.
     pub fn new(config: &KeystoneConfig) -> Result<Self, SetupError> {
         Self::from_section("auth.keystone", config)
     }
@@ -126,12 +126,12 @@ impl Keystone {
         })
     }
 
-    /// Whether the last question was not answered.
+    /// Returns true if the most recent call to Keystone failed.
     pub fn is_failing(&self) -> bool {
         self.failing.load(Ordering::Relaxed)
     }
 
-    /// Tells the log when the service begins to fail, and when it is well again.
+    /// Passes a result through, and logs when Keystone starts failing and when it recovers.
     fn noted<T>(&self, answer: Result<T, Error>) -> Result<T, Error> {
         match &answer {
             Ok(_) => {
@@ -152,8 +152,8 @@ impl Keystone {
         answer
     }
 
-    /// What the identity service says of `token`; `None` where it says that it is none of its own, or
-    /// revoked, or expired and not `allow_expired`.
+    /// Validates `token` with Keystone. Returns `None` if it is unknown or revoked, or if it has expired and
+    /// `allow_expired` is false.
     pub async fn validate(
         &self,
         token: &HeaderValue,
@@ -197,13 +197,13 @@ impl Keystone {
         }
     }
 
-    /// This node's own token, for another service.
+    /// Returns the node's own token, for calling another service.
     pub(crate) async fn own_token(&self) -> Result<HeaderValue, Error> {
         let own = tokio::time::timeout(self.timeout, self.own.get(&self.transport, None)).await;
         Ok(own.map_err(|_| Error::Late)??.value.clone())
     }
 
-    /// Calls `path` below `/v3` as this node, within the time that a call may take.
+    /// Calls `path` under `/v3` with the node's own token, within the total timeout.
     async fn call(
         &self,
         own: &OwnToken,
@@ -218,7 +218,7 @@ impl Keystone {
         }
     }
 
-    /// A token of this node that has become invalid is renewed once.
+    /// Sends a request with the node's own token. On a 401, renews the token and retries once.
     async fn authorized(
         &self,
         account: &OwnToken,

@@ -1,4 +1,4 @@
-//! This node's own token: made when it is first needed, renewed while the old one still holds.
+//! The node's own Keystone token. It is requested on first use and renewed while the old one is still valid.
 
 use std::{
     fmt,
@@ -14,13 +14,14 @@ use serde_json::{Value, json};
 use super::{Error, SUBJECT_TOKEN, Token, transport::Transport};
 use crate::config::{KeystoneConfig, values::Secret};
 
-/// A token is renewed once a fifth of its life is left,
+/// A token is renewed when less than a fifth of its lifetime remains.
 const LAST_PART: u32 = 5;
-/// and is not used in its last twentieth, or seconds: it must hold for as long as a call takes.
+/// A token is not used in the last twentieth of its lifetime or its last 15 seconds, whichever is shorter, because it
+/// must stay valid for a whole call.
 const LAST_MOMENT: u32 = 20;
 const LAST_SECONDS: Duration = Duration::from_secs(15);
 
-/// A token of this node.
+/// A token issued to this node, with its lifetime.
 pub(super) struct Held {
     pub(super) value: HeaderValue,
     made: SystemTime,
@@ -45,7 +46,7 @@ impl Held {
     }
 
     fn holds(&self, now: SystemTime) -> bool {
-        // A clock that was set back does not make it younger.
+        // Distrust the token if the clock was set back, which would make it look newer than it is.
         now >= self.made && self.left(now) > (self.life() / LAST_MOMENT).min(LAST_SECONDS)
     }
 
@@ -54,16 +55,16 @@ impl Held {
     }
 }
 
-/// See the module.
+/// Caches and renews the token of one service account.
 #[derive(Debug)]
 pub(super) struct OwnToken {
     account: Account,
     current: Mutex<Option<Arc<Held>>>,
-    /// Held by who makes a token, so that one is made for all.
+    /// Held while a token is requested, so that concurrent callers share one request.
     making: tokio::sync::Mutex<()>,
 }
 
-/// As whom a token is asked for.
+/// The credentials used to request a token.
 #[derive(Debug)]
 enum Account {
     Password {
@@ -104,7 +105,8 @@ impl Account {
     }
 }
 
-/// What is told by its id, or else by its name in a domain, which is told likewise.
+/// Builds a Keystone reference to a user or project: by ID if there is one, or else by name and domain. The domain is
+/// likewise given by ID or by name.
 fn named(id: &str, name: &str, domain_id: &str, domain_name: &str) -> Value {
     match (id, domain_id) {
         ("", "") => json!({"name": name, "domain": {"name": domain_name}}),
@@ -147,7 +149,8 @@ impl OwnToken {
         })
     }
 
-    /// A token for the whole system instead of the project, for what projects may not read.
+    /// Creates a token cache with system scope instead of project scope, for data that a project-scoped token cannot
+    /// read.
     pub(super) fn of_system(config: &KeystoneConfig) -> Self {
         Self::of(Account::Password {
             user: user(config),
@@ -164,8 +167,8 @@ impl OwnToken {
         }
     }
 
-    /// A token that holds, and is not `refused`. Where the current one ages, one caller renews it
-    /// and the others go on with it.
+    /// Returns a valid token other than `refused`. When the current token is due for renewal, one caller renews it
+    /// while the others keep using it.
     pub(super) async fn get(
         &self,
         transport: &Transport,
@@ -185,7 +188,7 @@ impl OwnToken {
             },
             None => self.making.lock().await,
         };
-        // Somebody may have made one meanwhile.
+        // Another task may have renewed the token in the meantime.
         let old = current();
         if let Some(held) = &old
             && !held.ages(SystemTime::now())

@@ -1,5 +1,5 @@
-//! What a token says, read from the identity service's answer. An answer that does not say who the
-//! user is and until when, or that contradicts itself, is none.
+//! Parses the details of a token from a Keystone response. A response that lacks the user or the expiry time, or that
+//! contradicts itself, is rejected.
 
 use std::time::{Duration, SystemTime};
 
@@ -8,60 +8,61 @@ use serde_json::{Map, Value};
 
 use crate::api::timestamp;
 
-/// A valid token, or an expired one where that was asked for.
+/// The details of a valid token, or of an expired one if the validation allowed that.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Token {
-    /// Until when it holds.
+    /// When the token expires.
     pub expires_at: SystemTime,
-    /// Whose it is.
+    /// The user that the token was issued to.
     pub user: User,
-    /// What it entitles to act on.
+    /// The token's authorization scope.
     pub scope: Scope,
-    /// Names of the roles there, as the identity service spells them.
+    /// The names of the user's roles in that scope, as Keystone spells them.
     pub roles: Vec<String>,
-    /// The calls that its application credential may be used for; `None`: any.
+    /// The calls that the token's application credential allows. `None` means all.
     pub access_rules: Option<Vec<AccessRule>>,
-    /// Other proofs of identity (`kerberos`) together with which alone it holds.
+    /// The authentication mechanisms that the token is bound to, such as `kerberos`. It is valid only together with
+    /// them.
     pub binds: Vec<String>,
 }
 
-/// A user.
+/// A Keystone user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User {
-    /// Its id.
+    /// The user's ID.
     pub id: String,
-    /// Id of its domain.
+    /// The ID of the user's domain.
     pub domain_id: Option<String>,
 }
 
-/// What a token entitles to act on.
+/// The authorization scope of a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Scope {
-    /// Nothing.
+    /// The token is unscoped.
     None,
-    /// One project.
+    /// The token is scoped to a project.
     Project(Project),
-    /// The system or a domain.
+    /// The token is scoped to the system or a domain.
     Foreign,
 }
 
-/// A project.
+/// A Keystone project.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Project {
-    /// Its id.
+    /// The project's ID.
     pub id: String,
-    /// Id of its domain.
+    /// The ID of the project's domain.
     pub domain_id: Option<String>,
 }
 
 /// A call that an application credential may be used for.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct AccessRule {
-    /// Type of the service (`image`).
+    /// The service type, such as `image`.
     pub service: String,
-    /// `GET` …
+    /// The HTTP method, such as `GET`.
     pub method: String,
-    /// Template of the path: `{name}` and `*` stand for a segment, `**` for anything.
+    /// The path template. `{name}` and `*` match one segment, and `**` matches anything.
     pub path: String,
 }
 
@@ -105,7 +106,7 @@ struct RawCredential {
 }
 
 impl Token {
-    /// Reads an answer's body. The error says what is wrong and quotes nothing of it.
+    /// Parses a response body. The error describes the problem without quoting the body.
     pub(super) fn parse(body: &[u8]) -> Result<Self, String> {
         let Body { token } = serde_json::from_slice(body)
             .map_err(|error| format!("not a token at byte {}", error.column()))?;
@@ -142,7 +143,8 @@ impl Token {
     }
 }
 
-/// Returns `is_admin_project` of a token's body. Keystone leaves it out if it has no admin project, which means true.
+/// Returns the `is_admin_project` field of a token body. Keystone omits it if no admin project is configured, which
+/// counts as true.
 pub(super) fn is_admin_project(body: &[u8]) -> bool {
     let body: Value = serde_json::from_slice(body).unwrap_or_default();
     body["token"]["is_admin_project"].as_bool().unwrap_or(true)
@@ -152,7 +154,7 @@ fn domain(named: Option<RawId>) -> Option<String> {
     named?.id.filter(|id| !id.is_empty())
 }
 
-/// `2026-01-31T23:59:59.000000Z`
+/// Parses a timestamp such as `2026-01-31T23:59:59.000000Z`.
 fn time(text: &str) -> Option<SystemTime> {
     let micros = u64::try_from(timestamp::parse(text)?).ok()?;
     SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(micros))

@@ -1,5 +1,5 @@
-//! One call to a service of the cloud: in its turn, tried again where that can do no harm, with an
-//! answer of bounded size. The caller bounds its time.
+//! The HTTP transport for calls to OpenStack services. It limits concurrency and response size, and retries transient
+//! failures. The caller must apply an overall timeout.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -12,34 +12,34 @@ use tokio::sync::Semaphore;
 use super::{Error, SetupError};
 use crate::outbound::chain;
 
-/// Before the second attempt; doubled for each further one.
+/// The delay before the first retry. It doubles for each further retry.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 
-/// Where a service is, and how it is called.
+/// The connection settings for a service.
 pub(crate) struct Reach<'a> {
-    /// The section of the configuration that says so.
+    /// The configuration section that the settings come from, for error messages.
     pub(crate) section: &'static str,
-    /// What every path is put behind.
+    /// The base URL that is prepended to every path.
     pub(crate) base: String,
-    /// Whether it speaks plain HTTP: then what the system trusts is neither needed nor read.
+    /// Whether the service uses plain HTTP, in which case the system's CA certificates are not loaded.
     pub(crate) plain: bool,
-    /// Who signs the service's certificate, PEM; `None`: whom the system trusts.
+    /// PEM file of the CAs that sign the service's certificate. `None` uses the system's CAs.
     pub(crate) cafile: Option<&'a PathBuf>,
-    /// This node's certificate for it and its key, PEM.
+    /// PEM files of the client certificate and its private key.
     pub(crate) identity: Option<(&'a PathBuf, &'a PathBuf)>,
-    /// Take any certificate.
+    /// Skip verification of the service's TLS certificate.
     pub(crate) insecure: bool,
-    /// How long a connection may take to come about.
+    /// Timeout for establishing a connection.
     pub(crate) connect_timeout: Duration,
-    /// Attempts after the first.
+    /// Number of retries after the first attempt.
     pub(crate) retries: u32,
-    /// Calls at once.
+    /// Maximum number of concurrent calls.
     pub(crate) concurrent_calls: usize,
-    /// Bytes of an answer at most.
+    /// Maximum size of a response body, in bytes.
     pub(crate) answer_size: usize,
 }
 
-/// What the service answered.
+/// A fully buffered HTTP response.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: StatusCode,
@@ -47,7 +47,7 @@ pub(crate) struct Answer {
     pub(crate) body: Bytes,
 }
 
-/// Why there is no answer.
+/// Why a call produced no usable response.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
     #[error("{0}")]
@@ -95,7 +95,7 @@ impl Transport {
         })?;
         let http = reqwest::Client::builder()
             .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
-            // A redirect would take tokens elsewhere.
+            // Following a redirect would send tokens to another server.
             .redirect(reqwest::redirect::Policy::none())
             .no_proxy()
             .connect_timeout(reach.connect_timeout)
@@ -110,14 +110,14 @@ impl Transport {
         })
     }
 
-    /// The beginning of a request to `path`, which begins with a slash.
+    /// Starts building a request to `path`, which is appended to the base URL.
     pub(crate) fn request(&self, method: Method, path: &str) -> RequestBuilder {
         self.http.request(method, format!("{}{path}", self.base))
     }
 
-    /// Sends what `make` makes, again after a failure that is likely to pass.
+    /// Sends the request that `make` builds, and retries with backoff after a transient failure.
     ///
-    /// Every call that this node makes may be made twice.
+    /// Every request sent this way must be safe to repeat.
     pub(crate) async fn call(&self, make: impl Fn() -> RequestBuilder) -> Result<Answer, Failure> {
         let turn = self.turns.acquire().await;
         let _turn = turn.map_err(|error| Failure::Unreachable(error.to_string()))?;
@@ -151,12 +151,12 @@ impl Transport {
     }
 }
 
-/// Whether what answers so may do better in a moment.
+/// Returns true if the status indicates a transient failure.
 fn passes(status: StatusCode) -> bool {
     matches!(status.as_u16(), 502..=504)
 }
 
-/// Without the URL, which the configuration has.
+/// Converts a client error, omitting the URL, which is in the configuration anyway.
 fn failed(error: reqwest::Error) -> Failure {
     Failure::Unreachable(chain(error))
 }

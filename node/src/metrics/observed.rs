@@ -1,4 +1,4 @@
-//! What the cache and the process count themselves, on a node as on an edge.
+//! Collects cache and process statistics, for both nodes and edges.
 
 use std::sync::atomic::Ordering;
 
@@ -9,7 +9,7 @@ use super::{Metrics, millis};
 use crate::overload::Overload;
 
 impl Metrics {
-    /// Copies in what the cache counts.
+    /// Copies the cache's statistics into the metrics.
     pub(crate) fn observe_cache(&self, cache: &Cache) {
         let cache = cache.stats();
         for (counter, value) in [
@@ -45,7 +45,7 @@ impl Metrics {
         }
     }
 
-    /// Copies in what the kernel counts. Reads files.
+    /// Copies the kernel's statistics for this process into the metrics. Reads files under `/proc`.
     pub(crate) fn observe_process(&self, overload: &Overload) {
         let process = Process::read();
         for (gauge, value) in [
@@ -64,7 +64,7 @@ impl Metrics {
     }
 }
 
-/// What Linux says of this process; zeros where it says nothing.
+/// Resource usage of this process according to Linux. Unavailable values are zero.
 #[derive(Default)]
 struct Process {
     resident: u64,

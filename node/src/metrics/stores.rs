@@ -1,4 +1,4 @@
-//! What is told of each store.
+//! Per-store metrics.
 
 use std::sync::atomic::Ordering;
 
@@ -7,14 +7,14 @@ use prometheus_client::encoding::EncodeLabelSet;
 use super::Metrics;
 use crate::app::Stores;
 
-/// Label of what is told of each store.
+/// The label of per-store metrics.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct StoreLabel {
-    /// Its configured name.
+    /// The store's configured name.
     store: String,
 }
 
-/// Labels of what is told of its calls.
+/// The labels of metrics about calls to a store.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct CallLabels {
     store: String,

@@ -1,4 +1,4 @@
-//! Names, descriptions, and what a scrape says.
+//! Tests of metric names, descriptions and scrape output.
 
 use super::*;
 

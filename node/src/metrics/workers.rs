@@ -1,4 +1,4 @@
-//! What is told of each worker.
+//! Per-worker metrics.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -8,11 +8,11 @@ use prometheus_client::encoding::EncodeLabelSet;
 use super::Metrics;
 use crate::workers::{Control, notes};
 
-/// Labels of what is told of each worker.
+/// The labels of per-worker metrics.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct WorkerLabels {
     worker: &'static str,
-    /// Empty unless it sees to one store alone.
+    /// The store's name for a per-store worker, and empty otherwise.
     store: String,
 }
 

@@ -1,7 +1,8 @@
-//! The first start of a node that `cluster.bootstrap` names.
+//! The first start of a node that is listed in `cluster.bootstrap`.
 //!
-//! Two clusters may have the same list, so the list cannot give the cluster its id. The members agree on a random id through
-//! the registry (`cluster::founders`). Until then the node opens no store and runs no worker, and its listeners answer 503.
+//! Two clusters may have the same list, so the cluster ID cannot be derived from it. Instead, the members agree on a
+//! random ID through the registry (`cluster::founders`). Until then, the node opens no store and runs no worker, and
+//! its listeners respond with 503.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,7 +26,7 @@ use crate::{
     serve::{Server, Service},
 };
 
-/// How often the node looks for the agreed id.
+/// How often the node polls for the agreed ID.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Waits until a quorum of the first members has agreed on the id of the cluster, and returns it.

@@ -1,4 +1,4 @@
-//! Opens the registry where the configuration says that it is kept, and sees to it that the data directory is of that one.
+//! Opens the registry in the configured metadata backend, and checks that the data directory belongs to that backend.
 
 use std::sync::Arc;
 
@@ -13,11 +13,11 @@ use crate::{
     data_dir::{DataDir, Founder},
 };
 
-/// Where the registry is kept.
+/// The metadata backend that holds the registry.
 pub(super) enum Home {
-    /// In the data directories of a group.
+    /// A Raft group, with the registry in each member's data directory.
     Replicated,
-    /// In the database of the cluster of that id.
+    /// A database, with the ID of the cluster that it belongs to.
     Database(Box<glimpse_sql::Config>, String),
 }
 
@@ -32,7 +32,8 @@ async fn is_open(database: &glimpse_sql::Config) -> Result<bool, StartError> {
 }
 
 impl Home {
-    /// A database is asked whether it can be used.
+    /// Determines the backend from the configuration. For a database, checks that it is usable and reads its cluster
+    /// ID.
     pub(super) async fn of(config: &Config) -> Result<Self, StartError> {
         let database = config.registry.database();
         let Some(database) = database.map_err(|it| StartError::Home(it.to_string()))? else {
@@ -43,7 +44,7 @@ impl Home {
         Ok(Self::Database(Box::new(database), cluster_id))
     }
 
-    /// Whom a data directory is to belong to, should it be made now.
+    /// Returns the IDs to give the data directory if it has to be created.
     pub(super) fn founder(&self, config: &Config) -> Result<Option<Founder>, StartError> {
         Ok(match self {
             Self::Replicated => cluster::founder(&config.cluster, &config.node)?,
@@ -51,7 +52,8 @@ impl Home {
         })
     }
 
-    /// Refuses the data directory of another registry: its images would seem gone, and its uploads nobody's.
+    /// Rejects a data directory that belongs to another registry, because its images would appear to be missing and its
+    /// uploads would have no owner.
     pub(super) async fn claim(&self, data_dir: &DataDir) -> Result<(), StartError> {
         let mut advice = "set [registry] as it was, or take a new node.data_dir";
         let other = match self {
@@ -70,7 +72,7 @@ impl Home {
                     if DataDir::is_importing(data_dir.root()) && is_open(database).await? {
                         data_dir.forget_import()?;
                     }
-                    // That of a replicated one too, once that was exported to it.
+                    // This also converts the directory of a replicated registry that was exported to this database.
                     return Ok(data_dir.keep_database()?);
                 }
             }
@@ -81,7 +83,7 @@ impl Home {
         )))
     }
 
-    /// Blocks.
+    /// Opens the registry, creating it at the first start. Blocks.
     pub(super) fn open(
         &self,
         config: &Config,
@@ -107,7 +109,7 @@ impl Home {
             dir: data_dir.registry(),
             cause,
         })?;
-        // Before the first write is acknowledged: from now on a registry that is gone is lost.
+        // Record this before the first write is acknowledged. From then on, a missing registry means lost data.
         data_dir.keep_registry()?;
         Ok(registry)
     }

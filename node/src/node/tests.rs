@@ -1,4 +1,4 @@
-//! A node from its start to its stop, over real sockets.
+//! Tests of a whole node from startup to shutdown, over real sockets.
 
 use std::{
     net::SocketAddr,
@@ -95,7 +95,7 @@ async fn an_address_in_use_is_told_by_the_name_of_its_key() {
     );
 }
 
-/// Serves for as long as `work` takes, then stops.
+/// Starts a node, runs `work` against it, and stops the node.
 async fn serving<T>(config: Config, work: impl AsyncFnOnce(SocketAddr) -> T) -> T {
     let node = Node::start(config).await.unwrap();
     let api = node.api_address();
@@ -109,14 +109,14 @@ async fn serving<T>(config: Config, work: impl AsyncFnOnce(SocketAddr) -> T) -> 
     done
 }
 
-/// An image with this data, through the API.
+/// Creates an image with the given data through the API, and returns its ID.
 async fn upload(api: SocketAddr, data: &str) -> String {
     let (id, put) = try_upload(api, data).await;
     assert!(put.starts_with("HTTP/1.1 204"), "{put}");
     id
 }
 
-/// The image, and the answer to its data.
+/// Creates an image and uploads data to it. Returns the image ID and the raw response to the upload.
 async fn try_upload(api: SocketAddr, data: &str) -> (String, String) {
     let image = r#"{"disk_format": "raw", "container_format": "bare"}"#;
     let made = call(api, "POST", "/v2/images", "application/json", image).await;
@@ -138,7 +138,7 @@ async fn a_moved_data_directory_serves_and_deletes_what_it_held() {
     })
     .await;
     std::fs::rename(&old, &new).unwrap();
-    // What is in the pool would hide that the store cannot find it.
+    // Clear the disk cache, which would otherwise hide a failure to find the data in the store.
     std::fs::remove_dir_all(new.join("data/cache")).unwrap();
     std::fs::create_dir(new.join("data/cache")).unwrap();
     let object = new.join("data/images").join(&id);
@@ -157,7 +157,7 @@ async fn a_moved_data_directory_serves_and_deletes_what_it_held() {
     .await;
 }
 
-/// Every file and folder below `root` with its content and time of change.
+/// Returns the content and modification time of every file and directory under `root`.
 fn picture(
     root: &Path,
 ) -> std::collections::BTreeMap<std::path::PathBuf, (Vec<u8>, std::time::SystemTime)> {
@@ -187,7 +187,7 @@ async fn a_node_on_a_directory_of_an_unknown_format_ends_and_has_touched_nothing
     config.cache.size = 4 << 20;
     serving(config.clone(), async |api| upload(api, "data").await).await;
     let data = temp.path().join("data");
-    // What a start would remove, make or cut.
+    // Set up things that a successful start would change, to show that a rejected start leaves them alone.
     std::fs::write(data.join("manifests/tmp-9"), "x").unwrap();
     config.stores[0].path = temp.path().join("other");
     let format = data.join("FORMAT");
@@ -232,7 +232,7 @@ async fn a_node_on_a_directory_of_an_unknown_format_ends_and_has_touched_nothing
         std::fs::write(&format, &text).unwrap();
         std::fs::write(&log, &frames).unwrap();
     }
-    // The pool has a FORMAT of its own, which leaves the log alone.
+    // The disk cache has its own `FORMAT` file. Rejecting it must leave the log untouched.
     let pool = data.join("cache/FORMAT");
     let text = std::fs::read(&pool).unwrap();
     std::fs::write(&pool, "glimpse cache pool 99\n").unwrap();
@@ -304,19 +304,19 @@ async fn uploads_leave_room_for_the_log_where_they_share_its_disk() {
     let (_, put) = serving(config.clone(), async |api| try_upload(api, "data").await).await;
     assert!(put.starts_with("HTTP/1.1 413"), "{put}");
     assert!(put.contains("node.keep_free"), "{put}");
-    // A memory disk, where there is one.
+    // Use tmpfs as a second file system, if it is available.
     let Ok(other) = tempfile::tempdir_in("/dev/shm") else {
         return;
     };
     if !crate::stores::same_file_system(other.path(), temp.path()) {
-        // Another store: this one is not where it was left.
+        // Use a new store name, because the node expects the existing store at its old path.
         config.stores[0].name = "other".to_owned();
         config.stores[0].path = other.path().join("images");
         serving(config, async |api| upload(api, "data").await).await;
     }
 }
 
-/// Sends bytes as they are and reads to the end.
+/// Sends a raw request and reads the response until the connection closes.
 async fn raw(address: SocketAddr, request: &str) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(request.as_bytes()).await.unwrap();
@@ -336,7 +336,7 @@ async fn a_page_of_large_images_ends_early_with_a_link_to_the_rest() {
             let made = call(api, "POST", "/v2/images", "application/json", &large).await;
             assert!(made.starts_with("HTTP/1.1 201"), "{made}");
         }
-        // Both ways to put a page together: at once, and beside the threads that serve.
+        // Cover both ways of building a page: inline, and off the serving threads.
         for order in ["", "&sort_key=name"] {
             let mut path = format!("/v2/images?limit=1000{order}");
             let mut seen = std::collections::BTreeSet::new();

@@ -1,11 +1,11 @@
-//! `ops/glimpse.service` fits this program.
+//! Tests that the systemd unit `ops/glimpse.service` matches what the node needs.
 
 use crate::config::Config;
 
 const UNIT: &str = include_str!("../../../ops/glimpse.service");
 
-/// System calls of this program that systemd's `@system-service` lacks, or that the unit takes out
-/// again with `@resources`: a call that is not allowed fails.
+/// System calls that the node makes but that systemd's `@system-service` lacks or the unit removes with `@resources`.
+/// They fail unless the unit allows them explicitly.
 const BEYOND: [(&str, &str); 3] = [
     ("mincore", "cache/src/pool/map.rs: is_resident"),
     ("prlimit64", "serve/open_files.rs: fit"),
@@ -15,7 +15,7 @@ const BEYOND: [(&str, &str); 3] = [
     ),
 ];
 
-/// The values of a key, in their order.
+/// Returns all values of a key in the unit file, in order.
 fn values(key: &str) -> Vec<&'static str> {
     let assigned = |line: &'static str| line.strip_prefix(key)?.strip_prefix('=');
     UNIT.lines().filter_map(assigned).collect()
@@ -42,14 +42,15 @@ fn the_unit_allows_every_system_call_that_the_node_makes() {
 fn the_units_patience_is_longer_than_the_longest_stop() {
     let values = values("TimeoutStopSec");
     let seconds: u64 = values[0].strip_suffix('s').unwrap().parse().unwrap();
-    // Transfers; everything after them; and the listener of the metrics, with a second to spare.
+    // One drain timeout for transfers, one for the remaining steps, and a second each for the admin listener and as a
+    // margin.
     let longest = 2 * Config::default().limits.drain_timeout.as_secs() + 2;
     assert!(longest < seconds, "{longest} {seconds}");
 }
 
 #[test]
 fn a_wrong_configuration_is_not_tried_again_and_nothing_overrides_the_file() {
-    // What ExecStartPre= ends with is not looked at by RestartPreventExitStatus=.
+    // `RestartPreventExitStatus=` does not apply to the exit status of `ExecStartPre=`.
     assert_eq!(values("RestartPreventExitStatus"), ["2"]);
     assert!(values("ExecStartPre").is_empty());
     assert!(values("Environment").is_empty());

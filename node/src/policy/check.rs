@@ -1,5 +1,5 @@
-//! A compiled rule and its evaluation: no look-up of rules by name, and no allocation but for
-//! numbers and ids.
+//! Compiled policy rules and their evaluation. Local checks do not look up rules by name, and allocate only to format
+//! numbers and IDs.
 
 use std::borrow::Cow;
 
@@ -8,35 +8,35 @@ use glimpse_registry::image::Image;
 use super::{Target, encoded, remote::Remote, rules::Rules};
 use crate::auth::Context;
 
-/// A rule as a tree.
+/// A node in the expression tree of a rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Check {
-    /// `@`, the empty rule
+    /// `@` or the empty rule, which always holds.
     Always,
-    /// `!`
+    /// `!`, which never holds.
     Never,
-    /// `not`
+    /// `not`: negates a check.
     Not(Box<Check>),
-    /// `and`
+    /// `and`: all checks must hold.
     And(Vec<Check>),
-    /// `or`
+    /// `or`: at least one check must hold.
     Or(Vec<Check>),
-    /// `rule:`, by its number
+    /// `rule:`: a reference to another rule, by index.
     Rule(usize),
-    /// `role:`
+    /// `role:`: the caller must have this role.
     Role(Template),
-    /// `http:` and `https:`: the URL
+    /// `http:` or `https:`: a remote check at this URL.
     Remote(Template),
-    /// `kind:match`
+    /// `kind:match`: the two sides must be equal.
     Equal(Subject, Template),
 }
 
 /// The left side of `kind:match`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Subject {
-    /// `'community'`
+    /// A literal, such as `'community'`.
     Literal(Box<str>),
-    /// `project_id`
+    /// An attribute of the caller, such as `project_id`.
     Caller(Caller),
 }
 
@@ -51,14 +51,15 @@ pub(super) enum Caller {
     ServiceRoles,
     IsAdmin,
     IsAdminProject,
-    /// The system or domain of a token that is not scoped to a project. Such tokens are refused before a rule is evaluated.
+    /// The system or domain of a token that is not scoped to a project. Such tokens are rejected before a rule is
+    /// evaluated.
     Scope(&'static str),
     /// The user or project of a service token, which rules cannot see.
     Service(&'static str),
 }
 
 impl Caller {
-    /// The names that rules may use.
+    /// The caller attributes that rules may use.
     pub(super) const NAMES: [&'static str; 10] = [
         "user_id",
         "user",
@@ -123,12 +124,12 @@ pub(super) enum Attribute {
     Visibility,
     MemberId,
     Id,
-    /// Another one of an image, or a custom property of that name.
+    /// Any other image attribute, or the custom property with this name.
     Image(Box<str>),
 }
 
 impl Attribute {
-    /// Those of images, beside the ones below; any other name is a custom property's.
+    /// The image attributes that have no variant of their own. Any other name refers to a custom property.
     pub(super) const OF_IMAGES: [&'static str; 13] = [
         "name",
         "status",
@@ -165,7 +166,7 @@ impl Attribute {
         }
     }
 
-    /// Its text, or `None` where the target lacks it or has null there.
+    /// Returns the attribute's value as text, or `None` if it is missing or null in the target.
     fn of<'a>(&self, target: &Target<'a>) -> Option<Cow<'a, str>> {
         match self {
             Self::Owner => target.owner.map(Cow::Borrowed),
@@ -190,7 +191,7 @@ impl Attribute {
     }
 }
 
-/// One of [`Attribute::OF_IMAGES`] or a custom property, as Python writes it.
+/// Returns one of [`Attribute::OF_IMAGES`] or a custom property, formatted as Python would.
 pub(super) fn of_image<'a>(image: &'a Image, name: &str) -> Option<Cow<'a, str>> {
     fn text(text: Option<&String>) -> Option<Cow<'_, str>> {
         text.map(|text| Cow::Borrowed(text.as_str()))
@@ -220,11 +221,11 @@ const fn python(value: bool) -> &'static str {
     if value { "True" } else { "False" }
 }
 
-/// Text with attributes of the target in it.
+/// Text with `%(name)s` placeholders for attributes of the target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Template(pub(super) Box<[Part]>);
 
-/// A piece of a [`Template`].
+/// A literal or a placeholder in a [`Template`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Part {
     Literal(Box<str>),
@@ -242,14 +243,15 @@ impl Template {
         matches!(&*self.0, [Part::Attribute(attribute)] if attribute.is_null(target))
     }
 
-    /// Filled in as a URL, whose parts values cannot leave; `None` where the target lacks one.
+    /// Expands the template as a URL, percent-encoding the values so that they cannot change its structure. Returns
+    /// `None` if an attribute is missing or is a dot segment.
     fn url(&self, target: &Target<'_>) -> Option<String> {
         let mut url = String::new();
         for part in &self.0 {
             match part {
                 Part::Literal(text) => url.push_str(text),
                 Part::Attribute(attribute) => match attribute.of(target)? {
-                    // Escaped or not, these are steps within the path.
+                    // These would act as relative path segments even if percent-encoded.
                     dots if dots == "." || dots == ".." => return None,
                     text => url.push_str(&encoded(&text)),
                 },
@@ -258,8 +260,7 @@ impl Template {
         Some(url)
     }
 
-    /// Whether the filled-in text is `value`. A target without one of the attributes matches
-    /// nothing.
+    /// Returns true if the expanded template equals `value`. Returns false if the target lacks any of the attributes.
     fn is(&self, value: &str, target: &Target<'_>, same: fn(&str, &str) -> bool) -> bool {
         let mut rest = value;
         for part in &self.0 {
@@ -279,7 +280,8 @@ impl Template {
     }
 }
 
-/// Whether one of the checks has this outcome: the opposite, if all of them have that one.
+/// Returns `Some(true)` if any check evaluates to `outcome`, `Some(false)` if all evaluate to the opposite, and `None`
+/// if that is undecided.
 fn first(checks: &[Check], question: &Question<'_>, outcome: bool) -> Option<bool> {
     let mut found = Some(false);
     for check in checks {
@@ -300,24 +302,24 @@ fn any_case(a: &str, b: &str) -> bool {
     a.eq_ignore_ascii_case(b) || (!a.is_ascii() && a.to_lowercase() == b.to_lowercase())
 }
 
-/// What is asked of a check.
+/// The inputs for evaluating a check.
 #[derive(Clone, Copy)]
 pub(super) struct Question<'a> {
-    /// What `rule:` refers to.
+    /// The rule set in which `rule:` references are resolved.
     pub(super) rules: &'a Rules,
-    /// The rule that is asked for, as servers are told.
+    /// The name of the rule being enforced, which is sent to remote servers.
     pub(super) rule: &'a str,
-    /// Who asks.
+    /// The caller.
     pub(super) context: &'a Context,
-    /// About what.
+    /// The object being accessed.
     pub(super) target: &'a Target<'a>,
-    /// Who asks servers; without, their checks are undecided.
+    /// The client for remote checks. Without it, they are undecided.
     pub(super) remote: Option<&'a Remote>,
 }
 
 impl Check {
-    /// Whether it holds; `None`: that hangs on a server that was not asked or gave no answer. Ends,
-    /// as [`Rules`] have no cycles.
+    /// Evaluates the check. Returns `None` if the result depends on a remote server that was not asked or did not
+    /// respond. The recursion terminates because [`Rules`] have no cycles.
     pub(super) fn holds(&self, question: &Question<'_>) -> Option<bool> {
         let Question {
             rules,
@@ -358,7 +360,7 @@ impl Check {
         })
     }
 
-    /// The checks directly below.
+    /// Returns the direct operands of `not`, `and` or `or`.
     pub(super) fn children(&self) -> &[Check] {
         match self {
             Self::Not(check) => std::slice::from_ref(check),
@@ -372,7 +374,7 @@ impl Check {
         }
     }
 
-    /// The attributes of the target that it looks at itself.
+    /// Returns the target attributes that this check reads, excluding those of its operands.
     pub(super) fn attributes(&self) -> impl Iterator<Item = &Attribute> {
         let parts: &[Part] = match self {
             Self::Role(Template(parts))
@@ -391,7 +393,7 @@ impl Check {
         })
     }
 
-    /// One line: the operator of a node, or the check as a rule would write it.
+    /// Returns a one-line label: the operator, or the check in policy syntax.
     pub(super) fn label(&self, rules: &Rules) -> String {
         match self {
             Self::Always => "@".into(),

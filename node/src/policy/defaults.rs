@@ -1,22 +1,22 @@
-//! The default rules of image-api 4.2, word for word, with what they are for. All of them apply to
-//! tokens scoped to a project only, but for those that other rules refer to.
+//! The default policy rules, which are Glance's word for word, with their descriptions. All of them require a
+//! project-scoped token, except the base rules that other rules refer to.
 
 use super::Rule;
 
-/// One default rule.
+/// A default policy rule.
 #[derive(Debug, Clone, Copy)]
 pub struct DefaultRule {
-    /// Its name; handlers and policy files use it.
+    /// The rule's name, as used by handlers and policy files.
     pub name: &'static str,
-    /// What it says, in the policy language.
+    /// The rule's expression in the policy language.
     pub check: &'static str,
-    /// What it said before; holds beside `check` where `auth.enforce_new_defaults` is off.
+    /// Glance's legacy default, which also grants access if `auth.enforce_new_defaults` is off.
     pub deprecated: Option<&'static str>,
-    /// Applies to tokens scoped to a project only.
+    /// Whether the rule requires a project-scoped token.
     pub project_scoped: bool,
-    /// What it guards, in words.
+    /// A description of what the rule protects.
     pub description: &'static str,
-    /// The operations that it guards: method and path.
+    /// The operations that the rule protects, as method and path.
     pub operations: &'static [&'static str],
 }
 
@@ -50,8 +50,8 @@ const METADEF_DEFAULT: &str = "rule:metadef_default";
 const MANAGE_IMAGE_CACHE: &str = "rule:manage_image_cache";
 const ADMIN_OR_SERVICE: &str = "rule:context_is_admin or rule:service_api";
 
-/// What must hold too where the old rules do: they say nothing of owners, and the reference looks itself that
-/// only owners and admins change an image, and that no owner answers for a member.
+/// Returns the extra condition that a rule needs when the legacy defaults are enabled. Those ignore ownership, so
+/// Glance checks in code that only owners and admins change an image, and that an owner does not set a member's status.
 pub(super) fn beside_old(rule: &str) -> Option<&'static str> {
     match rule {
         "add_image"
@@ -78,7 +78,7 @@ impl Rule {
 }
 
 impl DefaultRule {
-    /// With what it said before.
+    /// Sets the rule's legacy default.
     const fn was(self, check: &'static str) -> Self {
         Self {
             deprecated: Some(check),
@@ -103,7 +103,7 @@ const fn rule(
     }
 }
 
-/// A rule that others refer to.
+/// Builds a base rule, which exists for other rules to refer to and needs no project scope.
 const fn base(name: &'static str, check: &'static str, description: &'static str) -> DefaultRule {
     DefaultRule {
         project_scoped: false,
@@ -111,7 +111,7 @@ const fn base(name: &'static str, check: &'static str, description: &'static str
     }
 }
 
-/// The default rule of that name.
+/// Looks up a default rule by name.
 pub(super) fn find(name: &str) -> Option<&'static DefaultRule> {
     RULES.iter().find(|rule| rule.name == name)
 }

@@ -1,5 +1,7 @@
-//! Rules while they are read: one may refer to another that comes later. Once all are there,
-//! references are checked: each leads somewhere, none in a circle, no chain is too long.
+//! Collects rules while they are loaded, so that a rule can refer to one that is defined later.
+//!
+//! Once all rules are known, their references are validated: each must exist, there must be no cycle, and no chain may
+//! be too long.
 
 use std::collections::HashMap;
 
@@ -11,13 +13,14 @@ use super::{
 };
 use crate::config::nearest;
 
-/// Rules that refer to each other, one below the other, at most. Evaluation recurses.
+/// The maximum length of a chain of rule references. It is limited because evaluation is recursive.
 pub(super) const MAX_CHAIN: usize = 32;
 
-/// Limit on the checks that one decision may evaluate. Rules that each refer twice to the next one double that number.
+/// The maximum number of checks that one decision may evaluate. Without it, a chain of rules that each refer twice to
+/// the next would take exponential time.
 pub(super) const MAX_CHECKS: usize = 100_000;
 
-/// The rules so far.
+/// The rules that have been defined or referenced so far.
 #[derive(Default)]
 pub(super) struct Draft {
     by_name: HashMap<Box<str>, usize>,
@@ -26,15 +29,15 @@ pub(super) struct Draft {
 
 struct DraftRule {
     name: Box<str>,
-    /// `None` while only referred to.
+    /// The definition, or `None` if the rule has only been referenced so far.
     defined: Option<Defined>,
     besides: Option<Check>,
-    /// The first rule that refers to it.
+    /// The first rule that refers to this one.
     referrer: Option<usize>,
 }
 
 struct Defined {
-    /// Where.
+    /// Where the rule is defined, for error messages.
     place: String,
     text: Box<str>,
     check: Check,
@@ -62,7 +65,7 @@ impl Draft {
         index
     }
 
-    /// Reads one rule and gives its number.
+    /// Parses and defines a rule, and returns its index.
     pub(super) fn define(
         &mut self,
         name: &str,
@@ -90,7 +93,8 @@ impl Draft {
         }
     }
 
-    /// Adds what must hold besides where the rule itself is asked for. It refers to no rule.
+    /// Adds an extra condition that applies only when the rule is enforced directly. The condition must not refer to
+    /// other rules.
     pub(super) fn require(&mut self, name: &str, text: &str) -> Result<(), PolicyError> {
         let index = self.intern(name, None);
         let parsed = language::parse(text, &mut |reference| self.intern(reference, Some(index)));
@@ -105,14 +109,14 @@ impl Draft {
         Ok(())
     }
 
-    /// Notes that something else than rules asks for it.
+    /// Marks a rule as used by something other than a rule, so that it is not reported as unused.
     pub(super) fn asked_for(&mut self, index: usize) {
         if let Some(rule) = self.rules.get_mut(index) {
             rule.referrer = Some(index);
         }
     }
 
-    /// Checks the references and makes the policy.
+    /// Validates the references and builds the compiled rules.
     pub(super) fn compile(self) -> Result<Rules, PolicyError> {
         if let Some(missing) = self.rules.iter().find(|rule| rule.defined.is_none()) {
             let referrer = missing.referrer.and_then(|index| self.rules.get(index));
@@ -179,7 +183,8 @@ impl Draft {
         count
     }
 
-    /// How many rules lie below each other from this one on. `path` is the chain above it.
+    /// Returns the length of the longest reference chain that starts at this rule. `path` is the chain that led to it,
+    /// for detecting cycles.
     fn height(
         &self,
         index: usize,
@@ -208,7 +213,7 @@ impl Draft {
         }
         let mut height = 1;
         for reference in below {
-            // Bounds the recursion here, too.
+            // This also limits the recursion of this function.
             if path.len() < MAX_CHAIN {
                 height = height.max(1 + self.height(reference, path, heights)?);
             } else {
@@ -237,7 +242,7 @@ impl DraftRule {
             .unwrap_or_default()
     }
 
-    /// What is most likely not meant, in words.
+    /// Returns warnings about likely mistakes in this rule.
     fn slips(&self) -> Vec<String> {
         let mut names = Vec::new();
         if let Some(defined) = &self.defined {
@@ -269,7 +274,7 @@ impl DraftRule {
             .collect()
     }
 
-    /// That nothing asks for it, in words.
+    /// Returns a warning if nothing uses this rule.
     fn unused(&self) -> Option<String> {
         if self.referrer.is_some() || defaults::find(&self.name).is_some() {
             return None;
@@ -296,7 +301,7 @@ fn references(check: &Check, found: &mut Vec<usize>) {
     }
 }
 
-/// Returns the first id of a service token that the check compares.
+/// Returns the first ID attribute of a service token that the check compares.
 fn find_service_id(check: &Check) -> Option<&'static str> {
     if let Check::Equal(Subject::Caller(Caller::Service(name)), _) = check {
         return Some(*name);
@@ -304,7 +309,7 @@ fn find_service_id(check: &Check) -> Option<&'static str> {
     check.children().iter().find_map(find_service_id)
 }
 
-/// Names in `%(name)s` that are custom properties'.
+/// Collects the `%(name)s` placeholders that refer to custom properties.
 fn properties<'c>(check: &'c Check, found: &mut Vec<&'c str>) {
     for attribute in check.attributes() {
         if let Attribute::Image(name) = attribute

@@ -1,105 +1,105 @@
-//! Why a policy cannot be used.
+//! Errors from loading a policy.
 
 use std::path::PathBuf;
 
 use super::{SyntaxError, draft};
 
-/// Why a policy cannot be used. The service does not start with one that it understands in part,
-/// and keeps the one it has when it is to read such a one later.
+/// Why a policy cannot be loaded. A partly valid policy is never used: at startup the node fails, and on a reload it
+/// keeps its current policy.
 #[derive(Debug, thiserror::Error)]
 pub enum PolicyError {
     /// A file or directory cannot be read.
     #[error("{}: {source}", file.display())]
     Unreadable {
-        /// The file.
+        /// The path of the file or directory.
         file: PathBuf,
-        /// The cause.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// The file is larger than any policy.
+    /// A file exceeds the size limit.
     #[error("{}: larger than {max} bytes", file.display())]
     TooLarge {
-        /// The file.
+        /// The path of the file.
         file: PathBuf,
-        /// The bound.
+        /// The limit, in bytes.
         max: u64,
     },
-    /// A directory has more files than anybody needs.
+    /// A policy directory has too many files.
     #[error("{}: more than {max} files", dir.display())]
     TooMany {
-        /// The directory.
+        /// The path of the directory.
         dir: PathBuf,
-        /// The bound.
+        /// The maximum number of files.
         max: usize,
     },
     /// The file is not a mapping of names to rules.
     #[error("{}:{line}: {message}", file.display())]
     Malformed {
-        /// The file.
+        /// The path of the file.
         file: PathBuf,
-        /// 1-based.
+        /// The line number, starting at 1.
         line: usize,
-        /// What is wrong.
+        /// A description of the error.
         message: String,
     },
-    /// The file of property protections is wrong.
+    /// The property protection file is invalid or unreadable.
     #[error("{place}: {message}")]
     Protection {
-        /// File and line.
+        /// The file and line of the error.
         place: String,
-        /// What is wrong.
+        /// A description of the error.
         message: String,
     },
-    /// A rule cannot be read.
+    /// A rule has a syntax error.
     #[error("{place}: rule `{rule}`: {source}")]
     Syntax {
-        /// File and line, or the defaults.
+        /// Where the rule is defined: a file and line, or the defaults.
         place: String,
-        /// Its name.
+        /// The rule's name.
         rule: String,
-        /// What is wrong.
+        /// The syntax error.
         source: SyntaxError,
     },
-    /// A rule refers to one that does not exist.
+    /// A rule refers to a rule that does not exist.
     #[error("{place}: rule `{rule}` refers to `rule:{reference}`, which does not exist")]
     UnknownReference {
-        /// File and line, or the defaults.
+        /// Where the referring rule is defined: a file and line, or the defaults.
         place: String,
-        /// Its name.
+        /// The name of the referring rule.
         rule: String,
-        /// The missing name.
+        /// The name of the missing rule.
         reference: String,
     },
-    /// Rules that refer to each other in a circle.
+    /// Rule references form a cycle.
     #[error("{place}: rule `{rule}` refers to itself: {circle}")]
     Circle {
-        /// File and line, or the defaults.
+        /// Where the rule is defined: a file and line, or the defaults.
         place: String,
-        /// A rule of the circle.
+        /// The name of a rule in the cycle.
         rule: String,
-        /// `a -> b -> a`
+        /// The cycle, in the form `a -> b -> a`.
         circle: String,
     },
-    /// A chain of references longer than the bound.
+    /// A chain of rule references is too long.
     #[error("{place}: rule `{rule}` refers to more than {max} rules below each other", max = draft::MAX_CHAIN)]
     TooDeep {
-        /// File and line, or the defaults.
+        /// Where the rule is defined: a file and line, or the defaults.
         place: String,
-        /// Its name.
+        /// The rule's name.
         rule: String,
     },
     /// A rule that would take too long to evaluate.
     #[error("{place}: rule `{rule}` expands to more than {max} checks", max = draft::MAX_CHECKS)]
     TooManyChecks {
-        /// File and line, or the defaults.
+        /// Where the rule is defined: a file and line, or the defaults.
         place: String,
-        /// Its name.
+        /// The rule's name.
         rule: String,
     },
 }
 
 impl PolicyError {
-    /// The key of the configuration that names what is wrong.
+    /// Returns the configuration key to report this error under.
     pub fn key(&self) -> &'static str {
         match self {
             Self::Protection { .. } => "auth.property_protection_file",

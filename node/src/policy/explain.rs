@@ -1,4 +1,4 @@
-//! Why a rule holds or does not: the tree of its checks, each with its outcome.
+//! Explains a policy decision as a tree of checks, each with its outcome.
 
 use std::fmt::{self, Display};
 
@@ -11,22 +11,22 @@ use super::{
 };
 use crate::auth::Context;
 
-/// A check, its outcome, and those below it.
+/// A check with its outcome and its sub-checks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Explained {
-    /// As a rule would write it, or the operator.
+    /// The check in policy syntax, or the operator.
     pub check: String,
-    /// Whether it holds for this caller and target; `None`: that hangs on a server, which is not
-    /// asked here.
+    /// Whether the check holds for this caller and target. `None` if that depends on a remote server, which is not
+    /// contacted for an explanation.
     pub holds: Option<bool>,
-    /// What it is made of.
+    /// The operands of an operator, or the body of a referenced rule.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub below: Vec<Explained>,
 }
 
 impl Rules {
-    /// The rule as a tree, each check with its outcome for this caller and target. `None`: there is
-    /// no such rule, and what asks for it is refused.
+    /// Evaluates a rule for a caller and target, and returns the tree of its checks with their outcomes. Returns `None`
+    /// if the rule does not exist, in which case it would deny every request.
     pub fn explain(&self, rule: &str, context: &Context, target: &Target<'_>) -> Option<Explained> {
         let found = self.named(rule)?;
         let question = Question {
@@ -86,7 +86,7 @@ impl Explained {
     }
 }
 
-/// One line per check, indented.
+/// Prints one indented line per check.
 impl Display for Explained {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.write(f, 0)

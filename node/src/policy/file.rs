@@ -1,11 +1,12 @@
-//! A policy file: one YAML or JSON mapping from rule names to rules. A rule is text or, in the old form, a list of lists.
+//! Parses a policy file, which is a YAML or JSON mapping from rule names to rules. A rule is a string or, in the legacy
+//! form, a list of lists.
 
 use crate::yaml::{self, Error, Kind, Member, Node};
 
-/// Bytes of a policy file at most; every rule of the defaults with comments is about 30 KiB.
+/// The maximum size of a policy file, in bytes. A file with all default rules and their comments is about 30 KiB.
 pub(super) const MAX_BYTES: u64 = 1 << 20;
 
-/// One entry of the file.
+/// A named rule in a policy file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) line: usize,
@@ -13,12 +14,12 @@ pub(super) struct Entry {
     pub(super) rule: RuleText,
 }
 
-/// The rule as written.
+/// A rule as written in the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum RuleText {
-    /// The policy language.
+    /// An expression in the policy language.
     Text(String),
-    /// `or` of `and`s.
+    /// The legacy list form: the outer list is joined by `or`, and each inner list by `and`.
     List(Vec<Vec<String>>),
 }
 
@@ -37,7 +38,7 @@ impl std::fmt::Display for RuleText {
     }
 }
 
-/// Reads the entries in their order, repeated names included. An empty file has none.
+/// Parses the entries in file order, including repeated names. An empty file has no entries.
 pub(super) fn read(text: &str) -> Result<Vec<Entry>, Error> {
     let Node { line, kind } = yaml::read(text)?;
     match kind {
@@ -84,7 +85,8 @@ fn read_alternative(node: Node) -> Result<Vec<String>, Error> {
     Ok(Vec::from_iter((!check.is_empty()).then_some(check)))
 }
 
-/// Null is refused. oslo.policy reads it as "always", but it usually comes from an unquoted `!`, which means "never".
+/// Reads a string value and rejects null. oslo.policy treats null as "always", but it usually comes from an unquoted
+/// `!`, which means "never".
 fn read_text(node: Node, what: &str) -> Result<String, Error> {
     let problem = match node.kind {
         Kind::Bool(_, text) | Kind::Text(text) => return Ok(text),

@@ -1,41 +1,41 @@
-//! The rules of images as the handlers ask them: who the target is, and whether a refusal is 404
-//! (the caller cannot see the image) or 403 (it can).
+//! Authorization of image operations for the handlers. This module builds the policy target, and decides whether a
+//! denial is a 404 (the caller cannot see the image) or a 403 (it can).
 //!
-//! What every check does, in order:
-//! 1. a token that is not scoped to a project is refused: 403;
-//! 2. an image that the caller cannot see by image-api 4.3 is 404;
-//! 3. the rule itself. Where it does not hold, `get_image` tells whether that is 403, or 404 as well.
+//! A check on an image proceeds in this order:
+//! 1. A token that is scoped to the system or a domain gets 403.
+//! 2. An image that is hidden from the caller by its visibility and owner gives 404.
+//! 3. The rule is evaluated. If it denies, the result is 403 if `get_image` allows access, and 404 otherwise.
 //!
-//! `is_member` is always: the caller's own project is a member of the image, whatever it answered.
+//! Throughout, `is_member` means that the caller's project is a member of the image, whatever the member's status.
 
 use glimpse_registry::image::{Image, Visibility};
 
 use super::{Policy, Target};
 use crate::auth::Context;
 
-/// The rule that says who sees an image at all.
+/// The rule that decides whether a caller can see an image at all.
 const SEES: &str = "get_image";
 
-/// A refusal.
+/// Why access is denied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
-    /// The image (or the member's row) does not exist for this caller: 404.
+    /// The image or member record is hidden from this caller (404).
     #[error("not found")]
     NotFound,
-    /// 403; why, for the log.
+    /// The operation is not allowed (403). The reason is for the log.
     #[error("not allowed: {0}")]
     Forbidden(String),
 }
 
 impl Denied {
-    /// Of a rule that does not hold.
+    /// Creates the denial for a rule that does not hold.
     pub(super) fn by(rule: &str) -> Self {
         Self::Forbidden(format!("the policy's {rule:?} does not hold"))
     }
 }
 
-/// Whether the caller sees the image by image-api 4.3: an admin all; everyone public, community and
-/// ownerless ones; a project its own and those shared with it.
+/// Returns true if the image is visible to the caller, regardless of the policy. Admins see all images. Everyone sees
+/// public, community and ownerless images. A project also sees its own images and those shared with it.
 pub fn is_visible(context: &Context, image: &Image, is_member: bool) -> bool {
     let attributes = &image.attributes;
     context.is_admin
@@ -49,13 +49,14 @@ pub fn is_visible(context: &Context, image: &Image, is_member: bool) -> bool {
         }
 }
 
-/// Whether a list shows the image: visible by image-api 4.3 and by `get_image`. Does not allocate.
+/// Returns true if a listing shows the image to the caller: it is visible and `get_image` allows access. Does not
+/// allocate.
 pub fn sees(policy: &Policy, context: &Context, image: &Image, is_member: bool) -> bool {
     is_visible(context, image, is_member)
         && policy.allows(SEES, context, &target(context, image, is_member))
 }
 
-/// Whether one rule holds on an image that the caller is known to see by image-api 4.3.
+/// Evaluates a rule on an image that is already known to be visible to the caller.
 pub fn allows(
     policy: &Policy,
     rule: &str,
@@ -66,9 +67,8 @@ pub fn allows(
     policy.allows(rule, context, &target(context, image, is_member))
 }
 
-/// One rule on one image: `get_image`, `modify_image`, `delete_image`, `upload_image`,
-/// `download_image`, `deactivate`, `add_member`, `get_members` and all others but those about one
-/// member's row ([`check_member`]). That only shared images have members is the handler's to check.
+/// Enforces a rule on an image, such as `get_image`, `modify_image`, `download_image` or `add_member`. Rules about a
+/// single member record use [`check_member`] instead. The handler must check that only shared images have members.
 pub fn check(
     policy: &Policy,
     rule: &str,
@@ -80,15 +80,15 @@ pub fn check(
     if is_visible(context, image, is_member) && allows(policy, rule, context, image, is_member) {
         return Ok(());
     }
-    // Of an image that the caller cannot see it learns nothing.
+    // Reveal nothing about an image that the caller cannot see.
     match rule != SEES && sees(policy, context, image, is_member) {
         true => Err(Denied::by(rule)),
         false => Err(Denied::NotFound),
     }
 }
 
-/// A change of visibility (or its first value, for an existing image): `publicize_image`,
-/// `communitize_image`; the others need no rule of their own. `modify_image` is checked besides.
+/// Enforces `publicize_image` or `communitize_image` when the visibility of an existing image is set. The other
+/// visibilities have no rule of their own. `modify_image` must be checked separately.
 pub fn check_visibility(
     policy: &Policy,
     context: &Context,
@@ -102,9 +102,8 @@ pub fn check_visibility(
     }
 }
 
-/// `add_image` for an image that does not exist yet, and the rule of its visibility. `owner` is the
-/// one that the image will have: the caller's project unless the request says otherwise; a request
-/// for `null` is `None`.
+/// Enforces `add_image` and the rule for the requested visibility before an image is created. `owner` is the new
+/// image's owner: the caller's project unless the request names another, or `None` if it asks for `null`.
 pub fn check_create(
     policy: &Policy,
     context: &Context,
@@ -124,8 +123,8 @@ pub fn check_create(
     }
 }
 
-/// A rule about no image in particular (`get_images`, `stores_info_detail`, `tasks_api_access`,
-/// the rules of the cache): the target is the caller's own project.
+/// Enforces a rule that is not about a specific image, such as `get_images`, `stores_info_detail`, `tasks_api_access`
+/// or a cache rule. The target is the caller's own project.
 pub fn check_project(policy: &Policy, rule: &str, context: &Context) -> Result<(), Denied> {
     let target = Target {
         owner: context.project_id.as_deref(),
@@ -138,9 +137,8 @@ pub fn check_project(policy: &Policy, rule: &str, context: &Context) -> Result<(
     }
 }
 
-/// `get_member`, `modify_member` or `delete_member` about the row of the project `asked`. A row
-/// that `get_member` refuses does not exist for the caller (404), so a consumer sees its own row
-/// only.
+/// Enforces `get_member`, `modify_member` or `delete_member` on the member record of project `asked`. If `get_member`
+/// denies access, the result is 404, so a consumer sees only its own record.
 pub fn check_member(
     policy: &Policy,
     rule: &str,
@@ -163,7 +161,7 @@ pub fn check_member(
     }
 }
 
-/// That the image exists for the caller.
+/// Fails unless the caller can see the image.
 fn visible(
     policy: &Policy,
     context: &Context,
@@ -190,8 +188,8 @@ const fn visibility_rule(visibility: Visibility) -> Option<&'static str> {
     }
 }
 
-/// `%(member_id)s` is the caller's own project where the image is shared with it. An ownerless
-/// image has no `%(project_id)s`, so no rule that asks for the owner holds.
+/// Builds the policy target for an image. `%(member_id)s` is the caller's project if the image is shared with it. An
+/// ownerless image has no `%(project_id)s`, so ownership checks never hold for it.
 fn target<'a>(context: &'a Context, image: &'a Image, is_member: bool) -> Target<'a> {
     let attributes = &image.attributes;
     let member = is_member && attributes.visibility == Visibility::Shared;

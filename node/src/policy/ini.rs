@@ -1,8 +1,9 @@
-//! The form of property-protection files: sections of keys, as Python's `configparser` reads them
-//! (`key = value` or `key: value`, `#` and `;` for comments, indented lines continue a value,
-//! `[DEFAULT]` speaks for all sections). Values are taken as they are: no `%` interpolation.
+//! Parses the INI format of property protection files as Python's `configparser` does.
+//!
+//! Entries are `key = value` or `key: value`, comments start with `#` or `;`, indented lines continue a value, and
+//! `[DEFAULT]` supplies defaults for all sections. There is no `%` interpolation.
 
-/// What is wrong with a file, and in which line.
+/// A parse error with its line number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Malformed {
     pub(super) line: usize,
@@ -12,10 +13,10 @@ pub(super) struct Malformed {
 /// A section with its keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Section {
-    /// 1-based.
+    /// The line number of the section header, starting at 1.
     pub(super) line: usize,
     pub(super) name: String,
-    /// In lower case, with values and lines.
+    /// The section's entries, each as lower-case key, value and line number.
     pub(super) keys: Vec<(String, String, usize)>,
 }
 
@@ -27,7 +28,7 @@ impl Section {
     }
 }
 
-/// Reads the sections in their order.
+/// Parses the sections in file order.
 pub(super) fn read(text: &str) -> Result<Vec<Section>, Malformed> {
     let mut sections: Vec<Section> = Vec::new();
     let wrong = |line: usize, message: String| Malformed { line, message };
@@ -45,7 +46,7 @@ pub(super) fn read(text: &str) -> Result<Vec<Section>, Malformed> {
             value.push_str(content);
             continue;
         }
-        // To the last bracket: the name is a pattern, which may have some of its own.
+        // Split at the last bracket, because the name is a regular expression that may contain brackets.
         if let Some((name, _)) = content.strip_prefix('[').and_then(|s| s.rsplit_once(']')) {
             if name.is_empty() {
                 return Err(wrong(line, "a section has no name".to_owned()));
@@ -79,7 +80,7 @@ pub(super) fn read(text: &str) -> Result<Vec<Section>, Malformed> {
     Ok(with_defaults(sections))
 }
 
-/// What `[DEFAULT]` says goes to every section that does not say it itself.
+/// Copies the keys of `[DEFAULT]` into every section that does not set them.
 fn with_defaults(mut sections: Vec<Section>) -> Vec<Section> {
     let Some(at) = sections.iter().position(|s| s.name == "DEFAULT") else {
         return sections;

@@ -1,24 +1,24 @@
-//! The policy language: text of a rule to a [`Check`].
+//! Parses the oslo.policy language into a [`Check`].
 //!
-//! A rule is empty (always), or checks joined by `not`, `and`, `or` (binding in that order) and
-//! parentheses. Words are split at white space; parentheses may touch them. A check is `@`
-//! (always), `!` (never), `rule:<name>`, `role:<name>`, or `<kind>:<match>`, where kind is an
-//! attribute of the caller or a quoted literal, or the URL of a server (`remote`), and match is text with `%(name)s` for attributes
-//! of the target: `project_id` (or `owner`), `visibility`, `member_id`, `id`, and of an image its
-//! other attributes and custom properties. What a target lacks matches nothing. A null attribute matches the literal `None`.
+//! A rule is either empty, which always holds, or checks combined with parentheses, `not`, `and` and `or`, in that
+//! order of precedence. Words are separated by whitespace, and parentheses may be attached to them. A check is `@`
+//! (always), `!` (never), `rule:<name>`, `role:<name>`, the URL of a remote server (see `remote`), or `<kind>:<match>`.
 //!
-//! The reference logs a rule that it cannot read and refuses by it for ever; here such a rule is
-//! an error at load.
+//! The kind is an attribute of the caller or a quoted literal. The match is text in which `%(name)s` stands for an
+//! attribute of the target: `project_id` (or `owner`), `visibility`, `member_id`, `id`, or any other attribute or
+//! custom property of an image. A missing attribute matches nothing, and a null attribute matches the literal `None`.
+//!
+//! Glance logs an unparsable rule and then always denies it. Glimpse treats it as an error at load time.
 
 use super::check::{Attribute, Caller, Check, Part, Subject, Template};
 
-/// Nesting of one rule at most; the parser and the evaluation recurse.
+/// The maximum nesting depth of a rule. It is limited because parsing and evaluation are recursive.
 pub(super) const MAX_DEPTH: usize = 64;
 
-/// Why a rule cannot be read.
+/// Why a rule cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SyntaxError {
-    /// Only white space.
+    /// The rule contains only whitespace.
     #[error("the rule is blank; write \"\" or \"@\" for always, \"!\" for never")]
     Blank,
     /// A check was expected.
@@ -30,30 +30,30 @@ pub enum SyntaxError {
     /// `(` without `)` or the reverse.
     #[error("parentheses do not match")]
     Parentheses,
-    /// A word that is not `kind:match`.
+    /// A word is not of the form `kind:match`.
     #[error("`{0}` is not a check; a check is `kind:match`, `@` or `!`")]
     NotACheck(String),
-    /// `http:` or `https:`.
+    /// An `http:` or `https:` check is not a valid URL with a fixed host.
     #[error("`{0}` is no URL of a server")]
     Remote(String),
-    /// The kind is not known.
+    /// The kind is not a known attribute of the caller.
     #[error("the caller has no attribute `{0}`; it has {known}", known = Caller::NAMES.join(", "))]
     UnknownCaller(String),
-    /// `%()s`
+    /// A placeholder has no name (`%()s`).
     #[error("`{0}`: a name is missing in `%()s`")]
     Nameless(String),
-    /// `%` that does not start `%(name)s`.
+    /// A `%` is neither doubled nor the start of `%(name)s`.
     #[error("`{0}`: a `%` must be part of `%(name)s`, or doubled")]
     Template(String),
-    /// Nested beyond `MAX_DEPTH`.
+    /// The rule is nested deeper than `MAX_DEPTH`.
     #[error("nested deeper than {MAX_DEPTH}")]
     TooDeep,
 }
 
-/// Gives every rule name a number, so that `rule:` checks hold an index.
+/// Maps a rule name to an index, so that `rule:` checks need no lookup by name.
 pub(super) type Intern<'a> = dyn FnMut(&str) -> usize + 'a;
 
-/// Reads a rule in the text form.
+/// Parses a rule in text form.
 pub(super) fn parse(text: &str, intern: &mut Intern<'_>) -> Result<Check, SyntaxError> {
     if text.is_empty() {
         return Ok(Check::Always);
@@ -75,8 +75,8 @@ pub(super) fn parse(text: &str, intern: &mut Intern<'_>) -> Result<Check, Syntax
     }
 }
 
-/// Reads a rule in the list form: the outer list is joined by `or`, each inner list by `and`; the
-/// strings are single checks.
+/// Parses a rule in list form. The outer list is joined by `or` and each inner list by `and`; each string is a single
+/// check.
 pub(super) fn parse_list(
     alternatives: &[Vec<String>],
     intern: &mut Intern<'_>,
@@ -95,7 +95,7 @@ pub(super) fn parse_list(
     })
 }
 
-/// The one check, or all of them under `node`.
+/// Combines checks with the operator `node`. A single check is returned as is.
 fn joined(mut checks: Vec<Check>, node: fn(Vec<Check>) -> Check) -> Check {
     match (checks.len(), checks.pop()) {
         (1, Some(only)) => only,
@@ -129,13 +129,14 @@ impl std::fmt::Display for Token<'_> {
     }
 }
 
-/// Parentheses at the ends of a word stand for themselves; those within it belong to `%(name)s`.
+/// Splits a rule into tokens. Parentheses at either end of a word are tokens; those inside it belong to `%(name)s`.
 fn tokens(text: &str) -> Result<Vec<Token<'_>>, SyntaxError> {
     let mut tokens = Vec::new();
     for word in text.split_whitespace() {
         let rest = word.trim_start_matches('(');
         tokens.extend(std::iter::repeat_n(Token::Open, word.len() - rest.len()));
-        // oslo.policy takes a word between quotes for a string, such as `'a':'b'`, and then rejects the whole rule.
+        // oslo.policy treats a word enclosed in quotes, such as `'a':'b'`, as a string and then rejects the whole
+        // rule.
         if unquote(rest).is_some() {
             return Err(SyntaxError::NotACheck(rest.into()));
         }
@@ -213,7 +214,7 @@ impl Parser<'_, '_, '_> {
     }
 }
 
-/// Reads one check.
+/// Parses a single check.
 fn single(text: &str, intern: &mut Intern<'_>) -> Result<Check, SyntaxError> {
     match text {
         "@" => return Ok(Check::Always),
@@ -233,7 +234,7 @@ fn single(text: &str, intern: &mut Intern<'_>) -> Result<Check, SyntaxError> {
     }
 }
 
-/// `http:` or `https:`; the server is the rule's own, and only what follows depends on the target.
+/// Parses an `http:` or `https:` check. The host must be a literal; only what follows it may depend on the target.
 fn remote(text: &str) -> Result<Check, SyntaxError> {
     let bad = || SyntaxError::Remote(text.into());
     let url = template(text)?;
@@ -251,8 +252,8 @@ fn remote(text: &str) -> Result<Check, SyntaxError> {
     }
 }
 
-/// The left side of `kind:match`: a quoted literal, one of the bare literals, or the caller's
-/// attribute.
+/// Parses the left side of `kind:match`: a quoted literal, `True`, `False`, `None`, an integer or an attribute of the
+/// caller.
 fn subject(kind: &str) -> Result<Subject, SyntaxError> {
     if let Some(text) = unquote(kind) {
         return Ok(Subject::Literal(text.into()));
@@ -274,7 +275,7 @@ fn unquote(text: &str) -> Option<&str> {
     quotes.find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote))
 }
 
-/// The right side: literal text with `%(name)s` in it; `%%` is one `%`.
+/// Parses the right side of `kind:match`: literal text with `%(name)s` placeholders, where `%%` stands for `%`.
 fn template(text: &str) -> Result<Template, SyntaxError> {
     let bad = || SyntaxError::Template(text.into());
     let mut parts = Vec::new();

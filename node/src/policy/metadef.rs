@@ -1,13 +1,14 @@
-//! The rules of metadata definitions as the handlers ask them (image-api 4.2): the target is the
-//! namespace. One that the caller may not see is 404, whatever is asked of it; else a refusal is 403.
+//! Authorization of metadata definition operations for the handlers. The policy target is the namespace.
+//!
+//! A namespace that the caller cannot see gives 404 for every operation. Other denials give 403.
 
 use glimpse_registry::metadef::Namespace;
 
 use super::{Policy, Target, image::Denied};
 use crate::auth::Context;
 
-/// Whether the caller's project sees the namespace: an admin all; everyone public and ownerless
-/// ones; a project its own.
+/// Returns true if the namespace is visible to the caller, regardless of the policy. Admins see all namespaces,
+/// everyone sees public and ownerless ones, and a project also sees its own.
 pub fn is_visible(context: &Context, namespace: &Namespace) -> bool {
     let attributes = &namespace.attributes;
     context.is_admin
@@ -16,12 +17,12 @@ pub fn is_visible(context: &Context, namespace: &Namespace) -> bool {
         || attributes.owner == context.project_id
 }
 
-/// Whether a list shows the namespace.
+/// Returns true if a listing shows the namespace to the caller.
 pub fn sees(policy: &Policy, context: &Context, namespace: &Namespace) -> bool {
     is_visible(context, namespace) && holds(policy, "get_metadef_namespace", context, namespace)
 }
 
-/// One rule on one namespace, or on anything in it.
+/// Enforces a rule on a namespace or on an item in it.
 pub fn check(
     policy: &Policy,
     rule: &str,
@@ -45,8 +46,8 @@ pub fn check(
     }
 }
 
-/// One rule on no namespace in particular: the target is the caller's own project. Who may look at no
-/// namespace finds nothing here either, as in the reference.
+/// Enforces a rule that is not about a specific namespace, with the caller's own project as the target. As in Glance, a
+/// denied caller that may not read namespaces gets 404 instead of 403.
 pub fn check_project(policy: &Policy, rule: &str, context: &Context) -> Result<(), Denied> {
     let refused = super::image::check_project(policy, rule, context);
     let looks = || super::image::check_project(policy, "get_metadef_namespace", context).is_ok();

@@ -1,10 +1,10 @@
-//! Who may do what: the oslo.policy language, parsed once to a compiled form, and the default rules
-//! of image-api 4.2 verbatim in one table; with them, who may touch which custom property
-//! ([`protection`]). Files are read again when they change; the compiled
-//! rules are then replaced as a whole, between one question and the next.
+//! Authorization: the oslo.policy language, Glance's default rules, and property protections ([`protection`]).
 //!
-//! Handlers do not ask [`Policy::allows`] about images: [`image`] knows what the target is and
-//! when a refusal is 404 instead of 403.
+//! Rules are compiled when they are loaded. When a file changes, the compiled rules are replaced atomically, so each
+//! decision sees one version.
+//!
+//! For images, handlers use [`image`] instead of calling [`Policy::allows`]. That module builds the target and decides
+//! when a denial is a 404 instead of a 403.
 
 mod check;
 pub mod defaults;
@@ -35,26 +35,26 @@ pub use sources::Sources;
 
 use crate::{auth::Context, config::Problem};
 
-/// What a rule is asked about: the `%(name)s` of a check.
+/// The object that a rule is evaluated against. It supplies the `%(name)s` values of a check.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Target<'a> {
-    /// `%(project_id)s` and `%(owner)s`: owner of the image.
+    /// `%(project_id)s` and `%(owner)s`: the project that owns the object.
     pub owner: Option<&'a str>,
-    /// `%(visibility)s`
+    /// `%(visibility)s`: the object's visibility.
     pub visibility: Option<&'a str>,
-    /// `%(member_id)s`: the project itself when it is a member, or the member asked about.
+    /// `%(member_id)s`: the caller's project if it is a member, or the member that the request is about.
     pub member_id: Option<&'a str>,
-    /// `%(id)s`
+    /// `%(id)s`: the image ID.
     pub id: Option<ImageId>,
-    /// What has the other attributes and the custom properties.
+    /// The image, which supplies all other attributes and the custom properties.
     pub image: Option<&'a Image>,
 }
 
-/// The rules that hold now, and where they come from.
+/// The rules currently in effect, and the files that they are loaded from.
 #[derive(Debug)]
 pub struct Policy {
     rules: ArcSwap<Rules>,
-    /// Without it rules that name servers refuse.
+    /// The client for remote checks. Without it, rules that depend on them deny.
     remote: Option<Remote>,
     watched: Mutex<Watched>,
 }
@@ -62,25 +62,25 @@ pub struct Policy {
 #[derive(Debug)]
 struct Watched {
     sources: Sources,
-    /// Of the files when they were read last.
+    /// The metadata of the files when they were last read.
     stamps: Vec<sources::Stamp>,
-    /// Why the files as they are now cannot be used; the rules of before hold.
+    /// Why the current files cannot be loaded. While this is set, the previous rules stay in effect.
     failed: Option<String>,
 }
 
-/// What [`Policy::reread`] came to.
+/// The result of [`Policy::reread`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reread {
     /// No file has changed.
     Unchanged,
     /// The rules were replaced.
     Replaced,
-    /// The files cannot be used; the rules of before hold. Told once per change.
+    /// The files cannot be loaded, so the previous rules stay in effect. Reported once per change.
     Kept(String),
 }
 
 impl Policy {
-    /// The rules of image-api 4.2.
+    /// Returns a policy with only the default rules.
     #[expect(
         clippy::expect_used,
         reason = "they are constants of this program, and a test loads them"
@@ -89,12 +89,12 @@ impl Policy {
         Self::load(Sources::none()).expect("the default rules are well formed")
     }
 
-    /// The defaults with the rules of the files in their place.
+    /// Loads the default rules, overridden by those in the given files.
     ///
     /// # Errors
     /// See [`PolicyError`].
     pub fn load(sources: Sources) -> Result<Self, PolicyError> {
-        // Before the files are read: what changes meanwhile is seen the next time.
+        // Take the stamps before reading, so that a concurrent change is detected next time.
         let stamps = sources.stamps();
         let rules = Rules::load(&sources)?;
         Ok(Self::of(rules, sources, stamps))
@@ -112,7 +112,7 @@ impl Policy {
         }
     }
 
-    /// With what asks the servers that rules name.
+    /// Sets the client for remote checks.
     pub fn asking(self, remote: Remote) -> Self {
         Self {
             remote: Some(remote),
@@ -120,7 +120,7 @@ impl Policy {
         }
     }
 
-    /// From the text of one file; `path` is for errors.
+    /// Builds a policy from the text of one file. `path` is used only in errors.
     #[cfg(test)]
     pub(crate) fn parse(text: &str, path: &std::path::Path) -> Result<Self, PolicyError> {
         let sources = Sources::none();
@@ -128,25 +128,25 @@ impl Policy {
         Ok(Self::of(rules, sources, Vec::new()))
     }
 
-    /// The rules as they are now; those that a reader holds stay as they are.
+    /// Returns a snapshot of the current rules, which later reloads do not affect.
     pub fn rules(&self) -> Arc<Rules> {
         self.rules.load_full()
     }
 
-    /// See [`Rules::allows`]. It may block for `auth.remote.timeout`, on a thread of the runtime that
-    /// gives its other work away before.
+    /// Evaluates a rule; see [`Rules::allows`]. A remote check may block the calling thread for up to
+    /// `auth.remote.timeout`, after the runtime has moved that thread's other tasks elsewhere.
     pub fn allows(&self, rule: &str, context: &Context, target: &Target<'_>) -> bool {
         let rules = self.rules.load();
         rules.allows(rule, context, target, self.remote.as_ref())
     }
 
-    /// See [`Rules::may`].
+    /// Checks a property protection; see [`Rules::may`].
     pub fn may(&self, action: protection::Action, property: &str, context: &Context) -> bool {
         let rules = self.rules.load();
         rules.may(action, property, context, self.remote.as_ref())
     }
 
-    /// What is most likely a slip in the files, and whether they cannot be used at all any more.
+    /// Returns warnings about likely mistakes in the files, and about files that can no longer be loaded.
     pub fn warnings(&self) -> Vec<Problem> {
         let failed = self.watched.lock().failed.clone().map(|cause| {
             format!("cannot be used as it is now, and the rules of before hold: {cause}")
@@ -160,17 +160,17 @@ impl Policy {
             .collect()
     }
 
-    /// Whether the files as they are now cannot be used.
+    /// Returns true if the current files cannot be loaded, so that older rules are in effect.
     pub fn is_stale(&self) -> bool {
         self.watched.lock().failed.is_some()
     }
 
-    /// Reads the files again if they have changed. Blocks on the disk.
+    /// Reloads the files if they have changed. Blocks on disk I/O.
     pub fn reread(&self) -> Reread {
         let mut watched = self.watched.lock();
         let stamps = watched.sources.stamps();
         let changed = stamps != watched.stamps;
-        // What failed is tried again: what kept it from being read may show in no stamp.
+        // Always retry after a failure, because fixing its cause may not change any stamp.
         if !changed && watched.failed.is_none() {
             return Reread::Unchanged;
         }
@@ -193,10 +193,10 @@ impl Policy {
         }
     }
 
-    /// Takes the rules from other files from now on.
+    /// Switches to other policy files and loads them.
     ///
     /// # Errors
-    /// See [`PolicyError`]; then nothing has changed.
+    /// See [`PolicyError`]. On error, nothing has changed.
     pub fn replace(&self, sources: Sources) -> Result<(), PolicyError> {
         let mut watched = self.watched.lock();
         let stamps = sources.stamps();
@@ -211,7 +211,7 @@ impl Policy {
     }
 }
 
-/// Text as a part of a URL or form.
+/// Percent-encodes text for a URL or a form.
 fn encoded(text: &str) -> String {
     percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string()
 }

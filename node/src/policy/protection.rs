@@ -1,6 +1,6 @@
-//! Property protections (image-api 4.4): who may create, read, change and delete custom properties
-//! by their names. The first section whose pattern is found in the name decides; a name that none
-//! is found in is nobody's.
+//! Property protections, which control by name who may create, read, update and delete custom properties.
+//!
+//! The first section whose pattern matches anywhere in the name decides. If no section matches, all access is denied.
 
 use std::path::Path;
 
@@ -18,47 +18,47 @@ use super::{
 };
 use crate::auth::Context;
 
-/// Most bytes of one compiled pattern.
+/// The maximum size of a compiled pattern, in bytes.
 const PATTERN_BYTES: usize = 1 << 20;
 
-/// Names that belong to this service; what it lets clients see of them everyone may read.
+/// The prefix of the service's own properties. Those that it exposes to clients are readable by everyone.
 const OWN: &str = "os_glance";
 
 /// `auth.property_protection_rule_format`
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RuleFormat {
-    /// Lists of roles.
+    /// Each value is a list of roles.
     #[default]
     Roles,
-    /// One rule of the policy.
+    /// Each value names one policy rule.
     Policies,
 }
 
-/// What is done with a property.
+/// An operation on a custom property.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// It was not there, as far as the caller sees.
+    /// Adding a property that, as far as the caller can see, does not exist.
     Create,
-    /// It is shown, or filtered by.
+    /// Showing a property or filtering by it.
     Read,
-    /// It gets another value.
+    /// Changing a property's value.
     Update,
-    /// It goes.
+    /// Removing a property.
     Delete,
 }
 
-/// With their keys, in the order of the discriminants.
+/// The file's key for each action, in the order of the enum's discriminants.
 const ACTIONS: [&str; 4] = ["create", "read", "update", "delete"];
 
-/// The sections, in their order.
+/// The sections of the property protection file, in order.
 #[derive(Debug)]
 pub(super) struct Protections(Vec<Section>);
 
 #[derive(Debug)]
 struct Section {
     pattern: Regex,
-    /// By [`Action`].
+    /// The permission for each action, indexed by [`Action`].
     permits: [Permit; 4],
 }
 
@@ -66,15 +66,15 @@ struct Section {
 enum Permit {
     Nobody,
     Everybody,
-    /// In lower case.
+    /// Callers with any of these roles, given in lower case.
     Roles(Vec<String>),
-    /// By its number.
+    /// Callers that pass the policy rule with this index.
     Rule(usize),
 }
 
 impl Protections {
-    /// Reads the file, if there is one. A rule that it names becomes a rule `pattern:action` of the
-    /// policy, as in the reference, so that it is checked like any other.
+    /// Loads the property protection file, if one is configured. As in Glance, each reference to a policy rule becomes
+    /// a rule named `pattern:action`, so it is validated like any other.
     pub(super) fn load(sources: &Sources, draft: &mut Draft) -> Result<Option<Self>, PolicyError> {
         let Some((path, format)) = &sources.protection else {
             return Ok(None);
@@ -152,7 +152,7 @@ impl Protections {
     }
 }
 
-/// What a value says.
+/// A parsed value from the file, before its rule name is resolved.
 enum Written {
     Permit(Permit),
     Rule(String),
@@ -188,7 +188,7 @@ fn compile(pattern: &str, line: usize) -> Result<Regex, Malformed> {
         .size_limit(PATTERN_BYTES)
         .build()
         .map_err(|cause| {
-            // Its text draws the pattern with a mark below; the last line says what is wrong.
+            // The regex error spans several lines that show the pattern. Only the last describes the problem.
             let cause = cause.to_string();
             let cause = cause.lines().last().unwrap_or_default();
             let cause = cause.trim_start_matches("error: ");
@@ -198,7 +198,8 @@ fn compile(pattern: &str, line: usize) -> Result<Regex, Malformed> {
 }
 
 impl Rules {
-    /// Whether the caller may do that with the custom property. Without a file everyone may.
+    /// Returns true if the caller may perform `action` on a custom property. Without a protection file, everything is
+    /// allowed.
     pub fn may(
         &self,
         action: Action,
@@ -214,7 +215,7 @@ impl Rules {
         match permit {
             None | Some(Permit::Nobody) => false,
             Some(Permit::Everybody) => true,
-            // Service roles count (image-api 4.4).
+            // The roles of a service token count too.
             Some(Permit::Roles(roles)) => {
                 let mut own = context.roles.iter().chain(&context.service_roles);
                 own.any(|role| roles.contains(role))
@@ -226,7 +227,7 @@ impl Rules {
         }
     }
 
-    /// Whether there are protections at all.
+    /// Returns true if property protections are configured.
     pub fn protects(&self) -> bool {
         self.protections.is_some()
     }

@@ -1,8 +1,8 @@
-//! `http:` and `https:` checks: a server that is asked, and holds only if it answers `True`.
+//! Remote policy checks (`http:` and `https:`), which hold only if the server responds with `True`.
 //!
-//! Rules are evaluated without waiting. One that no local check decides is evaluated once more, and
-//! then asks, within `auth.remote.timeout`, on a thread that other requests do not need meanwhile.
-//! A server that fails or is late leaves the rule undecided, which refuses, also below a `not`.
+//! A rule is first evaluated without remote calls. If that leaves it undecided, it is evaluated again with them. Each
+//! call blocks for at most `auth.remote.timeout`, on a thread whose other tasks have been handed off. A server that
+//! fails or times out leaves the check undecided, which denies access even under a `not`.
 
 use std::{
     collections::HashMap,
@@ -26,16 +26,16 @@ use super::{
 };
 use crate::config::{RemoteConfig, RemoteContent};
 
-/// A server that was late is not asked again for so long: a list asks once for each image.
+/// How long a server is skipped after a timeout. A listing makes one call per image, and would otherwise wait for each.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Late servers remembered at most.
+/// The maximum number of timed-out servers that are tracked.
 const MOST_LATE: usize = 64;
 
-/// Bytes of an answer that are looked at; `True` is 4.
+/// Reading a response stops once it exceeds this many bytes; `True` needs only 4.
 const ANSWER_BYTES: usize = 64;
 
-/// Asks the servers that rules name.
+/// The HTTP client for remote policy checks.
 #[derive(Debug)]
 pub struct Remote {
     client: Client,
@@ -46,10 +46,10 @@ pub struct Remote {
 }
 
 impl Remote {
-    /// With these settings; failures are counted there.
+    /// Creates the client. Failed calls are counted in `failures`.
     ///
     /// # Errors
-    /// A certificate or key that cannot be used, with its key of the configuration.
+    /// Fails if a certificate or private key is unusable. The message names the configuration key.
     pub fn new(config: &RemoteConfig, failures: Counter) -> Result<Self, String> {
         crate::tls::use_ring();
         Ok(Self {
@@ -61,7 +61,7 @@ impl Remote {
         })
     }
 
-    /// Whether the server says `True`; `None` where it says nothing in time.
+    /// Returns whether the server responds with `True`, or `None` if the call fails or times out.
     pub(super) fn ask(&self, url: &str, question: &Question<'_>) -> Option<bool> {
         let answer = self.attempt(url, question);
         if let Err(cause) = &answer {
@@ -112,7 +112,7 @@ impl Remote {
 
     async fn exchange(&self, url: Url, question: &Question<'_>) -> Result<String, String> {
         let text = |cause: reqwest::Error| cause.without_url().to_string();
-        // Waiting for a turn counts, too.
+        // The wait for a permit counts towards the timeout.
         let turn = self.turns.acquire().await;
         let _turn = turn.map_err(|cause| cause.to_string())?;
         let (kind, body) = self.body(question);
@@ -125,15 +125,15 @@ impl Remote {
         while let Some(piece) = response.chunk().await.map_err(text)? {
             answer.extend_from_slice(&piece);
             if answer.len() > ANSWER_BYTES {
-                // Whatever it is, it is not `True`.
+                // A response this long cannot be `True`.
                 break;
             }
         }
         Ok(String::from_utf8_lossy(&answer).into_owned())
     }
 
-    /// As the reference sends it: rule, target and credentials, each as JSON, in a form or in one
-    /// object.
+    /// Builds the content type and body of the request as Glance does: the rule, the target and the credentials, each
+    /// as JSON, in a form or in a single object.
     fn body(&self, question: &Question<'_>) -> (&'static str, String) {
         let parts = [
             ("rule", Value::from(question.rule)),
@@ -203,7 +203,7 @@ fn client(config: &RemoteConfig) -> Result<Client, String> {
     })?;
     Client::builder()
         .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
-        // What it says of who calls is for the server that the operator named.
+        // The caller's details must reach only the server that the operator named.
         .redirect(reqwest::redirect::Policy::none())
         .no_proxy()
         .tls_backend_preconfigured(tls)

@@ -1,4 +1,4 @@
-//! The compiled rules: read-only, replaced as a whole when a file changes.
+//! The compiled policy rules. They are immutable, and are replaced as a whole when a file changes.
 
 use std::{collections::HashMap, sync::OnceLock};
 
@@ -15,16 +15,16 @@ use crate::auth::Context;
 /// One compiled rule.
 #[derive(Debug)]
 pub struct Rule {
-    /// Its name.
+    /// The rule's name.
     pub name: Box<str>,
-    /// What it says.
+    /// The rule's expression, as text.
     pub text: Box<str>,
-    /// Where it says so: file and line, or the defaults.
+    /// Where the rule is defined: a file and line, or the defaults.
     pub place: Box<str>,
-    /// Applies to tokens scoped to a project only.
+    /// Whether the rule requires a project-scoped token.
     pub project_scoped: bool,
     pub(super) check: Check,
-    /// What must hold too, but not for rules that refer to this one.
+    /// An extra condition that applies when this rule is enforced directly, but not when another rule refers to it.
     pub(super) besides: Option<Check>,
 }
 
@@ -34,14 +34,14 @@ pub struct Rules {
     pub(super) rules: Vec<Rule>,
     pub(super) by_name: HashMap<Box<str>, usize>,
     pub(super) protections: Option<Protections>,
-    /// What is most likely a slip.
+    /// Warnings about likely mistakes.
     pub(super) warnings: Vec<String>,
     pub(super) digest: OnceLock<blake3::Hash>,
 }
 
 impl Rules {
-    /// The rules of image-api 4.2 with those of the files in their place. A rule of a file that is
-    /// none of the defaults can be referred to by others.
+    /// Loads the default rules, overridden by those in the files. Files may also define new rules for other rules to
+    /// refer to.
     ///
     /// # Errors
     /// See [`PolicyError`].
@@ -59,7 +59,7 @@ impl Rules {
                 continue;
             }
             let (text, place) = match default.deprecated {
-                // What always holds cannot be widened.
+                // An empty rule already allows everything, so it needs no legacy alternative.
                 Some(old) if !sources.enforce_new_defaults && !default.check.is_empty() => {
                     let text = format!("({}) or ({old})", default.check);
                     (text, "the default rules, old ones included")
@@ -97,7 +97,8 @@ impl Rules {
         })
     }
 
-    /// Of what the rules say, wherever and in whatever order they are written: alike on nodes with the same policy.
+    /// Returns a digest of the rules that is independent of their order and source files. It is equal on nodes with the
+    /// same policy.
     pub fn digest(&self) -> blake3::Hash {
         *self.digest.get_or_init(|| {
             let said =
@@ -108,11 +109,11 @@ impl Rules {
         })
     }
 
-    /// Whether `rule` allows it. An unknown rule allows nothing: the `default` rule is empty in
-    /// the defaults, so falling to it would let a slip of the pen allow everything. A
-    /// project-scoped rule refuses every token of another scope.
+    /// Returns true if `rule` allows the request. An unknown rule denies: falling back to `default`, which is empty
+    /// unless overridden, would let a typo allow everything. A project-scoped rule denies all system- and domain-scoped
+    /// tokens.
     ///
-    /// Servers that it hangs on are asked by `remote`; without one it does not hold.
+    /// Remote checks use `remote`. Without it, a rule that depends on them denies.
     pub fn allows(
         &self,
         rule: &str,
@@ -128,8 +129,8 @@ impl Rules {
         })
     }
 
-    /// First without asking anybody: most rules need nobody, and of the others many are decided by
-    /// what is known here.
+    /// Evaluates a check locally, and repeats it with remote calls only if it is undecided. Most rules have no remote
+    /// checks, and many of the others are decided locally.
     pub(super) fn decide(
         &self,
         rule: &str,
@@ -150,7 +151,7 @@ impl Rules {
         decided.or_else(asked).unwrap_or(false)
     }
 
-    /// Every rule, the defaults in their order first.
+    /// Iterates over all rules, starting with the defaults in their table order.
     pub fn iter(&self) -> impl Iterator<Item = &Rule> {
         let defaults = defaults::RULES.iter();
         let defaults = defaults.filter_map(|default| self.named(default.name));
@@ -158,12 +159,13 @@ impl Rules {
         defaults.chain(own.filter(|rule| defaults::find(&rule.name).is_none()))
     }
 
-    /// What is most likely a slip: rules that nothing asks for, and `%(name)s` of no attribute.
+    /// Returns warnings about likely mistakes, such as unused rules and `%(name)s` placeholders that name no image
+    /// attribute.
     pub fn warnings(&self) -> &[String] {
         &self.warnings
     }
 
-    /// The rule of that name.
+    /// Looks up a rule by name.
     pub fn named(&self, name: &str) -> Option<&Rule> {
         self.rule(*self.by_name.get(name)?)
     }

@@ -1,5 +1,5 @@
-//! Where rules come from: `auth.policy_file`, then the files of `auth.policy_dirs` by name, each
-//! over those before it.
+//! Finds and reads the policy files: `auth.policy_file`, followed by the files of each of `auth.policy_dirs` in name
+//! order. A later file overrides earlier ones.
 
 use std::{
     collections::HashMap,
@@ -11,37 +11,37 @@ use std::{
 use super::{PolicyError, file, protection::RuleFormat};
 use crate::config::AuthConfig;
 
-/// Files of one directory at most.
+/// The maximum number of files in one policy directory.
 const MAX_FILES: usize = 256;
 
-/// What is read.
+/// The files and settings that a policy is loaded from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sources {
-    /// `auth.policy_file`
+    /// The configured `auth.policy_file`.
     pub file: Option<PathBuf>,
-    /// `auth.policy_dirs`; one that is not there has no files.
+    /// The configured `auth.policy_dirs`. A missing directory counts as empty.
     pub dirs: Vec<PathBuf>,
-    /// `auth.enforce_new_defaults`
+    /// The configured `auth.enforce_new_defaults`.
     pub enforce_new_defaults: bool,
-    /// `auth.property_protection_file`, and in what form it is.
+    /// The configured `auth.property_protection_file` and its rule format.
     pub protection: Option<(PathBuf, RuleFormat)>,
 }
 
-/// A rule of a file.
+/// A rule from a policy file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) name: String,
     pub(super) rule: file::RuleText,
-    /// File and line.
+    /// The file and line where the rule is defined.
     pub(super) place: String,
 }
 
-/// What tells whether a file is still the same: inode, length, time of its last change (of data or
-/// mode), seconds and nanoseconds. `None`: it is not there.
+/// A path and the metadata used to detect changes to it: inode, size, and ctime in seconds and nanoseconds, which
+/// covers both content and mode. The metadata is `None` if the file is missing.
 pub(super) type Stamp = (PathBuf, Option<(u64, u64, i64, i64)>);
 
 impl Sources {
-    /// As configured.
+    /// Takes the sources from the `[auth]` configuration.
     pub fn of(config: &AuthConfig) -> Self {
         Self {
             file: config.policy_file.clone(),
@@ -54,12 +54,12 @@ impl Sources {
         }
     }
 
-    /// No files at all.
+    /// Returns sources with no files, which yield only the default rules.
     pub fn none() -> Self {
         Self::of(&AuthConfig::default())
     }
 
-    /// The files in the order in which they are read.
+    /// Returns the policy files in reading order.
     fn files(&self) -> Result<Vec<PathBuf>, PolicyError> {
         let mut files: Vec<PathBuf> = self.file.iter().cloned().collect();
         for dir in &self.dirs {
@@ -86,9 +86,9 @@ impl Sources {
         Ok(all)
     }
 
-    /// What the files look like now, without reading them.
+    /// Returns the current metadata of all source files and directories, without reading the files.
     pub(super) fn stamps(&self) -> Vec<Stamp> {
-        // A directory that cannot be read shows by its own stamp, and by the error of reading it.
+        // Ignore errors here: an unreadable directory has a stamp of its own, and loading reports the error.
         let files = self.files().unwrap_or_default();
         let protection = self.protection.iter().map(|(path, _)| path);
         let named = self
@@ -149,7 +149,8 @@ pub(super) fn read(path: &Path) -> Result<String, PolicyError> {
     })
 }
 
-/// Returns the rules in the text of the file `path`. The last rule of a name counts, and `warnings` gets the others.
+/// Parses the rules in `text`, the content of the file at `path`. If a name is defined more than once, the last
+/// definition applies and the others produce warnings.
 pub(super) fn parse(
     text: &str,
     path: &Path,

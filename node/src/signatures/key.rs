@@ -1,4 +1,4 @@
-//! The keys that images are signed with, and how each verifies.
+//! The public key types for image signatures, and signature verification with each.
 
 use std::fmt;
 
@@ -22,7 +22,7 @@ use x509_cert::{
 use super::Unusable;
 use crate::data::hashes::Algorithm;
 
-/// `rsaEncryption` and `id-RSASSA-PSS`
+/// The OIDs `rsaEncryption` and `id-RSASSA-PSS`.
 const RSA: [ObjectIdentifier; 2] = [
     ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.1"),
     ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.10"),
@@ -32,7 +32,7 @@ const ECC: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.2.1");
 const P384: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.132.0.34");
 const P521: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.132.0.35");
 
-/// `img_signature_key_type`
+/// The supported values of the `img_signature_key_type` property.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyType {
     /// `RSA-PSS`
@@ -82,7 +82,7 @@ pub(super) enum Key {
 }
 
 impl Key {
-    /// The key of a certificate, if it is of this type.
+    /// Reads a certificate's public key. Returns `None` if it is malformed or not of type `kind`.
     pub(super) fn read(kind: KeyType, info: &SubjectPublicKeyInfoOwned) -> Option<Self> {
         let bytes = info.subject_public_key.as_bytes()?;
         let (oid, parameters) = (info.algorithm.oid, info.algorithm.parameters.as_ref());
@@ -109,7 +109,7 @@ impl Key {
         }
     }
 
-    /// Whether `signature` is that of data with this hash.
+    /// Returns true if `signature` is valid for data with this hash.
     pub(super) fn verifies(&self, method: Algorithm, hash: &[u8], signature: &[u8]) -> bool {
         match self {
             Self::Rsa(key) => match method {
@@ -117,7 +117,7 @@ impl Key {
                 Algorithm::Sha256 => verifies_pss::<Sha256>(key, hash, signature),
                 Algorithm::Sha384 => verifies_pss::<Sha384>(key, hash, signature),
                 Algorithm::Sha512 => verifies_pss::<Sha512>(key, hash, signature),
-                // `method` gives no other.
+                // `method` is never one of these, because parsing accepts only the four above.
                 Algorithm::Md5
                 | Algorithm::Sha1
                 | Algorithm::Sha512_224
@@ -139,7 +139,7 @@ impl Key {
     }
 }
 
-/// The salt is as long as it can be, as who signs images makes it.
+/// Verifies an RSA-PSS signature with the maximum salt length, which is what image signers use.
 fn verifies_pss<D>(key: &rsa::PublicKey, hash: &[u8], signature: &[u8]) -> bool
 where
     D: Digest + FixedOutputReset,
@@ -154,7 +154,7 @@ where
     key.verify_prehash(hash, &signature).is_ok()
 }
 
-/// The numbers are read here and not by the library, which takes for granted that all are as wide as `p`.
+/// Parses a DSA key. The integers are decoded here because the library assumes that all of them are as wide as `p`.
 fn dsa_key(parameters: &[u8], y: &[u8]) -> Option<dsa::VerifyingKey> {
     let mut reader = SliceReader::new(parameters).ok()?;
     let mut next = || UintRef::decode(&mut reader).ok();

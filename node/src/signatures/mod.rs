@@ -1,9 +1,9 @@
-//! Signatures of image data (image-api 10.2). An image with all four properties `img_signature…` takes only
-//! data that fits its signature.
+//! Verifies signatures of image data. An image that has all four `img_signature…` properties accepts only data that
+//! matches its signature.
 //!
-//! The certificate is fetched when a request begins, with the caller's token, so that a signature which
-//! no data could fit is refused before a byte is read, and the record of an import holds no token. The hash is
-//! made beside the others while the data passes (`data/hashes`); `data/pipeline.rs` compares.
+//! The certificate is fetched with the caller's token when the request starts. An unusable signature is therefore
+//! rejected before any data is read, and import records need no token. The hash is computed with the others as the data
+//! streams through (`data/hashes`), and `data/pipeline.rs` checks it.
 
 mod key;
 #[cfg(test)]
@@ -29,60 +29,60 @@ const HASH_METHOD: &str = "img_signature_hash_method";
 const KEY_TYPE: &str = "img_signature_key_type";
 const CERTIFICATE: &str = "img_signature_certificate_uuid";
 
-/// A signature that no data can fit.
+/// Why a signature cannot match any data.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
-    /// A property is there without a value.
+    /// A signature property exists but has no value.
     #[error("{0} has no value")]
     Missing(&'static str),
-    /// `img_signature`
+    /// `img_signature` is empty or not valid Base64.
     #[error("img_signature is not base64")]
     Encoding,
-    /// `img_signature_hash_method`
+    /// `img_signature_hash_method` is not supported.
     #[error("img_signature_hash_method must be SHA-224, SHA-256, SHA-384 or SHA-512, not {0:?}")]
     HashMethod(String),
-    /// `img_signature_key_type`
+    /// `img_signature_key_type` is not supported.
     #[error(
         "img_signature_key_type must be RSA-PSS, DSA, ECC_SECP384R1 or ECC_SECP521R1, not {0:?}"
     )]
     KeyType(String),
-    /// One of the binary curves, which the reference names and cannot do either.
+    /// The key type is a binary curve, which Glance lists but cannot verify either.
     #[error("signatures of img_signature_key_type {0} cannot be verified: its curve is obsolete")]
     Curve(String),
-    /// `img_signature_certificate_uuid`
+    /// `img_signature_certificate_uuid` is not a UUID.
     #[error("img_signature_certificate_uuid is not a UUID")]
     Id,
-    /// The key manager has nothing for the caller.
+    /// The key manager does not provide the certificate to this caller.
     #[error("the certificate {id} cannot be had: {cause}")]
     NoCertificate {
-        /// That was named.
+        /// The ID of the certificate.
         id: Uuid,
-        /// As the key manager says.
+        /// The key manager's error.
         cause: key_manager::Error,
     },
-    /// It has something else.
+    /// The secret is not an X.509 certificate.
     #[error("the secret {0} is not an X.509 certificate")]
     NotACertificate(Uuid),
-    /// Not yet or no longer valid.
+    /// The certificate has expired or is not valid yet.
     #[error("the certificate is outside its period of validity")]
     Dates,
-    /// The certificate is of another kind of key.
+    /// The certificate has no usable key of the declared type.
     #[error("the certificate has no key of the type {0} that can be used")]
     Key(KeyType),
 }
 
-/// Why data cannot be taken for a signed image.
+/// Why a signed image cannot accept data.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// It would not fit: 400.
+    /// The signature is unusable (400).
     #[error("Signature verification failed: {0}")]
     Unusable(#[from] Unusable),
-    /// Nobody can tell: 503.
+    /// The key manager is unavailable (503).
     #[error(transparent)]
     KeyManager(key_manager::Error),
 }
 
-/// What a signature is verified with.
+/// A parsed signature with the hash algorithm and public key needed to verify it.
 #[derive(Debug)]
 pub struct Signature {
     method: Algorithm,
@@ -91,7 +91,7 @@ pub struct Signature {
 }
 
 impl Signature {
-    /// Reads what is recorded of a signature.
+    /// Parses a recorded signature and its certificate.
     pub fn new(signed: &Signed) -> Result<Self, Unusable> {
         let method = method(&signed.hash_method)?;
         let value = decoded(&signed.signature)?;
@@ -106,26 +106,26 @@ impl Signature {
         })
     }
 
-    /// The hash that it is of.
+    /// Returns the hash algorithm that the signature uses.
     pub fn method(&self) -> Algorithm {
         self.method
     }
 
-    /// Whether it is that of data with this hash. Takes milliseconds.
+    /// Returns true if the signature is valid for data with this hash. Takes milliseconds of CPU time.
     pub fn fits(&self, hash: &[u8]) -> bool {
         self.key.verifies(self.method, hash, &self.value)
     }
 }
 
-/// Whether an image takes signed data only.
+/// Returns true if the image has all four signature properties, and so accepts only data that matches its signature.
 pub fn is_signed(image: &Image) -> bool {
     let properties = &image.attributes.properties;
     let names = [SIGNATURE, HASH_METHOD, KEY_TYPE, CERTIFICATE];
     names.iter().all(|name| properties.contains_key(*name))
 }
 
-/// How an image is signed, with the certificate; `None`: it is not. A signature that no data could fit is
-/// refused.
+/// Reads an image's signature properties and fetches its certificate. Returns `None` if the image is not signed, and
+/// fails if the signature is unusable.
 pub async fn of_image(
     image: &Image,
     manager: &KeyManager,
@@ -144,7 +144,7 @@ pub async fn of_image(
         key_type: property(KEY_TYPE)?,
         certificate: Vec::new(),
     };
-    // Before anybody is asked.
+    // Validate the properties before calling the key manager.
     method(&signed.hash_method)?;
     decoded(&signed.signature)?;
     KeyType::parse(&signed.key_type)?;
@@ -156,14 +156,14 @@ pub async fn of_image(
     };
     signed.certificate = match CertificateDer::from_pem_slice(&payload) {
         Ok(certificate) => certificate.to_vec(),
-        // Stored as it is.
+        // Not PEM, so assume DER.
         Err(_) => payload.to_vec(),
     };
     let certificate = Certificate::from_der(&signed.certificate);
     let certificate = certificate.map_err(|_| Unusable::NotACertificate(id))?;
     let validity = certificate.tbs_certificate().validity();
     let now = SystemTime::now();
-    // Data that the image has already was signed when it came.
+    // Check the validity period only for new data. Existing data was signed when it arrived.
     let new = image.locations.is_empty();
     if new
         && !(validity.not_before.to_system_time()..=validity.not_after.to_system_time())
@@ -175,7 +175,7 @@ pub async fn of_image(
     Ok(Some((signed, Arc::new(signature))))
 }
 
-/// The id of a secret, which some clients keep as its URL.
+/// Parses the ID of a secret. Also accepts the secret's URL, which some clients store instead.
 pub fn secret_id(text: &str) -> Option<Uuid> {
     let id = text.rsplit_once('/').map_or(text, |(_, id)| id);
     Uuid::try_parse(id).ok()
@@ -187,12 +187,12 @@ fn method(name: &str) -> Result<Algorithm, Unusable> {
         "SHA-256" => Ok(Algorithm::Sha256),
         "SHA-384" => Ok(Algorithm::Sha384),
         "SHA-512" => Ok(Algorithm::Sha512),
-        // OSSN-0061: no MD5.
+        // MD5 is deliberately not supported (OSSN-0061).
         other => Err(Unusable::HashMethod(other.to_owned())),
     }
 }
 
-/// Lines may be broken, as many tools do.
+/// Decodes a Base64 signature. Whitespace is ignored, because many tools wrap lines.
 fn decoded(text: &str) -> Result<Vec<u8>, Unusable> {
     let plain: String = text.split_ascii_whitespace().collect();
     let value = BASE64_STANDARD.decode(plain);

@@ -1,5 +1,5 @@
-//! Signatures of an independent implementation (`tests/signatures/make_vectors.py`), and certificates that are
-//! damaged.
+//! Tests with signatures from an independent implementation (`tests/signatures/make_vectors.py`) and with corrupted
+//! certificates.
 
 use serde_json::Value;
 use sha2::{Digest as _, Sha224, Sha256, Sha384, Sha512};
@@ -85,7 +85,7 @@ fn damaged_certificates_are_refused_or_fit_nothing() {
             for change in [1, 0x80] {
                 let mut damaged = whole.clone();
                 damaged[at] ^= change;
-                // What is not of the key may be anything.
+                // Corruption outside the public key need not affect verification.
                 if let Ok(signature) = Signature::new(&signed(vector, "SHA-256", damaged))
                     && format!("{:?}", signature.key) != format!("{:?}", key.key)
                 {

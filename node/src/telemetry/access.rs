@@ -1,5 +1,5 @@
-//! The line of one request, written straight into the log's buffer: with the general machinery it
-//! would be a large part of what a small request costs.
+//! The access log, with one line per request. Lines are written directly into the log buffer, because going through
+//! `tracing` would be a large part of the cost of a small request.
 
 use std::{
     io::Write as _,
@@ -18,63 +18,63 @@ use crate::api::timestamp;
 /// The access log of this process.
 static LOG: OnceLock<AccessLog> = OnceLock::new();
 
-/// Where lines of requests go, if anywhere.
+/// The destination of access log lines, if logging has been set up.
 pub struct AccessLog(Option<Sink>);
 
 struct Sink {
     shared: Arc<Shared>,
     human: bool,
-    /// Whether lines are written now.
+    /// Whether access logging is currently enabled.
     on: AtomicBool,
 }
 
-/// What a line says; `ops/LOGS.md` has the names and the values.
+/// The fields of an access log line. `ops/LOGS.md` documents their names and values.
 #[derive(Debug)]
 pub struct Access<'a> {
-    /// `X-Openstack-Request-Id`
+    /// The request ID (`X-Openstack-Request-Id`).
     pub id: &'a str,
-    /// Of the request.
+    /// The request method.
     pub method: &'a str,
-    /// The route's template.
+    /// The route template.
     pub route: &'static str,
-    /// Of the answer; 0: there was none.
+    /// The response status, or 0 if there was no response.
     pub status: u16,
-    /// Of the answer's body, as far as the connection took them.
+    /// The number of response body bytes that the connection accepted.
     pub bytes: u64,
-    /// From the request's head to the end of its answer.
+    /// The time from receiving the request headers to the end of the response.
     pub duration: Duration,
-    /// How the answer ended.
+    /// How the response ended.
     pub outcome: &'static str,
-    /// Where the connection comes from.
+    /// The client's address.
     pub client: Option<&'a str>,
     /// The caller's project.
     pub project: Option<&'a str>,
-    /// The image in the path, if it names one.
+    /// The image ID in the path, if any.
     pub image: Option<ImageId>,
-    /// Of a download: why chunks were not at hand, the worst cause, and how many.
+    /// For a download with cache misses: the most severe cause, and the number of chunks missed.
     pub cache: Option<(&'static str, u32)>,
 }
 
-/// The one that [`super::start`] has set up.
+/// Returns the access log that [`super::start`] set up, or a disabled one before that.
 pub fn access_log() -> &'static AccessLog {
     static OFF: AccessLog = AccessLog(None);
     LOG.get().unwrap_or(&OFF)
 }
 
-/// The first one stays.
+/// Installs the process's access log. Later calls have no effect.
 pub(super) fn set(shared: Arc<Shared>, human: bool, on: bool) {
     let on = AtomicBool::new(on);
     let _: Result<(), AccessLog> = LOG.set(AccessLog(Some(Sink { shared, human, on })));
 }
 
 impl AccessLog {
-    /// Whether lines go anywhere.
+    /// Returns true if access logging is enabled.
     pub fn is_on(&self) -> bool {
         let sink = self.0.as_ref();
         sink.is_some_and(|sink| sink.on.load(Ordering::Relaxed))
     }
 
-    /// Writes lines from now on, or no more.
+    /// Enables or disables access logging.
     pub(super) fn switch(&self, on: bool) {
         if let Some(sink) = &self.0 {
             sink.on.store(on, Ordering::Relaxed);
@@ -98,7 +98,7 @@ impl AccessLog {
         });
     }
 
-    /// One that keeps what is written, for tests.
+    /// Creates an access log for tests, and a function that returns what was written to it.
     #[cfg(test)]
     pub(crate) fn kept(human: bool) -> (&'static Self, impl Fn() -> String) {
         let shared = Arc::new(Shared::new(1 << 20));
@@ -112,14 +112,14 @@ impl AccessLog {
     }
 }
 
-/// RFC 3339 with microseconds, as the other lines have it.
+/// Writes an RFC 3339 timestamp with microseconds, matching the other log lines.
 fn write_time(out: &mut Vec<u8>, now: Duration) -> std::io::Result<()> {
     timestamp::write(out, Timestamp(now.as_secs().saturating_mul(1_000_000)));
     out.pop();
     write!(out, ".{:06}Z", now.subsec_micros())
 }
 
-/// Piece by piece: formatting machinery costs a small request as much as its lookup.
+/// Writes the JSON line field by field, because generic formatting would cost as much as a small request's lookup.
 fn write_json(out: &mut Vec<u8>, now: Duration, access: &Access<'_>) -> std::io::Result<()> {
     fn text(out: &mut Vec<u8>, before: &str, text: &str) {
         out.extend_from_slice(before.as_bytes());
@@ -133,7 +133,7 @@ fn write_json(out: &mut Vec<u8>, now: Duration, access: &Access<'_>) -> std::io:
     write_time(out, now)?;
     out.extend_from_slice(b"\",\"level\":\"INFO\",\"message\":\"request\",\"request.id\":");
     serde_json::to_writer(&mut *out, access.id)?;
-    // Neither methods nor routes have a character that JSON escapes.
+    // Methods and routes contain no characters that JSON escapes.
     text(out, ",\"http.method\":\"", access.method);
     text(out, "\",\"http.route\":\"", access.route);
     number(out, "\",\"http.status\":", access.status.into())?;

@@ -1,5 +1,7 @@
-//! What the identity service lately said, for a bounded number of things. A token is known by a keyed
-//! hash, so that nothing here tells it, and nobody can choose where it falls.
+//! A bounded cache of recent Keystone responses, with an expiry time per entry.
+//!
+//! Tokens are identified by a keyed hash, so the cache does not reveal them and a client cannot choose which bucket its
+//! token lands in.
 
 use std::{
     collections::HashMap,
@@ -9,24 +11,24 @@ use std::{
 
 use parking_lot::RwLock;
 
-/// Enough that readers of different tokens seldom meet.
+/// Enough shards that lookups of different tokens rarely contend.
 const SHARDS: usize = 16;
 
-/// A hash of what is known.
+/// A cache key: the hash of the item that was looked up.
 pub(crate) type Key = [u8; 32];
 
-/// Values by key, each until a time of its own.
+/// A sharded map in which each entry has its own expiry time.
 #[derive(Debug)]
 pub(crate) struct Cache<V> {
     shards: [RwLock<Shard<V>>; SHARDS],
-    /// Of each shard.
+    /// The maximum number of entries per shard.
     most: usize,
 }
 
 type Shard<V> = HashMap<Key, (Instant, V), BuildHasherDefault<First>>;
 
 impl<V: Clone> Cache<V> {
-    /// Of about `most` values.
+    /// Creates a cache with approximately the given capacity.
     pub(crate) fn new(most: usize) -> Self {
         Self {
             shards: std::array::from_fn(|_| RwLock::default()),
@@ -35,18 +37,18 @@ impl<V: Clone> Cache<V> {
     }
 
     fn shard(&self, key: &Key) -> &RwLock<Shard<V>> {
-        // The map takes the first bytes.
+        // Use the last byte, because the hash map uses the first ones.
         &self.shards[usize::from(key[31]) % SHARDS]
     }
 
-    /// What is known at `now`.
+    /// Returns the value for a key, unless it has expired at `now`.
     pub(crate) fn get(&self, key: &Key, now: Instant) -> Option<V> {
         let shard = self.shard(key).read();
         let (until, value) = shard.get(key)?;
         (now < *until).then(|| value.clone())
     }
 
-    /// Remembers a value. Where there is no room, what has lapsed goes, or else any one.
+    /// Inserts a value. If the shard is full, evicts its expired entries, or an arbitrary entry if none has expired.
     pub(crate) fn put(&self, key: Key, until: Instant, value: V) {
         let now = Instant::now();
         if until <= now {
@@ -64,13 +66,13 @@ impl<V: Clone> Cache<V> {
         shard.insert(key, (until, value));
     }
 
-    /// Values held, lapsed ones included.
+    /// Returns the number of entries, including expired ones.
     pub(crate) fn len(&self) -> usize {
         self.shards.iter().map(|shard| shard.read().len()).sum()
     }
 }
 
-/// Keys are hashes already: their first bytes do.
+/// A hasher that takes the first eight bytes of the key, which is already a hash.
 #[derive(Debug, Default)]
 struct First(u64);
 
@@ -85,7 +87,7 @@ impl Hasher for First {
         }
     }
 
-    // The length of the array, which says nothing.
+    // Ignore the array's length prefix, which is the same for all keys.
     fn write_usize(&mut self, _: usize) {}
 }
 

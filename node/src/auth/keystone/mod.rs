@@ -1,8 +1,8 @@
-//! `auth.mode = "keystone"`: a token is what the identity service says of it (image-api 4.1).
+//! `auth.mode = "keystone"`: authenticates requests by validating their tokens with Keystone.
 //!
-//! What it said is remembered for a while, so that most requests ask nobody; requests that come with
-//! a token nobody knows yet share one validation. Nothing but a "yes" of the identity service opens
-//! the door: "no" is 401, and where there is no telling the answer is 503.
+//! Results are cached, so most requests need no call to Keystone, and concurrent requests with the same uncached token
+//! share one validation. A token is accepted only if Keystone confirms it. An invalid token results in 401, and a
+//! failure to validate in 503.
 
 pub(crate) mod cache;
 mod rules;
@@ -24,22 +24,22 @@ use crate::{
 };
 use cache::{Cache, Key};
 
-/// What is known of a valid token.
+/// The cached details of a valid token.
 #[derive(Debug)]
 struct Known {
-    /// The caller, and the same where the policy calls it an admin: it is asked each time, since it
-    /// may have changed.
+    /// The caller's context as a non-admin and as an admin. The choice is made per request, because the policy may have
+    /// been reloaded.
     contexts: [Arc<Context>; 2],
     access_rules: Option<Vec<AccessRule>>,
-    /// Whether it has one of the roles that make it a service's.
+    /// Whether the token has one of the `service_token_roles`.
     service: bool,
     expires_at: SystemTime,
 }
 
-/// What a validation has come to. `None`: the token is invalid.
+/// The result of a validation. `Ok(None)` means that the token is invalid.
 type Verdict = Result<Option<Arc<Known>>, Error>;
 
-/// See the module. Cheap to clone.
+/// Validates tokens with Keystone and caches the results. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Tokens(Arc<Inner>);
 
@@ -48,16 +48,16 @@ struct Inner {
     keystone: Arc<Keystone>,
     config: KeystoneConfig,
     metrics: Arc<Metrics>,
-    /// Of the keyed hash that tokens are known by.
+    /// The key of the hash that identifies tokens in the caches.
     secret: [u8; 32],
     valid: Cache<Arc<Known>>,
-    /// Apart, so that whoever makes tokens up drives out no valid one.
+    /// Invalid tokens have their own cache, so that a flood of made-up tokens cannot evict valid ones.
     invalid: Cache<()>,
     flights: Flights<Result<Option<Arc<Known>>, Error>>,
 }
 
 impl Tokens {
-    /// Of this configuration.
+    /// Creates a validator with empty caches.
     pub(super) fn new(
         keystone: Arc<Keystone>,
         config: &KeystoneConfig,
@@ -74,17 +74,17 @@ impl Tokens {
         }))
     }
 
-    /// The identity service that is asked.
+    /// Returns the Keystone client.
     pub fn keystone(&self) -> &Arc<Keystone> {
         &self.0.keystone
     }
 
-    /// Valid tokens that are remembered.
+    /// Returns the number of cached valid tokens.
     pub fn remembered(&self) -> usize {
         self.0.valid.len()
     }
 
-    /// The caller of a request.
+    /// Authenticates a request from its user token and optional service token.
     pub(super) async fn caller(
         &self,
         call: &Call<'_>,
@@ -92,7 +92,7 @@ impl Tokens {
     ) -> Result<Arc<Context>, AuthError> {
         let user = user_token(call.headers)?.ok_or(Unauthorized::NoToken)?;
         let service = match one(call.headers, "x-service-token")? {
-            // An invalid one gives nothing, and takes nothing away.
+            // An invalid service token is ignored: it neither grants anything nor fails the request.
             Some(token) => self.known(token, false).await?,
             None => None,
         };
@@ -101,7 +101,8 @@ impl Tokens {
             .known(user, is_service)
             .await?
             .ok_or(Unauthorized::InvalidToken)?;
-        // A service acts for the user elsewhere than the user itself could.
+        // Access rules do not apply when a service acts for the user, because the service makes other calls than the
+        // user would.
         if let Some(rules) = &known.access_rules
             && !is_service
             && !rules::allow(rules, &self.0.config.service_type, call.method, call.path)
@@ -124,7 +125,7 @@ impl Tokens {
         }
     }
 
-    /// What is known of a token, asking where nothing is.
+    /// Returns a token's details from the cache, or validates the token with Keystone on a miss.
     async fn known(
         &self,
         token: &HeaderValue,
@@ -155,7 +156,7 @@ impl Inner {
     fn remembered(&self, key: &Key, allow_expired: bool) -> Option<Option<Arc<Known>>> {
         let now = Instant::now();
         if let Some(known) = self.valid.get(key, now) {
-            // By the wall: the other clock stands still while a machine is suspended.
+            // Use the wall clock, because the monotonic clock stops while the machine is suspended.
             let holds = allow_expired || SystemTime::now() < known.expires_at;
             return holds.then_some(Some(known));
         }
@@ -163,7 +164,8 @@ impl Inner {
     }
 
     async fn validate(&self, key: Key, token: &HeaderValue, allow_expired: bool) -> Verdict {
-        // From the question on, not from the answer: a revocation between the two may be in neither.
+        // The TTL starts when the request is sent, because the response may not reflect a revocation made in the
+        // meantime.
         let begun = Instant::now();
         let said = self
             .keystone
@@ -195,7 +197,7 @@ impl Inner {
         Ok(Some(known))
     }
 
-    /// What a token entitles to here.
+    /// Converts a validated token into its cache entry.
     fn understood(&self, token: Token, is_admin_project: bool) -> Known {
         let roles: Vec<String> = token.roles.iter().map(|role| role.to_lowercase()).collect();
         let is_service = |role: &String| {
@@ -213,7 +215,7 @@ impl Inner {
         let plain = Context {
             user_id: Some(token.user.id),
             user_domain_id: token.user.domain_id,
-            // Roles are held on something: a token of no scope has none, whatever it says.
+            // Roles are assigned on a scope, so an unscoped token gets none, even if it lists some.
             roles: match foreign_scope || project.is_some() {
                 true => roles,
                 false => Vec::new(),
@@ -239,7 +241,7 @@ impl Inner {
     }
 }
 
-/// The token of the user that a request acts for.
+/// Returns the user's token from `X-Auth-Token`, or failing that from `X-Storage-Token`.
 pub(super) fn user_token(headers: &HeaderMap) -> Result<Option<&HeaderValue>, Unauthorized> {
     match one(headers, "x-auth-token")? {
         Some(token) => Ok(Some(token)),
@@ -247,7 +249,7 @@ pub(super) fn user_token(headers: &HeaderMap) -> Result<Option<&HeaderValue>, Un
     }
 }
 
-/// A header with a token. Two of them would leave open which one counts.
+/// Reads a token header. A repeated header is rejected as ambiguous, and so is a value that is not visible ASCII.
 fn one<'h>(
     headers: &'h HeaderMap,
     name: &'static str,

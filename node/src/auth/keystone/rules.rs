@@ -1,11 +1,11 @@
-//! Access rules of application credentials: which calls a token made with one may be used for.
+//! Access rules of application credentials, which restrict the API calls that a token may be used for.
 
 use http::Method;
 
 use crate::keystone::AccessRule;
 
-/// Whether one of the rules allows this call. `path` is as it is routed, decoded: what a rule speaks of
-/// must be what is done.
+/// Returns true if any rule allows the call. `path` must be the decoded path that is used for routing, so that the
+/// rules are checked against the operation that is actually performed.
 pub(super) fn allow(rules: &[AccessRule], service: &str, method: &Method, path: &str) -> bool {
     rules.iter().any(|rule| {
         rule.service == service
@@ -14,17 +14,17 @@ pub(super) fn allow(rules: &[AccessRule], service: &str, method: &Method, path: 
     })
 }
 
-/// One piece of a template.
+/// One element of a path template.
 enum Piece {
-    /// This byte.
+    /// A literal byte.
     Byte(u8),
-    /// One or more bytes but slashes: `{name}` or `*`.
+    /// `{name}` or `*`, which matches one or more bytes other than a slash.
     Segment,
-    /// Anything, nothing included: `**`.
+    /// `**`, which matches any sequence of bytes, including an empty one.
     Rest,
 }
 
-/// The first piece of a template and what follows.
+/// Splits a template into its first element and the remainder.
 fn piece(template: &[u8]) -> Option<(Piece, &[u8])> {
     let (first, rest) = template.split_first()?;
     if let Some(rest) = template.strip_prefix(b"**") {
@@ -41,8 +41,8 @@ fn piece(template: &[u8]) -> Option<(Piece, &[u8])> {
     Some((Piece::Byte(*first), rest))
 }
 
-/// Whether the whole path is of the template. In time of the product of both lengths: the places of the
-/// path that the template so far can end at are carried along.
+/// Returns true if the whole path matches the template. Tracks every path offset at which the template so far can end,
+/// so the running time is proportional to the product of the two lengths.
 fn matches(mut template: &[u8], path: &[u8]) -> bool {
     let mut ends = vec![false; path.len() + 1];
     ends[0] = true;

@@ -1,5 +1,6 @@
-//! The authority of a site, in a directory, and the certificates that it issues to edges. Those made here do not end:
-//! an edge may be cut off for long, and its clock be wrong.
+//! Manages a site's certificate authority (CA), which is kept in a directory, and issues edge certificates from it.
+//!
+//! Certificates created here do not expire, because an edge may be offline for a long time and its clock may be wrong.
 
 use std::{
     fs::{DirBuilder, Permissions},
@@ -31,8 +32,8 @@ const KEY: &str = "ca.key";
 const SECRET: u32 = 0o600;
 pub(super) const PUBLIC: u32 = 0o644;
 
-/// Sees to it that `files` are those of an edge of the site whose authority is in `dir`. Good ones stay, and then the
-/// directory need not be there any more.
+/// Ensures that `files` hold an edge certificate from the site CA in `dir`, creating the CA if needed. Valid existing
+/// files are kept, in which case `dir` need not exist.
 pub(super) fn provide(dir: &Path, name: &str, files: &ClusterTls) -> Result<(), String> {
     let (cert_file, key_file) = (dir.join(CERT), dir.join(KEY));
     if check_tls(files).is_ok() && doubt_tls(files, name).is_none() {
@@ -76,7 +77,8 @@ pub(super) fn provide(dir: &Path, name: &str, files: &ClusterTls) -> Result<(), 
     Ok(())
 }
 
-/// Makes an authority. No file is replaced: of edges that do this at once in one directory, all get the same.
+/// Creates a CA. Existing files are never replaced, so edges that run this concurrently in one directory all end up
+/// with the same CA.
 fn found(dir: &Path) -> Result<(), String> {
     let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
     made.map_err(|cause| of(dir, cause))?;
@@ -96,7 +98,7 @@ fn found(dir: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// A certificate and its key, PEM.
+/// Issues a certificate for `name`, and returns it and its private key in PEM format.
 fn issue(name: &str, issuer: &Issuer<'_, KeyPair>) -> Result<(String, String), rcgen::Error> {
     let mut params = CertificateParams::new([name.to_owned()])?;
     params.distinguished_name = named(name);
@@ -114,7 +116,7 @@ fn named(common_name: &str) -> DistinguishedName {
     name
 }
 
-/// Issuers are compared byte by byte, so each text keeps its kind.
+/// Extracts a certificate's subject. Preserves the ASN.1 string types, because issuer names are compared byte for byte.
 fn subject(pem: &str) -> Option<DistinguishedName> {
     let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
     let certificate = Certificate::from_der(&der).ok()?;
@@ -142,7 +144,7 @@ fn read(path: &Path) -> Result<String, String> {
     glimpse_text::read(path).map_err(|cause| of(path, cause))
 }
 
-/// Unless it is there.
+/// Writes a file atomically, unless it already exists.
 fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), String> {
     match draft(path, text, mode)?.persist_noclobber(path) {
         Err(cause) if cause.error.kind() != io::ErrorKind::AlreadyExists => {
@@ -152,7 +154,7 @@ fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), String> {
     }
 }
 
-/// A whole file beside where it is to be, under another name.
+/// Writes and syncs a temporary file in the directory of `path`, ready to be renamed into place.
 pub(super) fn draft(path: &Path, text: &str, mode: u32) -> Result<NamedTempFile, String> {
     let write = || {
         let mut file = NamedTempFile::new_in(path.parent().unwrap_or(path))?;

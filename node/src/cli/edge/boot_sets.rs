@@ -1,4 +1,4 @@
-//! `glimpse edge bootset`
+//! `glimpse edge bootset`: shows, learns and pins boot sets, the chunks of an image that are read during boot.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! Which images edges are to fetch.
+//! Selects the images that edges should prefetch.
 
 use std::collections::HashSet;
 
@@ -31,15 +31,16 @@ pub(super) struct Choice {
     all: bool,
 }
 
-/// What cannot be told.
+/// An image lookup or listing that failed.
 pub(super) struct Missed {
-    /// The name that was asked for; empty: the list.
+    /// The requested name or ID. Empty if the listing failed.
     pub(super) asked: String,
     pub(super) cause: String,
 }
 
 impl Choice {
-    /// Their records as they are now, each once. What is missed keeps no other out.
+    /// Returns the current records of the selected images, without duplicates, and the lookups that failed. A failed
+    /// lookup does not affect the others.
     pub(super) async fn images(&self, client: &Client) -> (Vec<Value>, Vec<Missed>) {
         let (mut found, mut missed) = (Vec::new(), Vec::new());
         for asked in &self.images {
@@ -66,7 +67,7 @@ impl Choice {
     }
 
     async fn matching(&self, client: &Client) -> Result<Vec<Value>, String> {
-        // An edge that is cut off lists what it holds, which would look as if nothing were missing.
+        // An offline edge lists only the images it has cached, which would make it look as if nothing were missing.
         let probe = format!("{ACTIVE}&limit=1");
         let probe = client.call(Method::GET, &probe, |request| request).await?;
         if probe.headers.contains_key("glimpse-offline") {

@@ -1,4 +1,5 @@
-//! `glimpse edge export`: one image as a block device, read by ranges as the one who has logged in.
+//! `glimpse edge export`: serves an image as an NBD block device, using range requests with the logged-in user's
+//! credentials.
 
 use std::{net::SocketAddr, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
 
@@ -63,7 +64,7 @@ impl Export {
         source.check().await.map_err(|cause| cause.to_string())?;
         let mut terminate = listens(SignalKind::terminate())?;
         let mut interrupt = listens(SignalKind::interrupt())?;
-        // It serves also where nobody reads this.
+        // Keep serving even if standard output is closed.
         let _ = match self.server.output.output {
             Output::Json => print_json(
                 &json!({"image": id.to_string(), "size": size, "uri": uri}),
@@ -87,7 +88,7 @@ impl Export {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// The listener, and what clients call it.
+    /// Binds the listener and returns it with the NBD URI for clients.
     async fn bind(&self) -> Result<(Listener, String), Failure> {
         match (&self.socket, self.listen) {
             (Some(path), _) => {

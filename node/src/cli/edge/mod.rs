@@ -1,4 +1,4 @@
-//! `glimpse edge`: sets an edge up, shows how it is, and has it fetch images before they are asked for.
+//! `glimpse edge`: sets up an edge, shows its status, and prefetches images into it.
 
 mod authority;
 mod boot_sets;
@@ -14,7 +14,7 @@ use clap::Subcommand;
 
 use super::{ConfigFile, OutputFormat};
 
-/// What `up` writes, unless it is told another.
+/// The default name of the configuration file that `glimpse edge up` writes.
 pub(super) const CONFIG_FILE: &str = "glimpse-edge.toml";
 
 #[derive(Debug, Subcommand)]

@@ -1,5 +1,8 @@
-//! `glimpse edge prefetch` and `glimpse edge bootset pin`: all edges at once, and at each one image after the other.
-//! An edge fetches by the caller's token and only while the caller waits, so nothing of this is kept there.
+//! `glimpse edge prefetch` and `glimpse edge bootset pin`. Edges are handled in parallel, and each fetches one image at
+//! a time.
+//!
+//! An edge fetches with the caller's token and only while the request is open, so it stores neither the token nor the
+//! job.
 
 use std::{collections::HashSet, process::ExitCode, time::Duration};
 
@@ -27,10 +30,11 @@ use crate::{
     config::values::{parse_duration, parse_size},
 };
 
-/// Bytes of a line of progress at most.
+/// The maximum length of a progress line, in bytes.
 const LINE_BYTES: usize = 64 << 10;
 
-/// While a time of day is waited for the clock is looked at so often: it may be set, and the machine may sleep.
+/// How often the clock is checked while waiting for the start time, since the clock may be adjusted or the machine
+/// suspended.
 const LOOK_AT_CLOCK: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
@@ -53,18 +57,18 @@ pub(in crate::cli) struct Prefetch {
     server: Server,
 }
 
-/// What of an image is fetched.
+/// Which part of an image to fetch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Part {
     Whole,
     BootSet,
 }
 
-/// What became of one image at one edge.
+/// The result of prefetching one image at one edge.
 #[derive(Serialize)]
 struct Outcome {
     edge: String,
-    /// The id, or what was asked for; empty where the edge could not be asked.
+    /// The image ID, or the requested name if the lookup failed. Empty if the edge could not be queried.
     image: String,
     name: String,
     result: &'static str,
@@ -96,7 +100,7 @@ impl Prefetch {
             edges.push(None);
         }
         block_on(async {
-            // A wrong password is told now, and not at that time or for ever.
+            // Log in first, so that bad credentials fail immediately instead of at the start time or in every round.
             if self.at.is_some() || self.follow.is_some() {
                 self.server
                     .client_at(edges.first().copied().flatten())
@@ -113,7 +117,8 @@ impl Prefetch {
         })
     }
 
-    /// Who follows reports by itself, so that a slow edge keeps no other waiting.
+    /// Runs the prefetch at one edge. With `--follow`, it prints its own results after each round, so that a slow edge
+    /// does not delay the others.
     async fn at_edge(
         &self,
         edge: Option<&str>,
@@ -142,8 +147,8 @@ impl Prefetch {
         }
     }
 
-    /// Fetches what is not `done`. What the edge has evicted since is not fetched again: a choice that is larger than
-    /// the cache would keep the link busy for ever.
+    /// Fetches the selected images that are not in `done`. Images that the edge has since evicted are not fetched
+    /// again, because a selection larger than the cache would keep the link busy forever.
     async fn round(
         &self,
         client: &Client,
@@ -197,7 +202,7 @@ impl Prefetch {
     }
 }
 
-/// Follows the lines of one prefetch to the last, and gives its bytes.
+/// Starts a prefetch, reads its progress lines until it ends, and returns the total number of bytes.
 async fn fetch(client: &Client, path: &str, bar: &ProgressBar) -> Result<u64, String> {
     let mut response = client.open(Method::POST, path, |request| request).await?;
     if response.status() != StatusCode::OK {
@@ -207,7 +212,7 @@ async fn fetch(client: &Client, path: &str, bar: &ProgressBar) -> Result<u64, St
             .err()
             .unwrap_or_else(|| answer.status.to_string());
         return Err(match answer.status {
-            // The image was found a moment ago.
+            // The image was just found, so a 404 suggests that the server lacks this route.
             StatusCode::NOT_FOUND => format!("is this an edge? Name one with --edge. {cause}"),
             StatusCode::NO_CONTENT => "the image has no data".to_owned(),
             _ => cause,
@@ -236,7 +241,7 @@ async fn fetch(client: &Client, path: &str, bar: &ProgressBar) -> Result<u64, St
     Err("the edge has not said how it ended".to_owned())
 }
 
-/// Exit code 1 if any failed.
+/// Prints the results, and returns exit code 1 if any prefetch failed.
 fn report(outcomes: &[Outcome], output: Output) -> ExitCode {
     let code = u8::from(outcomes.iter().any(|outcome| outcome.result == FAILED));
     if output == Output::Json {

@@ -1,4 +1,4 @@
-//! `glimpse edge status`, and what `glimpse status` shows of an edge.
+//! `glimpse edge status`, and the output of `glimpse status` for an edge.
 
 use std::{process::ExitCode, time::Duration};
 
@@ -27,7 +27,8 @@ pub(in crate::cli) fn is_of_edge(status: &Value) -> bool {
     status["edge"].is_object()
 }
 
-/// Adds to the status of an edge which part of the bytes that it has served it had before; null before the first.
+/// Adds `hit_ratio` to an edge's status: the fraction of served bytes that were already cached, or null if nothing has
+/// been served.
 pub(in crate::cli) fn add_hit_ratio(status: &mut Value) {
     if let Some(edge) = status.get_mut("edge").filter(|edge| edge.is_object()) {
         let (hit, served) = (count(&edge["hit_bytes"]), count(&edge["served_bytes"]));

@@ -1,4 +1,4 @@
-//! `glimpse edge up`: writes the configuration of an edge, checks both of its ends, and serves.
+//! `glimpse edge up`: writes an edge's configuration, checks the upstream and the local machine, and starts serving.
 
 use std::{
     io::ErrorKind,
@@ -103,7 +103,8 @@ impl Up {
         let (file, site) = (whole(&self.config)?, self.site_files()?);
         let settings = self.settings(upstream.base(), ca_file, &site)?;
         let is_known = is_written(&file, &settings)?;
-        // An edge that was set up before must start while its link is cut, and may be running.
+        // For an edge that is already set up, failed checks are only warnings: it must be able to start while offline,
+        // and it may already be running.
         let judge = |cause: String| match is_known {
             true => {
                 say(&format!("warning: {cause}"));
@@ -133,7 +134,7 @@ impl Up {
         Ok(())
     }
 
-    /// A client of it without an identity, and the certificates that it is trusted by.
+    /// Returns an unauthenticated client for the upstream, and the path of the CA file used to verify it, if any.
     async fn upstream(&self) -> Result<(Client, Option<String>), Failure> {
         let (name, region) = (self.os_cloud.as_deref(), self.os_region_name.as_deref());
         let mut cloud = match name {
@@ -161,13 +162,13 @@ impl Up {
                 .base()
                 .to_owned(),
         };
-        // Before it is shown anywhere.
+        // Validate the URL before it is printed, because it might contain credentials.
         if !(url.starts_with("http://") || url.starts_with("https://")) || url.contains('@') {
             let cause =
                 "the upstream must be a URL such as https://images.example.org, without a user";
             return Err(Failure::Usage(cause.to_owned()));
         }
-        // It is checked as the edge will reach it: with nothing of the cloud but whom to trust.
+        // Connect the way the edge will, using none of the cloud's settings except its CA file.
         let mut trust = Cloud::default();
         let ca_file = cloud
             .text(&["cacert"])
@@ -211,7 +212,8 @@ impl Up {
     }
 }
 
-/// Whether the file is there and says this; one that says something else is an error.
+/// Returns true if the file already contains these settings, and false if it does not exist. Fails if it has other
+/// content.
 fn is_written(file: &Path, settings: &toml::Table) -> Result<bool, Failure> {
     match glimpse_text::read(file) {
         Err(cause) if cause.kind() == ErrorKind::NotFound => Ok(false),
@@ -224,7 +226,7 @@ fn is_written(file: &Path, settings: &toml::Table) -> Result<bool, Failure> {
     }
 }
 
-/// What kind of Image API it is.
+/// Checks that the upstream is an Image API, and describes whether it supports Glimpse's chunk extension.
 async fn examine(upstream: &Client) -> Result<&'static str, String> {
     let get = async |path| upstream.call(Method::GET, path, |request| request).await;
     let versions = get("/versions").await?;
@@ -235,7 +237,7 @@ async fn examine(upstream: &Client) -> Result<&'static str, String> {
             "{NO_IMAGE_API}: /versions is {status}, and offers no version 2"
         ));
     }
-    // Below a wrong prefix all paths have the list of versions for an answer.
+    // Under a wrong path prefix, every path returns the version list, so check a real endpoint too.
     let status = get("/v2/images?limit=1").await?.status;
     if !matches!(status.as_u16(), 200 | 401 | 403) {
         return Err(format!(
@@ -250,12 +252,14 @@ async fn examine(upstream: &Client) -> Result<&'static str, String> {
     })
 }
 
-/// Nova has a version 2 too, which it says more of.
+/// Returns true if a version entry belongs to the Image API v2. Nova also has a v2, but its entries include
+/// `min_version`.
 fn is_of_images(version: &Value) -> bool {
     text(&version["id"]).starts_with("v2.") && version.get("min_version").is_none()
 }
 
-/// By the one route of ours that needs no token. Without a ticket its answer ends at once.
+/// Detects a Glimpse upstream by calling its events route, the only extension route that needs no token. With no
+/// tickets in the request, the response ends immediately.
 async fn offers_chunks(upstream: &Client) -> bool {
     let none = json!({"tickets": {}});
     let answer = upstream.call(Method::POST, "/v2/glimpse/v1/events", |request| {
@@ -264,14 +268,14 @@ async fn offers_chunks(upstream: &Client) -> bool {
     answer.await.is_ok_and(|answer| answer.status == 200)
 }
 
-/// What keeps it from starting on this machine.
+/// Returns the problems that would keep the edge from starting on this machine.
 fn obstacles(config: &Config) -> Vec<String> {
     let mut found = surroundings::warnings(config);
     found.retain(|problem| problem.key == "node.data_dir" || problem.key.ends_with(".listen"));
     found.iter().map(Problem::to_string).collect()
 }
 
-/// So that the configuration holds from any directory.
+/// Expands `~` and makes a path absolute, so that the configuration works from any directory.
 fn whole(path: &Path) -> Result<PathBuf, String> {
     let in_home = path.strip_prefix("~").ok().zip(std::env::home_dir());
     let path = in_home.map_or_else(|| path.to_owned(), |(rest, home)| home.join(rest));

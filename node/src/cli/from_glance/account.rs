@@ -1,4 +1,4 @@
-//! Carries Glance's Keystone accounts: `[keystone_authtoken]` and `[oslo_limit]`.
+//! Converts Glance's Keystone service accounts, `[keystone_authtoken]` and `[oslo_limit]`.
 
 use super::{
     draft::{Draft, Said, option},
@@ -7,10 +7,10 @@ use super::{
     write,
 };
 
-/// The group of the account that validates tokens.
+/// The option group of the account that validates tokens.
 pub(super) const TOKENS: &str = "keystone_authtoken";
 
-/// The group of the account that reads unified limits.
+/// The option group of the account that reads unified limits.
 const LIMITS: &str = "oslo_limit";
 
 /// Returns the groups that `auth_section` options name.
@@ -28,7 +28,7 @@ fn section(options: &Options, group: &str) -> String {
     named.unwrap_or_else(|| group.to_owned())
 }
 
-/// Fills `[auth.keystone]`.
+/// Fills `[auth.keystone]` with the credentials of the account that validates tokens.
 pub(super) fn add_tokens(options: &Options, draft: &mut Draft) {
     let group = section(options, TOKENS);
     add_login(options, &group, "auth.keystone", true, draft);

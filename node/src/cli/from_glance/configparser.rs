@@ -1,4 +1,4 @@
-//! Parses the INI dialect of Python's `configparser`, which the paste file and the file of Swift references use.
+//! Parses the INI dialect of Python's `configparser`, which is used by the paste file and the Swift references file.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -7,15 +7,15 @@ use super::{
     ini::{DEFAULT, Malformed},
 };
 
-/// `%(name)s` is no longer replaced once a value has this size.
+/// Substitution of `%(name)s` stops once a value reaches this size.
 const MAX_VALUE_BYTES: usize = 64 << 10;
 
-/// Values by section and key. Keys are in lower case; the letter case of sections matters.
+/// The values of a file, by section and key. Keys are lowercased; section names are case-sensitive.
 #[derive(Debug, Default)]
 pub(super) struct Sections(BTreeMap<String, BTreeMap<String, String>>);
 
 impl Sections {
-    /// Reads a file. `%(here)s` stands for its directory.
+    /// Reads and parses a file. `%(here)s` expands to the file's directory.
     pub(super) fn read(path: &Path) -> Result<Self, String> {
         let text = glimpse_text::read_at_most(path, MAX_FILE_BYTES);
         let text = text.map_err(|cause| cause.to_string())?;
@@ -67,7 +67,7 @@ impl Sections {
         Ok(sections)
     }
 
-    /// Returns the names of all sections but `[DEFAULT]`.
+    /// Returns the names of all sections except `[DEFAULT]`.
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
         let names = self.0.keys().map(String::as_str);
         names.filter(|name| *name != DEFAULT)
@@ -78,7 +78,7 @@ impl Sections {
         self.0.contains_key(section)
     }
 
-    /// Returns the keys that a section sets itself.
+    /// Returns the keys set in a section, without those inherited from `[DEFAULT]`.
     pub(super) fn keys(&self, section: &str) -> Vec<&str> {
         let keys = self.0.get(section).into_iter().flatten();
         keys.map(|(key, _)| key.as_str()).collect()
@@ -89,7 +89,7 @@ impl Sections {
         get(section).or_else(|| get(DEFAULT))
     }
 
-    /// Returns a value of the section or else of `[DEFAULT]`, with `%%` and one level of `%(name)s` replaced.
+    /// Returns a value from the section, falling back to `[DEFAULT]`. Expands `%%` and one level of `%(name)s`.
     pub(super) fn get(&self, section: &str, key: &str) -> Option<String> {
         let mut rest = self.raw(section, key)?.as_str();
         let mut text = String::new();

@@ -1,5 +1,5 @@
-//! Carries `[database] connection` and `metadata_encryption_key`. Both need a flag, because the first changes where the registry
-//! lives and the second writes a file.
+//! Converts `[database] connection` and `metadata_encryption_key`. Each requires a command-line flag, because the first
+//! changes where the registry is stored and the second writes a file.
 
 use std::{
     fs::OpenOptions,
@@ -17,7 +17,7 @@ use super::{
     options::Options,
 };
 
-/// Fills `[registry]` as far as the flags ask for it, and reports the rest.
+/// Fills `[registry]` with the settings that the flags enable, and reports those left out.
 pub(super) fn add(options: &Options, arguments: &Arguments, draft: &mut Draft) {
     if let Some(url) = options.non_empty("database", "connection") {
         add_connection(&url, arguments.with_database, draft);
@@ -46,7 +46,7 @@ pub(super) fn add(options: &Options, arguments: &Arguments, draft: &mut Draft) {
 
 fn add_connection(url: &str, is_wanted: bool, draft: &mut Draft) {
     let source = option("database", "connection");
-    // Clients rely on MySQL's comparison of names, wherever the registry lives from now on.
+    // Clients rely on how MySQL compares names, so keep that behaviour with any registry backend.
     if matches!(url.split([':', '+']).next(), Some("mysql" | "mariadb")) {
         draft.set("api.name_match", "mysql", &source);
     }
@@ -65,7 +65,8 @@ fn add_connection(url: &str, is_wanted: bool, draft: &mut Draft) {
     draft.say(Said::Note, source, why);
 }
 
-/// Writes the key to a new file that only its owner can read, and returns the absolute path. An existing file must hold the key.
+/// Writes the key to a new file that only its owner can read, and returns the absolute path. If the file exists, it
+/// must already contain the key.
 fn write_key(key: &str, path: &Path) -> io::Result<String> {
     if Cipher::new(key.as_bytes()).is_none() {
         return Err(io::Error::other("the key must have 16, 24 or 32 bytes"));

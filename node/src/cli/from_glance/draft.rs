@@ -1,5 +1,5 @@
-//! The configuration in the making, and what is said about it. Values are never said: they may be
-//! secrets.
+//! The Glimpse configuration being built, and the conversion report. The report never includes option values, which may
+//! be secrets.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +10,14 @@ use crate::{
     terminal::{escape_output, plain},
 };
 
-/// What became of something that is not in the result as it was.
+/// The category of an entry in the conversion report, most severe first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Said {
-    /// Left out, and something changes.
+    /// The option was left out, and behaviour changes as a result.
     Lost,
-    /// Left out, and nothing that a client sees changes.
+    /// The option was left out, with no effect visible to clients.
     Dropped,
-    /// Worth knowing.
+    /// An informational note.
     Note,
 }
 
@@ -31,23 +31,23 @@ impl Said {
     }
 }
 
-/// `[group] name`
+/// Formats a Glance option as `[group] name` for the report.
 pub(super) fn option(group: &str, name: &str) -> String {
     format!("[{group}] {name}")
 }
 
-/// Keys with their values, and the option that each is from.
+/// Maps each Glimpse key to its value and the Glance option that it came from.
 type Keys = BTreeMap<String, (Value, String)>;
 
-/// One store.
+/// A `[[stores]]` entry being built.
 #[derive(Debug)]
 struct Store {
-    /// The group that it is from, in brackets.
+    /// The Glance group that the store came from, in brackets.
     group: String,
     keys: Keys,
 }
 
-/// Our keys.
+/// The converted keys and stores so far, and the report entries.
 #[derive(Debug, Default)]
 pub(super) struct Draft {
     keys: Keys,
@@ -56,13 +56,13 @@ pub(super) struct Draft {
 }
 
 impl Draft {
-    /// Sets a key, for this option's sake.
+    /// Sets a key, and records the Glance option that it came from.
     pub(super) fn set(&mut self, key: &str, value: impl Into<Value>, option: &str) {
         let value = (value.into(), option.to_owned());
         self.keys.insert(key.to_owned(), value);
     }
 
-    /// Adds a store, for the sake of this group; its keys follow.
+    /// Starts a new store for a Glance group. Store keys that are set afterwards belong to it.
     pub(super) fn add_store(&mut self, group: &str) {
         self.stores.push(Store {
             group: format!("[{group}]"),
@@ -70,7 +70,7 @@ impl Draft {
         });
     }
 
-    /// Sets a key of the last store.
+    /// Sets a key of the most recently added store.
     pub(super) fn set_of_store(&mut self, key: &str, value: impl Into<Value>, option: &str) {
         if let Some(store) = self.stores.last_mut() {
             store
@@ -79,13 +79,13 @@ impl Draft {
         }
     }
 
-    /// Says something of an option.
+    /// Adds an entry about an option to the report.
     pub(super) fn say(&mut self, what: Said, option: impl Into<String>, why: impl Into<String>) {
         self.said.push((what, option.into(), why.into()));
     }
 
-    /// Takes out what this version does not know or cannot do, until the rest is a configuration that
-    /// `glimpse check` passes; says what went. What can be mended by nothing of this is said too.
+    /// Removes unknown or unsupported settings until the configuration passes validation, and reports each removal.
+    /// Problems that no removal fixes are reported too.
     pub(super) fn settle(&mut self) {
         loop {
             let Err(problems) = Config::of(self.table()) else {
@@ -100,7 +100,7 @@ impl Draft {
         }
     }
 
-    /// Takes out what a problem is about; false: nothing of this is.
+    /// Removes the setting that causes a validation problem. Returns false if there is nothing to remove.
     fn withdraw(&mut self, Problem { key, message }: &Problem) -> bool {
         let why = |key: &str| match message.starts_with("unknown key") {
             true => format!("this version has nothing like it ({key})"),
@@ -110,7 +110,8 @@ impl Draft {
             && let Some(store) = self.stores.get_mut(index)
         {
             let why = why(&format!("stores.{below}"));
-            // With a default in place of one of these, or of a key of its driver's table, it would be another store.
+            // Using the default for one of these keys, or for a driver key, would select a different store, so drop
+            // the whole store instead.
             let is_vital =
                 matches!(below, "name" | "type" | "path" | "directories") || below.contains('.');
             match store.keys.remove(below) {
@@ -123,7 +124,7 @@ impl Draft {
             return true;
         }
         if key == "stores" {
-            // The default went.
+            // The default store was removed, so make the first writable store the default.
             let Some(Store { keys, .. }) = self.stores.iter_mut().find(|store| store.is_writable())
             else {
                 return !std::mem::take(&mut self.stores).is_empty();
@@ -138,7 +139,7 @@ impl Draft {
             return was.is_none();
         }
         if let Some((Value::Array(items), option)) = self.keys.get_mut(key) {
-            // One item is not known: the others stay.
+            // If only some items of a list are rejected, keep the others.
             let told = |item: &Value| {
                 let text = item.as_str();
                 text.is_some_and(|text| message.contains(&format!("{text:?}")))
@@ -167,7 +168,7 @@ impl Draft {
         !found.is_empty()
     }
 
-    /// The configuration.
+    /// Builds the configuration as a TOML table.
     fn table(&self) -> Table {
         let mut table = nested(&self.keys);
         let stores = self.stores.iter().map(|store| nested(&store.keys).into());
@@ -178,7 +179,7 @@ impl Draft {
         table
     }
 
-    /// The configuration, as a file.
+    /// Renders the configuration as TOML text.
     pub(super) fn text(&self) -> Result<String, toml::ser::Error> {
         let table = self.table();
         let text = toml::to_string_pretty(&table)?;
@@ -189,7 +190,7 @@ impl Draft {
         })
     }
 
-    /// What is to be said, the worst first; each once.
+    /// Returns the lines of the report, most severe first and without duplicates.
     pub(super) fn said(&self) -> Vec<String> {
         let mut said = self.said.clone();
         said.sort();
@@ -200,21 +201,21 @@ impl Draft {
         said.iter().map(line).collect()
     }
 
-    /// Whether something was left out that changes what the node does.
+    /// Returns true if an omitted option changes the node's behaviour.
     pub(super) fn has_lost(&self) -> bool {
         self.said.iter().any(|(what, ..)| *what == Said::Lost)
     }
 }
 
 impl Store {
-    /// Whether uploads can go there.
+    /// Returns true if the store accepts uploads.
     fn is_writable(&self) -> bool {
         let kind = self.keys.get("type").and_then(|(kind, _)| kind.as_str());
         kind != Some("http")
     }
 }
 
-/// The store that a key belongs to, and its name there.
+/// Splits a key of the form `stores[N].name` into the store's index and the rest.
 fn store_key(key: &str) -> Option<(usize, &str)> {
     let (index, below) = key.strip_prefix("stores[")?.split_once(']')?;
     Some((index.parse().ok()?, below.strip_prefix('.').unwrap_or("")))
@@ -243,7 +244,7 @@ fn inline(value: &Value) -> String {
     }
 }
 
-/// Dotted keys as tables within a table.
+/// Converts dotted keys into nested tables.
 fn nested(keys: &Keys) -> Table {
     let mut table = Table::new();
     for (key, (value, _)) in keys {

@@ -1,4 +1,4 @@
-//! Applies variables of the form `OS_<GROUP>__<NAME>`, which override Glance's files.
+//! Applies environment variables of the form `OS_<GROUP>__<NAME>`, which override Glance's configuration files.
 
 use std::{collections::BTreeSet, ffi::OsString};
 
@@ -8,7 +8,7 @@ use super::{
     stores, table,
 };
 
-/// Sets the options that the variables name. As in oslo.config, a variable counts only in upper case.
+/// Sets the options that the variables name. As in oslo.config, only upper-case variable names are recognized.
 pub(super) fn apply(
     options: &mut Options,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
@@ -19,7 +19,7 @@ pub(super) fn apply(
         .filter_map(|(variable, value)| Some((variable.into_string().ok()?, value)))
         .filter(|(variable, _)| variable.starts_with("OS_") && *variable == variable.to_uppercase())
         .collect();
-    // `enabled_backends` adds groups.
+    // Apply `[DEFAULT]` first, because `enabled_backends` defines further groups.
     variables.sort_by_key(|(variable, _)| !variable.starts_with("OS_DEFAULT__"));
     for (variable, value) in variables {
         let found = groups(options).into_iter().find_map(|group| {

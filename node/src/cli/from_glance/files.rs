@@ -18,10 +18,10 @@ use super::{
 const MAIN: &str = "glance-api.conf";
 const IMPORT: &str = "glance-image-import.conf";
 
-/// The directories beside `glance-api.conf` that Glance reads after it, in this order.
+/// The directories next to `glance-api.conf` that Glance reads after it, in this order.
 const DROP_INS: [&str; 2] = ["glance.conf.d", "glance-api.conf.d"];
 
-/// Files that never override `glance-api.conf`, wherever they stand among the arguments.
+/// Files that never override `glance-api.conf`, whatever their position on the command line.
 const READ_FIRST: [&str; 6] = [
     IMPORT,
     "glance.conf",
@@ -33,10 +33,10 @@ const READ_FIRST: [&str; 6] = [
 
 const MAX_FILES: usize = 256;
 
-/// The size limit of each file. Glance's sample file, with all its comments, has a fifth of it.
+/// The maximum size of each file. Glance's fully commented sample file is about a fifth of this.
 pub(super) const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// Where the files are that options name: policy, Swift references, the paste file and others.
+/// Locates the files that options refer to, such as the policy file, the Swift references and the paste file.
 #[derive(Debug, Default)]
 pub(super) struct Files {
     /// The directories of the configuration files, in search order.
@@ -47,7 +47,8 @@ pub(super) struct Files {
 }
 
 impl Files {
-    /// Finds a file at its absolute path, beside a configuration file, or among the arguments by its last component.
+    /// Finds a file by its absolute path, relative to a configuration file's directory, or by file name among the
+    /// arguments.
     pub(super) fn find(&self, name: &str) -> Option<PathBuf> {
         let path = Path::new(name);
         let absolute = path.is_absolute().then(|| path.to_owned());
@@ -60,7 +61,7 @@ impl Files {
         Some(found)
     }
 
-    /// Reports the arguments that no option has led to.
+    /// Reports files on the command line that no option refers to.
     pub(super) fn report_unused(&self, draft: &mut Draft) {
         let used = self.used.borrow();
         for path in self.others.iter().filter(|path| !used.contains(*path)) {
@@ -70,7 +71,8 @@ impl Files {
     }
 }
 
-/// Reads the files and directories of the command line, and what Glance reads beside `glance-api.conf`.
+/// Reads the files and directories given on the command line, plus those that Glance reads implicitly next to
+/// `glance-api.conf`.
 pub(super) fn read(arguments: &[PathBuf], draft: &mut Draft) -> Result<(Options, Files), String> {
     let paths = order(arguments, draft)?;
     if paths.len() > MAX_FILES {
@@ -98,7 +100,8 @@ pub(super) fn read(arguments: &[PathBuf], draft: &mut Draft) -> Result<(Options,
             files.folders.extend(path.parent().map(Path::to_owned));
         }
     }
-    // The folder of the last file comes first, but a drop-in directory does not hide files beside `glance-api.conf`.
+    // Search the last file's directory first, but drop-in directories last, so that they do not shadow files next to
+    // `glance-api.conf`.
     files.folders.dedup();
     files.folders.reverse();
     let is_drop_in = |folder: &PathBuf| DROP_INS.contains(&file_name(folder));
@@ -106,7 +109,7 @@ pub(super) fn read(arguments: &[PathBuf], draft: &mut Draft) -> Result<(Options,
     Ok((options, files))
 }
 
-/// Returns the absolute paths of all files. A later file overrides an earlier one.
+/// Returns the absolute paths of all files in reading order. A later file overrides an earlier one.
 fn order(arguments: &[PathBuf], draft: &mut Draft) -> Result<Vec<PathBuf>, String> {
     let mut arguments = arguments.to_vec();
     arguments.sort_by_key(|path| !READ_FIRST.contains(&file_name(path)));
@@ -153,7 +156,7 @@ fn order(arguments: &[PathBuf], draft: &mut Draft) -> Result<Vec<PathBuf>, Strin
     Ok(ordered)
 }
 
-/// Returns what `*.conf` matches in a directory, sorted by name. It stops once there are too many files.
+/// Lists the `*.conf` files in a directory, sorted by name. Stops early once the file limit is exceeded.
 fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for entry in std::fs::read_dir(folder)? {
@@ -171,7 +174,7 @@ fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// Returns the files of other formats that a configuration file names. A text that is no such file names none.
+/// Returns the files in other formats that a configuration file refers to, or nothing if `text` cannot be parsed.
 fn referred_files(text: &str) -> Vec<PathBuf> {
     let mut options = Options::default();
     if options.read(text).is_err() {
@@ -189,7 +192,7 @@ fn referred_files(text: &str) -> Vec<PathBuf> {
     values.map(PathBuf::from).collect()
 }
 
-/// Returns the last component of a path, or an empty text if that is missing or not UTF-8.
+/// Returns the last component of a path, or an empty string if it is missing or not UTF-8.
 pub(super) fn file_name(path: &Path) -> &str {
     path.file_name().and_then(OsStr::to_str).unwrap_or_default()
 }

@@ -2,17 +2,17 @@
 
 use super::types::{is_space, strip};
 
-/// The group of options that belong to no other group. It is the only group whose letter case matters.
+/// The name of the default option group. It is the only group name that is case-sensitive.
 pub(super) const DEFAULT: &str = "DEFAULT";
 
-/// The size limit of one value.
+/// The maximum size of one value.
 const MAX_VALUE_BYTES: usize = 64 << 10;
 
 /// A line that cannot be parsed. The error does not quote the line, which may hold a secret.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {what}")]
 pub(super) struct Malformed {
-    /// Counted from 1.
+    /// The line number, starting at 1.
     pub(super) line: usize,
     /// What is wrong with the line.
     pub(super) what: &'static str,
@@ -20,15 +20,15 @@ pub(super) struct Malformed {
 
 /// One `name = value` with its continuation lines.
 pub(super) struct Assignment<'a> {
-    /// Its first line, counted from 1.
+    /// The number of the assignment's first line, starting at 1.
     pub(super) line: usize,
-    /// The group as it is written.
+    /// The group name as written in the file.
     pub(super) group: &'a str,
     pub(super) name: &'a str,
     pub(super) value: String,
 }
 
-/// Returns the assignments of a file in their order. `text` has no CRLF.
+/// Returns the assignments of a file, in order. `text` must not contain CRLF line endings.
 pub(super) fn parse(text: &str) -> Result<Vec<Assignment<'_>>, Malformed> {
     let mut assignments: Vec<Assignment<'_>> = Vec::new();
     let mut group = None;
@@ -70,7 +70,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Assignment<'_>>, Malformed> {
     Ok(assignments)
 }
 
-/// Returns the name under which oslo.config looks a group up.
+/// Normalizes a group name as oslo.config does for lookups.
 pub(super) fn folded(group: &str) -> String {
     match group {
         DEFAULT => DEFAULT.to_owned(),
@@ -78,7 +78,7 @@ pub(super) fn folded(group: &str) -> String {
     }
 }
 
-/// Removes matching quotes. A lone quote counts as both.
+/// Removes matching quotes. A value that is just one quote character becomes empty.
 fn unquote(value: &str) -> &str {
     match value {
         "\"" | "'" => "",

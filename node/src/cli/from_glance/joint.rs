@@ -1,4 +1,4 @@
-//! Carries settings that depend on several options.
+//! Converts settings that depend on more than one Glance option.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -12,10 +12,10 @@ use super::{
     types,
 };
 
-/// The health check's disable file in the paste file that Glance ships.
+/// The path of the health check's disable file in Glance's stock paste file.
 const DISABLED: &str = "/etc/glance/healthcheck_disable";
 
-/// Adds every setting of this module.
+/// Adds all of this module's settings to the draft.
 pub(super) fn add(options: &Options, files: &Files, pipeline: Pipeline, draft: &mut Draft) {
     let address = listen(options, draft);
     auth(options, pipeline, address, draft);
@@ -32,7 +32,7 @@ pub(super) fn add(options: &Options, files: &Files, pipeline: Pipeline, draft: &
     key_manager(options, draft);
 }
 
-/// `bind_host` and `bind_port`; a file without them means 0.0.0.0:9292 (image-api 8.2).
+/// Converts `bind_host` and `bind_port`, which default to 0.0.0.0:9292 in Glance.
 fn listen(options: &Options, draft: &mut Draft) -> Option<SocketAddr> {
     let source = option(DEFAULT, "bind_host");
     let host = options
@@ -63,7 +63,7 @@ fn listen(options: &Options, draft: &mut Draft) -> Option<SocketAddr> {
     }
 }
 
-/// The pipeline decides whether the node requires tokens.
+/// Sets the auth mode according to whether the paste pipeline requires tokens.
 fn auth(options: &Options, pipeline: Pipeline, listen: Option<SocketAddr>, draft: &mut Draft) {
     let source = option("paste_deploy", "flavor");
     if !pipeline.needs_tokens {
@@ -79,8 +79,8 @@ fn auth(options: &Options, pipeline: Pipeline, listen: Option<SocketAddr>, draft
     account::add_tokens(options, draft);
 }
 
-/// The cache has an API where it has a directory, whatever the flavor (image-api 1.8). The node always has a
-/// cache: what is carried is that and its size.
+/// Converts the cache options. Glance offers the cache API whenever `image_cache_dir` is set, whatever the flavor.
+/// Glimpse always has a cache, so only the API switches and the size are converted.
 fn cache(options: &Options, pipeline: Pipeline, draft: &mut Draft) {
     let source = option(DEFAULT, "image_cache_dir");
     let on = options.non_empty(DEFAULT, "image_cache_dir").is_some();
@@ -99,7 +99,8 @@ fn cache(options: &Options, pipeline: Pipeline, draft: &mut Draft) {
     }
 }
 
-/// Where data is staged: a reserved store with several backends, else a URI (image-api 3.5).
+/// Converts the staging directory. Glance uses a reserved store for it in multi-store setups, and `node_staging_uri`
+/// otherwise.
 fn staging(options: &Options, draft: &mut Draft) {
     let group = "os_glance_staging_store";
     let name = "filesystem_store_datadir";
@@ -114,7 +115,7 @@ fn staging(options: &Options, draft: &mut Draft) {
     }
 }
 
-/// Data stays until the scrubber's first run after `scrub_time`.
+/// Converts delayed deletion. Glance keeps the data until the scrubber's first run after `scrub_time`.
 fn delayed_delete(options: &Options, draft: &mut Draft) {
     if !options.is_true(DEFAULT, "delayed_delete") {
         return;
@@ -137,8 +138,8 @@ fn logs(options: &Options, draft: &mut Draft) {
     }
 }
 
-/// Files of rules are looked for beside the main file; one that is not there has no rules, as in the
-/// reference.
+/// Converts the policy and property protection files, which are looked up next to the main file. As in Glance, a
+/// missing policy file contributes no rules.
 fn policy(options: &Options, files: &Files, draft: &mut Draft) {
     let group = "oslo_policy";
     let file = options.non_empty(group, "policy_file");
@@ -156,7 +157,7 @@ fn policy(options: &Options, files: &Files, draft: &mut Draft) {
             draft.say(Said::Note, option(group, "policy_file"), why);
         }
         None => {
-            // Carrying a stale file could grant access: old files often have empty rules.
+            // Using a stale file could grant unintended access, because old files often have empty rules.
             if files.find("policy.json").is_some() {
                 let why = "older releases of Glance read this file by default and Glance 33 does not; to keep its rules, \
                            set [oslo_policy] policy_file = policy.json";
@@ -192,7 +193,7 @@ fn policy(options: &Options, files: &Files, draft: &mut Draft) {
     }
 }
 
-/// Whom answers are shown to may send credentials, unless a file says no.
+/// Converts `[cors] allow_credentials`. In Glance, allowed origins may send credentials unless the option is false.
 fn cors(options: &Options, draft: &mut Draft) {
     let (group, name) = ("cors", "allow_credentials");
     if options.non_empty(group, "allowed_origin").is_some() {
@@ -201,7 +202,7 @@ fn cors(options: &Options, draft: &mut Draft) {
     }
 }
 
-/// A page that nobody asked a length for is no longer than the longest.
+/// Caps the default page size at the maximum page size.
 fn pages(options: &Options, draft: &mut Draft) {
     let of = |name, default| match options.non_empty(DEFAULT, name) {
         Some(number) => types::integer(&number).unwrap_or(default),
@@ -214,7 +215,8 @@ fn pages(options: &Options, draft: &mut Draft) {
     }
 }
 
-/// The definitions of custom properties lie beside the main file, and no option names them.
+/// Picks up `schema-image.json`, which defines custom properties. Glance finds it next to the main file; no option
+/// refers to it.
 fn schema(files: &Files, draft: &mut Draft) {
     let name = "schema-image.json";
     if let Some(path) = files.find(name) {
@@ -233,7 +235,7 @@ fn notifications(options: &Options, draft: &mut Draft) {
     }
 }
 
-/// The backend has been called by its class, too.
+/// Reports key manager backends other than Barbican, which may be given by its name or its class.
 fn key_manager(options: &Options, draft: &mut Draft) {
     let group = "key_manager";
     for name in ["backend", "api_class"] {
@@ -245,7 +247,8 @@ fn key_manager(options: &Options, draft: &mut Draft) {
     }
 }
 
-/// Carries the options of the health check's backends. Without a paste file, the defaults are those of the file that Glance ships.
+/// Converts the options of the health check backends. Without a paste file, the defaults of Glance's stock paste file
+/// apply.
 fn healthcheck(
     options: &Options,
     pipeline: Pipeline,

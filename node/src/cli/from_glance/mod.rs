@@ -1,5 +1,5 @@
-//! `glimpse config from-glance`: converts Glance's configuration files, and reports on standard error what is not carried and why.
-//! `table.rs` says what becomes of each option.
+//! `glimpse config from-glance`: converts Glance's configuration files, and reports on standard error what was left out
+//! and why. `table.rs` defines how each option is handled.
 
 mod account;
 mod configparser;
@@ -33,7 +33,7 @@ use super::{
     output::{fail, print, say},
 };
 
-/// The exit code if something was left out that changes what the node does.
+/// The exit code when an omitted option changes the node's behaviour.
 const LOST: u8 = 3;
 
 const REMOVED: &str = "is no longer an option, and Glance ignores it too";
@@ -92,7 +92,7 @@ fn convert(options: &mut Options, files: &Files, arguments: &Arguments, draft: &
     draft.settle();
 }
 
-/// Carries or reports every option that needs no other option.
+/// Converts or reports each option that does not depend on other options.
 fn add_single_options(options: &Options, stores: &[stores::Store], draft: &mut Draft) {
     let logins = account::sections(options);
     for (group, name) in options.all() {

@@ -7,12 +7,12 @@ use super::{
     substitute, table,
 };
 
-/// The limit on assignments in all files together.
+/// The maximum number of assignments across all files.
 const MAX_ASSIGNMENTS: usize = 5000;
 
 #[derive(Debug, Default)]
 struct Entry {
-    /// Every assignment, in rising priority.
+    /// All assigned values, from lowest to highest priority.
     values: Vec<String>,
     /// Whether `$` is an ordinary character in the values.
     is_literal: bool,
@@ -26,7 +26,8 @@ pub(super) struct Options {
 }
 
 impl Options {
-    /// Adds a file. It overrides earlier files, also where it uses an option's old name. Within the file the current name wins.
+    /// Adds the options of a file. They override those of earlier files, even if they use an option's old name. Within
+    /// one file, the current name takes precedence.
     pub(super) fn read(&mut self, text: &str) -> Result<(), Malformed> {
         let mut renamed = Vec::new();
         for assignment in ini::parse(text)? {
@@ -80,7 +81,7 @@ impl Options {
         }
     }
 
-    /// Moves an option to another group and name, replacing what is there.
+    /// Moves an option to another group and name, replacing any existing value.
     pub(super) fn rename(&mut self, from: (&str, &str), to: (&str, &str)) {
         let names = self.groups.get_mut(&folded(from.0));
         if let Some(entry) = names.and_then(|names| names.remove(from.1)) {
@@ -98,7 +99,7 @@ impl Options {
         }
     }
 
-    /// Returns group and name of every option that is set.
+    /// Returns the group and name of every option that is set.
     pub(super) fn all(&self) -> impl Iterator<Item = (&str, &str)> {
         self.groups.iter().flat_map(|(group, names)| {
             let names = names.keys().map(String::as_str);
@@ -117,13 +118,13 @@ impl Options {
         self.find(group, name).is_some()
     }
 
-    /// Returns an option's last value as it is written, and whether `$` is an ordinary character in it.
+    /// Returns an option's last value without expanding references, and whether `$` is an ordinary character in it.
     pub(super) fn raw(&self, group: &str, name: &str) -> Option<(&str, bool)> {
         let entry = self.find(group, name)?;
         Some((entry.values.last()?.as_str(), entry.is_literal))
     }
 
-    /// Returns an option's last value with its references replaced.
+    /// Returns an option's last value with its references expanded.
     pub(super) fn get(&self, group: &str, name: &str) -> Option<String> {
         let (value, is_literal) = self.raw(group, name)?;
         Some(self.expand(group, value, is_literal))
@@ -149,7 +150,7 @@ impl Options {
         entry.values.iter().map(expand).collect()
     }
 
-    /// Returns why the references in an option cannot be replaced. [`Self::get`] returns such a value as it is written.
+    /// Returns the error from expanding an option's references, if any. [`Self::get`] returns such a value unexpanded.
     pub(super) fn reference_error(&self, group: &str, name: &str) -> Option<substitute::Error> {
         let entry = self.find(group, name).filter(|entry| !entry.is_literal)?;
         let count = match table::REPEATABLE.contains(&name) {

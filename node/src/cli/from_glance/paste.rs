@@ -1,7 +1,7 @@
-//! Reads the flavor's pipeline from `glance-api-paste.ini`.
+//! Reads the pipeline of the configured flavor from `glance-api-paste.ini`.
 //!
-//! The pipeline decides whether tokens are needed and whether answers are compressed. Settings in the sections of the CORS, health
-//! check, proxy and token middleware override `glance-api.conf`, as they do in Glance.
+//! The pipeline determines whether tokens are required and whether responses are compressed. Settings in the sections
+//! of the CORS, health check, proxy and token middleware override `glance-api.conf`, as they do in Glance.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -15,12 +15,12 @@ use super::{
     table,
 };
 
-/// The group of `flavor` and `config_file`.
+/// The option group that contains `flavor` and `config_file`.
 pub(super) const GROUP: &str = "paste_deploy";
 
 const FILE: &str = "glance-api-paste.ini";
 
-/// The flavors of the paste file that Glance ships.
+/// The flavors defined in Glance's stock paste file.
 const FLAVORS: [&str; 6] = [
     "",
     "caching",
@@ -30,7 +30,7 @@ const FLAVORS: [&str; 6] = [
     "keystone+cachemanagement",
 ];
 
-/// The packages of known factories, by prefix.
+/// Name prefixes of the Python packages whose paste factories are recognized.
 const PACKAGES: [&str; 5] = [
     "glance.",
     "keystoneclient.",
@@ -39,7 +39,7 @@ const PACKAGES: [&str; 5] = [
     "osprofiler",
 ];
 
-/// What a filter or an application does.
+/// The function of a paste filter or application.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Role {
     /// Middleware with options in this group of `glance-api.conf`.
@@ -47,11 +47,11 @@ enum Role {
     NoTokens,
     Gzip,
     CacheManagement,
-    /// The node needs no setting for it.
+    /// Functionality that Glimpse provides without any setting.
     BuiltIn,
 }
 
-/// Roles by a part of the factory's name, in lower case and without underscores.
+/// Maps a substring of a factory's name, in lower case and without underscores, to its role.
 const ROLES: [(&str, Role); 15] = [
     ("authtoken", Role::Configured(TOKENS)),
     ("cors", Role::Configured("cors")),
@@ -70,13 +70,13 @@ const ROLES: [(&str, Role); 15] = [
     ("versionnegotiation", Role::BuiltIn),
 ];
 
-/// What other options need to know of the pipeline.
+/// The properties of the pipeline that affect how other options are converted.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pipeline {
-    /// False only if the pipeline certainly lets everyone in.
+    /// False only if the pipeline is known to allow unauthenticated requests.
     pub(super) needs_tokens: bool,
     pub(super) manages_cache: bool,
-    /// False if no paste file was read, so that the one that Glance ships is assumed.
+    /// False if no paste file was read, in which case Glance's stock file is assumed.
     pub(super) is_from_file: bool,
 }
 

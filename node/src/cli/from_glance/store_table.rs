@@ -1,5 +1,5 @@
-//! The options of single stores (image-api 7.2): the group is the type of the store, `store` for what all
-//! types have; the key is one of `[[stores]]`.
+//! The conversion table for per-store options. In these rows, the group is the store type, or `store` for options
+//! common to all types, and the target key belongs to `[[stores]]`.
 
 use super::{
     table::{
@@ -14,13 +14,13 @@ const PARTS: Fate = Dropped("whatever is larger than stores.part_size goes in pa
 const CHECKSUMS: Fate = Dropped("every part is sent with its checksum (stores.checksums)");
 const PROJECT: Fate = Dropped("user or application credential say which project it is");
 
-/// Returns the row of an option of any type of store.
+/// Returns the row for a store option, whatever the store type.
 pub(super) fn find(name: &str) -> Option<&'static Row> {
     TABLE.iter().find(|row| row.matches(name))
 }
 
-/// All of them.
-// One option, one line.
+/// The rows for all per-store options.
+// Keep each option on one line.
 #[rustfmt::skip]
 pub(super) const TABLE: &[Row] = &[
     row("file", "filesystem_store_datadir", "", Joint),

@@ -1,5 +1,5 @@
-//! The stores: one group for each of `enabled_backends`, or all in `[glance_store]` as in older files
-//! (image-api 7.1, 7.2).
+//! Converts Glance's stores. Each entry of `enabled_backends` has its own option group; older configurations put all
+//! stores in `[glance_store]`.
 
 use std::path::Path;
 
@@ -16,28 +16,28 @@ use super::{
     write::with_scheme,
 };
 
-/// Where a `file` store of the reference lies that says nothing.
+/// Glance's default directory for a `file` store.
 pub(super) const DATADIR: &str = "/var/lib/glance/images";
 
-/// What marks a directory that the node may take with what is in it.
+/// The marker file that allows the node to take over a directory that already contains files.
 const MARKER: &str = ".glimpse-store";
 
-/// The group of stores as such.
+/// The option group for general store settings.
 pub(super) const SHARED: &str = "glance_store";
 
-/// The group of what holds for each of `enabled_backends` that says nothing else.
+/// The option group that supplies defaults for all of `enabled_backends`.
 const INHERITED: &str = "backend_defaults";
 
-/// The types of stores that the node supports.
+/// The store types that Glimpse supports.
 const TYPES: [&str; 5] = ["file", "http", "rbd", "s3", "swift"];
 
 const MAX_STORES: usize = 256;
 
-/// One store of Glance.
+/// A store in Glance's configuration.
 pub(super) struct Store {
     name: String,
     kind: String,
-    /// The group of its options.
+    /// The group that holds the store's options.
     pub(super) group: String,
     is_default: bool,
 }
@@ -92,7 +92,7 @@ pub(super) fn list(options: &Options) -> Result<Vec<Store>, &'static str> {
     Ok(stores.collect())
 }
 
-/// Returns the type of store for a URL scheme or a class name such as `glance.store.rbd.Store`.
+/// Returns the store type for a URL scheme or a class name such as `glance.store.rbd.Store`.
 fn kind_of(name: &str) -> &str {
     let module = name.strip_suffix(".Store");
     match module
@@ -108,8 +108,8 @@ fn kind_of(name: &str) -> &str {
     }
 }
 
-/// Moves store options from `[DEFAULT]`, where old releases had them, to `[glance_store]`. Files that choose their stores in a
-/// newer way are left alone.
+/// Moves store options from `[DEFAULT]`, where old Glance releases had them, to `[glance_store]`. Does nothing if the
+/// configuration selects its stores in a newer way.
 pub(super) fn adopt_old_options(options: &mut Options, draft: &mut Draft) {
     let has_backends = options.non_empty(DEFAULT, "enabled_backends").is_some();
     if has_backends || options.has(SHARED, "default_store") {
@@ -166,7 +166,8 @@ pub(super) fn add(options: &mut Options, stores: &[Store], files: &Files, draft:
     accounts.tell_of_unused(draft);
 }
 
-/// The server of S3. A host of AWS says the region too, unless an option does, which is read later.
+/// Converts `s3_store_host`. An AWS host name also implies the region; an explicit region option is applied later and
+/// overrides it.
 fn add_host(options: &Options, group: &str, draft: &mut Draft) {
     let name = "s3_store_host";
     let Some(host) = options.non_empty(group, name) else {
@@ -187,7 +188,7 @@ fn region_of(endpoint: &str) -> Option<&str> {
     before.rsplit('.').next()
 }
 
-/// Where files lie: in one directory or in several, `path:priority` each.
+/// Converts a file store's directories: either a single path, or several in the form `path:priority`.
 fn add_directories(options: &Options, group: &str, draft: &mut Draft) {
     let name = "filesystem_store_datadirs";
     let several: Vec<Value> = options
@@ -215,9 +216,9 @@ fn add_directories(options: &Options, group: &str, draft: &mut Draft) {
     draft.set_of_store("path", path, &option(group, name));
 }
 
-/// How other servers are reached.
+/// Converts an HTTP store's proxy settings, and notes the different default for certificate verification.
 fn add_ways(options: &Options, group: &str, draft: &mut Draft) {
-    // Where nothing is said, the reference takes any certificate.
+    // Glance accepts any certificate by default.
     let name = "https_insecure";
     if options.get(group, name).is_none() {
         let why = "certificates of other servers are verified, unless this is set";
@@ -246,7 +247,7 @@ fn add_ways(options: &Options, group: &str, draft: &mut Draft) {
     }
 }
 
-/// Files that are there already are those of the reference.
+/// Adds a note if a store directory already contains files, presumably Glance's, and has no marker file.
 fn note_files(path: &Path, group: &str, draft: &mut Draft) {
     let has_files = std::fs::read_dir(path).is_ok_and(|mut files| files.next().is_some());
     if has_files && !path.join(MARKER).exists() {

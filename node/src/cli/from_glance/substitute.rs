@@ -1,7 +1,7 @@
-//! Replaces `$name`, `${name}` and `${group.name}` in a value as oslo.config does.
+//! Expands `$name`, `${name}` and `${group.name}` in a value as oslo.config does.
 //!
-//! A reference names an option that Glance defines, in the same group or else in `[DEFAULT]`. An option that is not set gives its
-//! default. `$$` and `\$` stand for a dollar sign.
+//! A reference names an option that Glance defines, in the same group or else in `[DEFAULT]`. An unset option expands
+//! to its default. `$$` and `\$` stand for a dollar sign.
 
 use super::{
     account::TOKENS,
@@ -12,13 +12,13 @@ use super::{
     types,
 };
 
-/// The limit on references that one value may follow, nested ones included. It also ends cycles.
+/// The maximum number of references followed for one value, including nested ones. This also stops cycles.
 const MAX_REFERENCES: usize = 100;
 
 /// The limit on the total size of the values that one value refers to.
 const MAX_REFERRED_BYTES: usize = 16 << 10;
 
-/// Lists and dictionaries that are neither repeatable nor written to a key of their own.
+/// List and dictionary options that are neither repeatable nor mapped directly to a Glimpse key.
 const OTHER_COLLECTIONS: [&str; 10] = [
     "backends",
     "default_log_levels",
@@ -32,7 +32,8 @@ const OTHER_COLLECTIONS: [&str; 10] = [
     "topics",
 ];
 
-/// Why a value's references cannot be replaced. The message names no reference, which may be a part of a password.
+/// Why a value's references cannot be expanded. The message does not name the reference, which might be part of a
+/// password.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Error {
     #[error("its value refers to an option that Glance does not have (write $$ for a dollar sign)")]
@@ -47,7 +48,7 @@ pub(super) enum Error {
     TooLarge,
 }
 
-/// Returns `value`, which belongs to an option of `group`, with its references replaced.
+/// Expands the references in `value`, which belongs to an option of `group`.
 pub(super) fn expand(options: &Options, group: &str, value: &str) -> Result<String, Error> {
     let mut expansion = Expansion {
         options,
@@ -134,7 +135,7 @@ fn definition(options: &Options, group: &str, name: &str) -> Option<&'static Row
     let row = match group {
         stores::SHARED => table::find(group, name).or_else(|| store_table::find(name)),
         _ if table::has_group(group) => table::find(group, name),
-        // The operator has named this group, for a store or for `auth_section`.
+        // The group has an operator-chosen name, so it describes a store or is an `auth_section`.
         _ => store_table::find(name).or_else(|| table::find(TOKENS, name)),
     }?;
     let is_current = row.name == name && !matches!(row.fate, Fate::Removed);
@@ -149,7 +150,8 @@ fn is_collection(row: &Row) -> bool {
     table::REPEATABLE.contains(&row.name) || OTHER_COLLECTIONS.contains(&row.name)
 }
 
-/// Returns Glance's default. Rows leave it out if the option is always carried or always dropped.
+/// Returns Glance's default for an option, if known. The table omits the default of options that are always converted
+/// or always dropped.
 fn default_of(row: &Row) -> Option<&'static str> {
     match (row.name, row.default) {
         ("filesystem_store_datadir", "") => Some(stores::DATADIR),
@@ -162,7 +164,7 @@ fn default_of(row: &Row) -> Option<&'static str> {
     }
 }
 
-/// Writes a boolean or an integer as Python prints it. The default shows the option's type.
+/// Formats a boolean or an integer as Python prints it. The option's type is inferred from its default.
 fn format_as_python(name: &str, default: &str, value: String) -> Option<String> {
     if matches!(default, "true" | "false") {
         let text = match types::boolean(&value)? {

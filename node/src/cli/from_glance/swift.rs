@@ -1,5 +1,5 @@
-//! The account of a Swift store: a section of the file of references, or else the options that came before that file
-//! (image-api 7.2).
+//! Converts the account of a Swift store. It comes from a section of the Swift references file or, without such a file,
+//! from the older `swift_store_*` options.
 
 use std::{collections::BTreeSet, path::PathBuf};
 
@@ -16,7 +16,7 @@ const FILE: &str = "swift_store_config_file";
 const REFERENCE: &str = "default_swift_reference";
 const APPLICATION: [&str; 2] = ["application_credential_id", "application_credential_secret"];
 
-/// The references of all stores so far, each by its file and its name.
+/// Tracks which Swift references were found and which are used by a store, each identified by file and name.
 #[derive(Default)]
 pub(super) struct Accounts {
     found: BTreeSet<(PathBuf, String)>,
@@ -24,7 +24,7 @@ pub(super) struct Accounts {
 }
 
 impl Accounts {
-    /// Gives the last store of the draft the account that its group names.
+    /// Adds the account that `group` names to the draft's most recent store.
     pub(super) fn add(&mut self, options: &Options, files: &Files, group: &str, draft: &mut Draft) {
         let reference = options.non_empty(group, REFERENCE).unwrap_or("ref1".into());
         draft.set_of_store("swift.reference", &*reference, &option(group, REFERENCE));
@@ -52,7 +52,7 @@ impl Accounts {
         add_login(said, group, draft);
     }
 
-    /// A file that has this reference.
+    /// Reads a references file, and fails if it does not define `reference`.
     fn read(&mut self, files: &Files, file: &str, reference: &str) -> Result<Sections, String> {
         let path = files
             .find(file)
@@ -69,7 +69,8 @@ impl Accounts {
         Ok(references)
     }
 
-    /// Glance reads images of every account in the file; a store here has one.
+    /// Reports references that no store uses. Glance can read images from every account in the file, but a Glimpse
+    /// store has only one account.
     pub(super) fn tell_of_unused(&self, draft: &mut Draft) {
         for (_, name) in self.found.difference(&self.used) {
             let why = "no store has this account; images in it need one of their own";
@@ -78,16 +79,17 @@ impl Accounts {
     }
 }
 
-/// `said`: the values of an account, by their names in a file of references.
+/// Adds an account's credentials to the draft's most recent store. `said` looks up a value by its key in the references
+/// file.
 fn add_login(said: impl Fn(&str) -> Option<String>, group: &str, draft: &mut Draft) {
     let source = option(group, REFERENCE);
     let address = said("auth_address").unwrap_or_default();
-    // Glance has come to speak version 3 alone, so that a file may well name another beside an address of that.
+    // Current Glance supports only version 3, so a file may have a stale version next to a `/v3` address.
     if let Some(version) = said("auth_version")
         && !address.trim_end_matches('/').ends_with("/v3")
     {
         let version = version.trim_start_matches('v').trim_end_matches(".0");
-        // What is no number is refused with all else that is no version.
+        // A non-numeric version becomes 0, which validation rejects like any other unknown version.
         draft.set_of_store(
             "swift.auth_version",
             version.parse().unwrap_or(0_u8),
@@ -110,7 +112,7 @@ fn add_login(said: impl Fn(&str) -> Option<String>, group: &str, draft: &mut Dra
         ["user_domain_id", "user_domain_name"],
         ["project_domain_id", "project_domain_name"],
     ] {
-        // Of both the id counts there, and the name would here.
+        // If both are set, Glance uses the ID but Glimpse would use the name, so copy only one.
         carry(id, id).or_else(|| carry(name, name));
     }
 }

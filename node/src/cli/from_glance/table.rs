@@ -1,4 +1,4 @@
-//! Every option of the reference, and what becomes of it (image-api 2.3, 3, 4.1, 5.1, 7.2 and 8.2).
+//! The table of all Glance options, which defines how each one is converted.
 
 use toml::Value;
 
@@ -11,31 +11,31 @@ use super::{
     },
 };
 
-/// What becomes of an option.
+/// How a Glance option is converted.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Fate {
-    /// It sets this key.
+    /// The option sets this Glimpse key, using this value converter.
     Key(&'static str, Write),
-    /// It is read together with others by another module.
+    /// Another module converts the option, together with related ones.
     Joint,
-    /// It was an option once; what it was for is no more.
+    /// The option has been removed from Glance.
     Removed,
-    /// It is dropped, and nothing that a client sees changes.
+    /// The option is left out for the given reason, with no effect visible to clients.
     Dropped(&'static str),
-    /// It is dropped, and something changes.
+    /// The option is left out for the given reason, and behaviour changes as a result.
     Lost(&'static str),
 }
 
-/// One option.
+/// A Glance option and its conversion.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Row {
-    /// Its group; of the options of a store the type of the store.
+    /// The option's group or, for a per-store option, the store type.
     pub(super) group: &'static str,
-    /// Its name; one that ends with `*` stands for all that begin so.
+    /// The option's name. A trailing `*` matches any suffix.
     pub(super) name: &'static str,
-    /// What it is where no file says anything. A file that says just that asks for nothing.
+    /// The default value. An option that is set to its default needs no conversion.
     pub(super) default: &'static str,
-    /// What becomes of it.
+    /// How the option is converted.
     pub(super) fate: Fate,
 }
 
@@ -48,7 +48,8 @@ impl Row {
         }
     }
 
-    /// Returns the key and the value to set for an option's value, or reports why there are none. A default needs neither.
+    /// Converts an option's value into a Glimpse key and value, or reports why it is left out. A default value is
+    /// skipped silently.
     pub(super) fn apply(
         &self,
         value: &str,
@@ -79,10 +80,11 @@ impl Row {
     }
 }
 
-/// The options whose values add up when they are repeated (`MultiStrOpt`).
+/// The options whose values accumulate when they are repeated (`MultiStrOpt`).
 pub(super) const REPEATABLE: [&str; 3] = ["driver", "filesystem_store_datadirs", "policy_dirs"];
 
-/// The default of lists that a file can make empty: no value that it can have.
+/// A placeholder default for lists whose real default is not empty. It matches no real value, so an explicitly empty
+/// list is converted too.
 const MANY: &str = "\0";
 
 pub(super) const fn row(
@@ -99,24 +101,25 @@ pub(super) const fn row(
     }
 }
 
-/// All rows.
+/// Iterates over all rows, including those for per-store options.
 pub(super) fn all() -> impl Iterator<Item = &'static Row> {
     TABLE.iter().chain(store_table::TABLE)
 }
 
-/// The row of an option; an exact one before one that stands for many.
+/// Returns the row for an option, preferring an exact match to a wildcard.
 pub(super) fn find(group: &str, name: &str) -> Option<&'static Row> {
     let of_group = || all().filter(|row| row.group == group);
     let exact = of_group().find(|row| row.name == name);
     exact.or_else(|| of_group().find(|row| row.matches(name)))
 }
 
-/// Whether Glance defines a group of this name. The operator names the groups of stores.
+/// Returns true if Glance defines a group with this name. Store groups are named by the operator and do not count.
 pub(super) fn has_group(group: &str) -> bool {
     TABLE.iter().any(|row| row.group == group)
 }
 
-/// Returns an option's current group and name, after its rank: 0 for a current name, and more for each older one.
+/// Resolves a possibly deprecated option name to a rank and the current group and name. The rank is 0 for a current
+/// name and higher for older ones.
 pub(super) fn current_name<'a>(group: &'a str, name: &'a str) -> (usize, &'a str, &'a str) {
     for (index, (old, new)) in RENAMED.iter().enumerate() {
         if old.1 == name && old.0 == group {
@@ -129,10 +132,10 @@ pub(super) fn current_name<'a>(group: &'a str, name: &'a str) -> (usize, &'a str
     (0, group, name)
 }
 
-/// Group and name of an option.
+/// The group and name of an option.
 type Name = (&'static str, &'static str);
 
-/// Old names of options and their current names. `*` is any group with a Keystone account.
+/// Pairs of deprecated and current option names. `*` stands for any group that holds a Keystone account.
 #[rustfmt::skip]
 const RENAMED: &[(Name, Name)] = &[
     (("DEFAULT", "container_formats"), ("image_format", "container_formats")),
@@ -168,8 +171,8 @@ const CATALOG: Fate = Fate::Dropped("the catalog is asked for at auth.keystone.a
 
 use Fate::{Dropped, Joint, Key, Lost, Removed};
 
-/// All options but those of single stores.
-// One option, one line.
+/// The rows for all options except per-store ones.
+// Keep each option on one line.
 #[rustfmt::skip]
 const TABLE: &[Row] = &[
     // The API.
@@ -200,7 +203,7 @@ const TABLE: &[Row] = &[
     row("DEFAULT", "image_size_cap", "1099511627776", Key("limits.image_size_cap", bytes)),
     row("DEFAULT", "user_storage_quota", "0", Key("limits.user_storage_quota", storage_quota)),
     row("DEFAULT", "use_keystone_limits", "false", Key("limits.unified", boolean)),
-    // Delete.
+    // Deletion.
     row("DEFAULT", "delayed_delete", "false", Joint),
     row("DEFAULT", "scrub_time", "0", Joint),
     row("DEFAULT", "scrub_pool_size", "1", SCRUB),
@@ -229,7 +232,7 @@ const TABLE: &[Row] = &[
     row("oslo_messaging_notifications", "retry", "-1", NO_NOTE),
     row("oslo_messaging_rabbit", "*", "", NO_NOTE),
     row("oslo_messaging_kafka", "*", "", NO_NOTE),
-    // Log.
+    // Logging.
     row("DEFAULT", "debug", "false", Joint),
     row("DEFAULT", "verbose", "", Removed),
     row("DEFAULT", "use_json", "false", Joint),
@@ -293,7 +296,7 @@ const TABLE: &[Row] = &[
     row("import_filtering_opts", "disallowed_hosts", "[]", Key("import.uri_filter.disallowed_hosts", bracketed)),
     row("import_filtering_opts", "allowed_ports", "[80,443]", Key("import.uri_filter.allowed_ports", ports)),
     row("import_filtering_opts", "disallowed_ports", "[]", Key("import.uri_filter.disallowed_ports", ports)),
-    // Stores as such; those of one store are below.
+    // General store options. Per-store options are in `store_table.rs`.
     row("glance_store", "stores", "file,http", Joint),
     row("glance_store", "default_store", "file", Joint),
     row("glance_store", "default_backend", "", Joint),
@@ -410,7 +413,7 @@ const TABLE: &[Row] = &[
     row("profiler", "*", "", Dropped("is for who works on the reference")),
     row("oslo_concurrency", "*", "", Dropped("no locks in files are taken")),
     row("oslo_reports", "*", "", Dropped("the admin listener reports")),
-    // Met in old files only (image-api 8.2).
+    // Options that appear only in old configuration files.
     row("DEFAULT", "workers", "", Removed),
     row("DEFAULT", "backlog", "", Removed),
     row("DEFAULT", "tcp_keepidle", "", Removed),

@@ -1,12 +1,12 @@
-//! The table against the inventory of options, and whole conversions.
+//! Checks the conversion table against an inventory of Glance options, and tests complete conversions.
 
 mod dialect;
 mod servers;
 
 use super::*;
 
-/// The options that image-api names, by section, written down from there and not from the table: group
-/// (for stores the type) and names.
+/// An inventory of Glance options, compiled independently of the conversion table. Each entry has a label, the group
+/// (or the store type) and the option names.
 #[rustfmt::skip]
 const INVENTORY: &[(&str, &str, &str)] = &[
     ("1.2", "healthcheck", "backends disable_by_file_path disable_by_file_paths enable_by_file_paths detailed allowed_source_ranges ignore_proxied_requests"),
@@ -73,7 +73,7 @@ fn no_option_has_two_rows() {
     assert_eq!(names.len(), all);
 }
 
-/// The result, and what is said besides.
+/// Converts a configuration, and returns the result, the report and whether anything was lost.
 fn converted(text: &str) -> (toml::Table, Vec<String>, bool) {
     let mut options = Options::default();
     options.read(&format!("[DEFAULT]\n{text}")).unwrap();
@@ -318,7 +318,7 @@ fn the_service_user_is_carried_however_it_is_told() {
         Some("\"c\"")
     );
     assert_eq!(by_credential("user_domain_name").as_deref(), Some("\"D\""));
-    // No token would ever count.
+    // With this setting, no token would ever be accepted.
     let (_, said, lost) = converted(&format!(
         "{begin}password = x\nenforce_token_bind = required\n"
     ));

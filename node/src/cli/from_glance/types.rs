@@ -12,7 +12,7 @@ pub(super) fn strip(text: &str) -> &str {
     text.trim_matches(is_space)
 }
 
-/// Removes the quotes around a text, if it has any. Returns `None` if a quote is not closed.
+/// Removes the quotes around a string, if it has any. Returns `None` if a quote is not closed.
 pub(super) fn unquote(text: &str) -> Option<&str> {
     for quote in ['"', '\''] {
         if let Some(rest) = text.strip_prefix(quote) {

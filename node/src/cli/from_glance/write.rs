@@ -1,20 +1,20 @@
-//! How values of the reference are written in our file. What is wrong is told without the value: it may
-//! be a secret.
+//! Converts Glance option values into Glimpse configuration values. Errors never include the value, which may be a
+//! secret.
 
 use toml::Value;
 
 use super::types;
 use crate::config::values::show_size;
 
-/// Makes a value of ours from one of the reference's.
+/// A function that converts a Glance value into a Glimpse value.
 pub(super) type Write = fn(&str) -> Result<Value, String>;
 
-/// As it is.
+/// Keeps a string unchanged.
 pub(super) fn text(value: &str) -> Result<Value, String> {
     Ok(value.into())
 }
 
-/// A whole number.
+/// Converts an integer.
 pub(super) fn integer(value: &str) -> Result<Value, String> {
     number(value).map(Value::from)
 }
@@ -23,60 +23,60 @@ fn number(value: &str) -> Result<i64, String> {
     types::integer(value).ok_or_else(|| "its value is no whole number".to_owned())
 }
 
-/// Yes or no.
+/// Converts a boolean.
 pub(super) fn boolean(value: &str) -> Result<Value, String> {
     let truth = types::boolean(value).map(Value::from);
     truth.ok_or_else(|| "its value is neither true nor false".to_owned())
 }
 
-/// Yes where it says no.
+/// Converts a boolean and negates it.
 pub(super) fn opposite(value: &str) -> Result<Value, String> {
     let said = boolean(value)?;
     Ok((said.as_bool() != Some(true)).into())
 }
 
-/// A list of texts.
+/// Converts a comma-separated list of strings.
 pub(super) fn list(value: &str) -> Result<Value, String> {
     Ok(types::list(value).into())
 }
 
-/// A list of texts that Glance requires in square brackets.
+/// Converts a list of strings that Glance requires to be in square brackets.
 pub(super) fn bracketed(value: &str) -> Result<Value, String> {
     Ok(types::bracketed_list(value)?.into())
 }
 
-/// A list of ports.
+/// Converts a bracketed list of port numbers.
 pub(super) fn ports(value: &str) -> Result<Value, String> {
     let ports = types::bracketed_list(value)?;
     let ports: Result<Vec<Value>, String> = ports.iter().map(|port| integer(port)).collect();
     ports.map(Value::Array)
 }
 
-/// A dictionary, as a list of `name=value`.
+/// Converts a dictionary into a list of `name=value` strings.
 pub(super) fn assignments(value: &str) -> Result<Value, String> {
     let pairs = types::dictionary(value)?.into_iter();
     let pairs = pairs.map(|(key, value)| Value::from(format!("{key}={value}")));
     Ok(Value::Array(pairs.collect()))
 }
 
-/// A count of which every negative number means that there is no bound.
+/// Converts a count quota. Any negative number means unlimited and becomes -1.
 pub(super) fn quota(value: &str) -> Result<Value, String> {
     Ok(number(value)?.max(-1).into())
 }
 
-/// Bytes.
+/// Converts a number of bytes into a size with a unit.
 pub(super) fn bytes(value: &str) -> Result<Value, String> {
     let bytes = number(value)?.try_into();
     let bytes = bytes.map_err(|_| "its value is negative".to_owned())?;
     Ok(show_size(bytes).into())
 }
 
-/// MiB, which the reference calls MB.
+/// Converts a size in MiB, which Glance calls MB.
 pub(super) fn mebibytes(value: &str) -> Result<Value, String> {
     Ok(format!("{}MiB", number(value)?).into())
 }
 
-/// A number with a unit or without (image-api 2.3); its units are powers of 1024.
+/// Converts a size with an optional unit. Glance's units are powers of 1024.
 pub(super) fn storage_quota(value: &str) -> Result<Value, String> {
     let value = value.trim();
     let digits = value.trim_end_matches(|c: char| !c.is_ascii_digit());
@@ -91,12 +91,12 @@ pub(super) fn storage_quota(value: &str) -> Result<Value, String> {
     Ok(format!("{}{unit}", number(digits)?).into())
 }
 
-/// Seconds.
+/// Converts a number of seconds into a duration. Negative numbers become zero.
 pub(super) fn seconds(value: &str) -> Result<Value, String> {
     Ok(format!("{}s", number(value)?.max(0)).into())
 }
 
-/// Seconds, of which 0 means for ever.
+/// Converts a timeout in seconds, where zero or less means no timeout.
 pub(super) fn seconds_or_never(value: &str) -> Result<Value, String> {
     match number(value)? {
         ..=0 => Ok("".into()),
@@ -104,12 +104,12 @@ pub(super) fn seconds_or_never(value: &str) -> Result<Value, String> {
     }
 }
 
-/// Hours.
+/// Converts a number of hours into a duration.
 pub(super) fn hours(value: &str) -> Result<Value, String> {
     Ok(format!("{}h", number(value)?).into())
 }
 
-/// The mode of a file in octal digits; 0: as the umask says.
+/// Converts an octal file mode, where 0 means that the umask applies.
 pub(super) fn mode(value: &str) -> Result<Value, String> {
     let digits = value.trim().trim_start_matches("0o");
     let mode = u32::from_str_radix(digits, 8).map_err(|_| "its value is no mode".to_owned())?;
@@ -119,12 +119,12 @@ pub(super) fn mode(value: &str) -> Result<Value, String> {
     }
 }
 
-/// Which endpoint of a catalog, also by its old name: `publicURL`.
+/// Converts a service catalog interface, accepting legacy names such as `publicURL`.
 pub(super) fn interface(value: &str) -> Result<Value, String> {
     Ok(value.trim().trim_end_matches("URL").into())
 }
 
-/// An address with this scheme, unless it has one.
+/// Prefixes an address with `scheme`, unless it already has one.
 pub(super) fn with_scheme(scheme: &str, address: &str) -> String {
     match address.contains("://") {
         true => address.to_owned(),
@@ -132,7 +132,7 @@ pub(super) fn with_scheme(scheme: &str, address: &str) -> String {
     }
 }
 
-/// The path in a `file://` URI.
+/// Extracts the path from a `file://` URI.
 pub(super) fn file_uri(value: &str) -> Result<Value, String> {
     let path = value.trim().strip_prefix("file://");
     let path = path.ok_or_else(|| "its value is no file:// URI".to_owned())?;

@@ -1,4 +1,4 @@
-//! What the commands that move image data have in common.
+//! Helpers shared by the commands that transfer image data.
 
 use std::{os::fd::AsFd, time::Duration};
 
@@ -23,13 +23,13 @@ impl Patience {
     }
 }
 
-/// Standard input or output as a file.
+/// Duplicates standard input or output as an async file.
 pub(super) fn standard(stream: impl AsFd) -> std::io::Result<File> {
     let owned = stream.as_fd().try_clone_to_owned()?;
     Ok(File::from_std(owned.into()))
 }
 
-/// Whether the data is what the server says of the image's.
+/// Checks the transferred data against the hashes in the image record. Only warns if the record has no hash.
 pub(super) async fn verify(hashes: Hashes, image: &Value) -> Result<(), String> {
     if !hashes.verify(image).await? {
         say("the server says no hash of the image: its data is not verified");

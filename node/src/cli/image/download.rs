@@ -1,5 +1,5 @@
-//! `glimpse image download`: into a file beside the wanted one, which gets that name once all of it is
-//! there and verified. One that was cut goes on where it ended, that of an earlier command, too.
+//! `glimpse image download`: writes to a partial file next to the target, and renames it once the data is complete and
+//! verified. An interrupted download resumes where it stopped, even if an earlier command started it.
 
 use std::{
     fs::{File, TryLockError},
@@ -88,11 +88,11 @@ impl Download {
         })
     }
 
-    /// Whether the file may be written.
+    /// Fails if the target is not a regular file, or if it exists and `--force` is not given.
     fn check_target(&self) -> Result<(), Failure> {
         let path = self.file.display();
         match std::fs::metadata(&self.file) {
-            // A device would be replaced, not written to.
+            // The rename would replace a device node instead of writing to it.
             Ok(there) if !there.is_file() => {
                 Err(Failure::Usage(format!("{path}: it is there, and no file")))
             }
@@ -103,7 +103,7 @@ impl Download {
         }
     }
 
-    /// Fetches what the hashes have not seen yet.
+    /// Downloads the data from the offset that `hashes` has reached, and retries after interruptions.
     async fn fetch(
         &self,
         client: &Client,
@@ -131,14 +131,14 @@ impl Download {
     }
 }
 
-/// The part of a download: beside its final name, and of this image.
+/// Returns the path of the partial file, which is next to the target and includes the image ID.
 fn beside(file: &Path, id: &str) -> PathBuf {
     let mut name = file.as_os_str().to_owned();
     name.push(format!(".{id}.part"));
     PathBuf::from(name)
 }
 
-/// Opens it, as the only one that writes it.
+/// Opens the partial file and locks it against other commands.
 fn open(part: &Path) -> Result<File, String> {
     let mut options = File::options();
     let file = options.read(true).write(true).create(true).truncate(false);
@@ -148,12 +148,12 @@ fn open(part: &Path) -> Result<File, String> {
         Err(TryLockError::WouldBlock) => {
             Err(format!("{}: another command writes it", part.display()))
         }
-        // Some file systems know no locks.
+        // Some file systems do not support locks.
         Ok(()) | Err(TryLockError::Error(_)) => Ok(file),
     }
 }
 
-/// One request for the rest.
+/// Makes one request for the remaining data, and writes and hashes the response.
 async fn get(
     client: &Client,
     path: &str,
@@ -171,7 +171,7 @@ async fn get(
     });
     let opened = timeout(STALL, opened).await.map_err(stalled)?;
     let mut response = opened.map_err(Broken::Cut)?;
-    // Of a server that knows no ranges.
+    // The number of bytes to skip if the server ignored the `Range` header.
     let mut known = match response.status() {
         StatusCode::OK => usize::try_from(from).unwrap_or(usize::MAX),
         StatusCode::PARTIAL_CONTENT => {

@@ -1,11 +1,11 @@
-//! Images by their names or ids.
+//! Looks up images by name or ID.
 
 use serde_json::Value;
 
 use crate::cli::client::{Client, escape};
 
-/// The one image of this id, or else of this name. Those that lists leave out are found, too, if no
-/// other has the name.
+/// Finds an image by ID, or else by name, which must be unique. Hidden and community images are searched only if no
+/// normally listed image has the name.
 pub(in crate::cli) async fn find(client: &Client, image: &str) -> Result<Value, String> {
     if uuid::Uuid::try_parse(image).is_ok()
         && let Some(found) = client.find(&format!("/v2/images/{image}")).await?
@@ -30,7 +30,7 @@ pub(in crate::cli) async fn find(client: &Client, image: &str) -> Result<Value, 
     Err(format!("there is no image {image}"))
 }
 
-/// Its id.
+/// Returns the ID from an image record.
 pub(in crate::cli) fn id(image: &Value) -> &str {
     image["id"].as_str().unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! `glimpse image import`: by every method, and its task followed to the end.
+//! `glimpse image import`: starts an import with any method, and optionally waits for its task to finish.
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -70,7 +70,8 @@ impl Import {
         let import = format!("{path}/import");
         client.change(Method::POST, &import, Some(&body)).await?;
         let tasks = task::of_image(client, id(&image)).await?;
-        // Other services show no tasks, and one without work to do has none.
+        // There may be no new task: other Image API services may not show tasks, and an import with nothing to do
+        // creates none.
         let new = tasks
             .into_iter()
             .find(|task| !known.iter().any(|old| old["id"] == task["id"]));

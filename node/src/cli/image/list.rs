@@ -1,4 +1,4 @@
-//! `glimpse image list` and `glimpse image deleted`
+//! `glimpse image list` and `glimpse image deleted`.
 
 use std::process::ExitCode;
 
@@ -11,7 +11,7 @@ use crate::cli::{
     output::{Failure, Output, columns, print, print_json},
 };
 
-/// What a page is asked for; servers give fewer if they like.
+/// The requested page size. Servers may return fewer images.
 const PAGE: usize = 1000;
 
 /// Which images.
@@ -46,7 +46,7 @@ pub(super) struct Filter {
     limit: Option<usize>,
 }
 
-/// Reads `NAME=VALUE`.
+/// Parses a `NAME=VALUE` argument.
 pub(in crate::cli) fn pair(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
@@ -62,7 +62,7 @@ impl Filter {
             path.push_str(&format!("&{}={}", escape(name), escape(value)));
         };
         if let Some(name) = &self.name {
-            // Else a colon in it would be an operator's.
+            // Without `eq:`, a colon in the name would be parsed as a filter operator.
             add("name", &format!("eq:{name}"));
         }
         for (name, value) in [
@@ -106,7 +106,7 @@ pub(super) async fn deleted(client: &Client, output: Output) -> Result<ExitCode,
     Ok(show(&images, &keys, output))
 }
 
-/// A table has a column for each of the keys.
+/// Prints images as JSON, or as a table with one column per key.
 fn show(images: &[Value], keys: &[&str], output: Output) -> ExitCode {
     if output == Output::Json {
         return print_json(&images, 0);

@@ -1,5 +1,5 @@
-//! Remembers, below the user's state directory, which image an upload fills, so that the same command
-//! goes on with it after it was killed.
+//! Records which image an upload is writing to in the user's state directory, so that rerunning the command resumes the
+//! upload after it was killed.
 
 use std::{
     fs::{File, create_dir_all, remove_file},
@@ -7,14 +7,15 @@ use std::{
     path::PathBuf,
 };
 
-/// The note of one upload, which one command at a time has.
+/// The state file of an upload, locked so that only one command uses it at a time.
 pub(super) struct Marker {
     path: PathBuf,
     file: File,
 }
 
 impl Marker {
-    /// The note under this key. `None`: another command has it, or there is no place for notes.
+    /// Opens and locks the state file for `key`. Returns `None` if another command holds the lock or the state
+    /// directory is unusable.
     pub(super) fn open(key: &str) -> Option<Self> {
         let set = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from);
         let home = || std::env::home_dir().filter(|home| home.is_dir());
@@ -31,14 +32,14 @@ impl Marker {
         Some(Self { path, file })
     }
 
-    /// The image that it is about.
+    /// Returns the recorded image ID, if any.
     pub(super) fn image(&mut self) -> Option<String> {
         let mut id = String::new();
         self.file.read_to_string(&mut id).ok()?;
         uuid::Uuid::try_parse(&id).ok().map(|id| id.to_string())
     }
 
-    /// Notes an image. Where that fails, a killed upload begins anew.
+    /// Records the image ID. If the write fails, a killed upload just starts over.
     pub(super) fn note(&mut self, id: &str) {
         let written = self
             .file
@@ -48,7 +49,7 @@ impl Marker {
         drop(written);
     }
 
-    /// It is over.
+    /// Deletes the state file once the upload has ended.
     pub(super) fn forget(self) {
         drop(remove_file(&self.path));
     }

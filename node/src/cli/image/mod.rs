@@ -1,5 +1,5 @@
-//! `glimpse image`: images of any Image API, for operators. Data is verified both ways, and transfers
-//! that are cut go on where they were.
+//! `glimpse image`: an operator's client for any Image API. Uploads and downloads are verified, and interrupted
+//! transfers are resumed.
 
 mod data;
 mod download;

@@ -1,4 +1,4 @@
-//! The attributes of an image that is to be made.
+//! The command-line attributes of a new image.
 
 use clap::Args;
 use reqwest::Method;
@@ -40,7 +40,7 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// Makes it, with this name and format where none are said.
+    /// Creates the image. `name` and `format` are defaults for when the command line sets none.
     pub(super) async fn create(
         &self,
         client: &Client,

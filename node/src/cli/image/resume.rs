@@ -1,5 +1,4 @@
-//! Uploads that go on where they were cut, by draft-ietf-httpbis-resumable-upload, to a server that
-//! offers them.
+//! Resumable uploads (draft-ietf-httpbis-resumable-upload), for servers that support them.
 
 use http::{StatusCode, header};
 use indicatif::ProgressBar;
@@ -12,21 +11,21 @@ use super::{
 };
 use crate::{cli::client::Client, client::header_text};
 
-/// An upload to one image.
+/// A resumable upload to one image.
 pub(super) struct Resumable<'a> {
     client: &'a Client,
-    /// Of the image.
+    /// The API path of the image.
     path: &'a str,
-    /// Whether the image takes data already. Else what the server remembers is of an upload that has
-    /// ended.
+    /// Whether an upload to the image is already in progress. If not, any offset that the server has belongs to an
+    /// upload that has ended.
     is_open: bool,
-    /// Bytes in all, and in one request at most.
+    /// The total size of the upload, in bytes.
     size: u64,
     most: u64,
 }
 
 impl<'a> Resumable<'a> {
-    /// `None`: the server does not offer it.
+    /// Asks whether the server supports resumable uploads, and returns `None` if it does not.
     pub(super) async fn offered(
         client: &'a Client,
         path: &'a str,
@@ -55,7 +54,7 @@ impl<'a> Resumable<'a> {
         }))
     }
 
-    /// Sends what the server does not have yet, with as many requests as it takes.
+    /// Sends the data that the server does not have yet, in as many requests as needed.
     pub(super) async fn send(
         mut self,
         store: Option<&str>,
@@ -67,7 +66,8 @@ impl<'a> Resumable<'a> {
         let mut attempts = patience.begin();
         loop {
             let sent = async {
-                // The answer to the first request may be lost.
+                // After the first attempt, always query the offset: the upload may have been created even if the
+                // response was lost.
                 let at = match std::mem::replace(&mut self.is_open, true) {
                     true => self.offset().await?,
                     false => None,
@@ -94,7 +94,7 @@ impl<'a> Resumable<'a> {
         }
     }
 
-    /// What the server has; `None`: there is no upload.
+    /// Returns the number of bytes that the server has received, or `None` if there is no upload.
     async fn offset(&self) -> Result<Option<u64>, Broken> {
         let current = format!("{}/uploads/current", self.path);
         let there = self.client.call(Method::HEAD, &current, |request| request);
@@ -118,7 +118,7 @@ impl<'a> Resumable<'a> {
         }
     }
 
-    /// Begins the upload, without data.
+    /// Creates the upload with an empty request.
     async fn begin(&self, store: Option<&str>) -> Result<u64, Broken> {
         let file = format!("{}/file", self.path);
         let begun = self.client.call(Method::PUT, &file, |request| {
@@ -139,7 +139,7 @@ impl<'a> Resumable<'a> {
         }
     }
 
-    /// Sends the rest, or as much as one request may have; gives whether that was all.
+    /// Sends the remaining data, up to the server's limit per request. Returns true if the upload is complete.
     async fn append(
         &self,
         at: u64,
@@ -163,7 +163,7 @@ impl<'a> Resumable<'a> {
         }
         Err(match (Broken::of(answer).await, status) {
             (broken, _) if is_over => Broken::Refused(broken.cause()),
-            // Another request was at work, or the token has expired: to ask for the offset helps.
+            // Another request was in progress or the token expired, so query the offset and retry.
             (broken, StatusCode::CONFLICT | StatusCode::UNAUTHORIZED) => {
                 Broken::Cut(broken.cause())
             }

@@ -1,4 +1,4 @@
-//! Data on its way to a server: read, hashed and sent piece by piece.
+//! Reads, hashes and sends upload data one buffer at a time.
 
 use std::{io::SeekFrom, ops::Range, path::Path, time::Duration};
 
@@ -11,14 +11,14 @@ use tokio_util::sync::CancellationToken;
 
 use super::data::{Broken, Hashes, piece, standard};
 
-/// A server that neither takes data nor answers for so long is given up: it may have to store all of
-/// it elsewhere before it answers.
+/// How long to wait for a server that neither accepts data nor responds. It is long because the server may have to
+/// write the whole image to another store before it responds.
 const SILENCE: Duration = Duration::from_secs(600);
 
-/// Where the data comes from.
+/// The input of an upload.
 pub(super) struct Source {
     file: File,
-    /// Of a file; others are read once, from where they are to their end.
+    /// The size, if the input is a regular file. Other inputs are read once, from their current position to the end.
     pub(super) size: Option<u64>,
 }
 
@@ -34,12 +34,12 @@ impl Source {
         if about.is_dir() {
             return Err(format!("{}: it is a directory", path.display()));
         }
-        // A device does not say its size.
+        // The metadata of a device does not give its size.
         let size = about.is_file().then_some(about.len());
         Ok(Self { file, size })
     }
 
-    /// Sends a request with all of it.
+    /// Sends a request with the whole input as its body.
     pub(super) async fn send(
         &mut self,
         request: RequestBuilder,
@@ -50,8 +50,8 @@ impl Source {
         self.send_range(request, all, hashes, bar).await
     }
 
-    /// Sends a request with these bytes of it, all before which are hashed. A server may answer before
-    /// it has them all.
+    /// Sends a request with a range of the input as its body. All earlier bytes must already be hashed. The server may
+    /// respond before it has received the whole body.
     pub(super) async fn send_range(
         &mut self,
         mut request: RequestBuilder,
@@ -88,14 +88,15 @@ impl Source {
             }
         };
         if pumping {
-            // Not dropped: a piece is hashed as a whole or not at all.
+            // Stop the reader cooperatively instead of dropping it, so that no buffer is left partly hashed.
             stop.cancel();
             drop(pump.await);
         }
         answer
     }
 
-    /// Hands these bytes over until nobody takes them any more, and hashes those that are not yet.
+    /// Feeds a range into the request body until it ends or the receiver closes. Hashes any bytes that are not hashed
+    /// yet.
     async fn pump(
         &mut self,
         range: Range<u64>,
@@ -125,7 +126,7 @@ impl Source {
         Ok(())
     }
 
-    /// Hashes what comes before `to` and is not hashed yet.
+    /// Advances the hashes to offset `to` by reading the input.
     pub(super) async fn hash_to(
         &mut self,
         to: u64,
@@ -148,7 +149,8 @@ impl Source {
         Ok(())
     }
 
-    /// The next piece; an empty one is the end, which a file has at its size only.
+    /// Reads the next buffer, which is empty at the end of the input. Fails if a regular file ends before its expected
+    /// size.
     async fn read(&mut self, most: u64) -> Result<Bytes, String> {
         let mut piece = piece(&mut self.file)
             .await

@@ -1,4 +1,4 @@
-//! `glimpse image upload`
+//! `glimpse image upload`: uploads a file to a new or existing image, and verifies the result.
 
 use std::{
     io::Read as _,
@@ -38,9 +38,9 @@ pub(super) struct Upload {
 }
 
 impl Upload {
-    /// Gives the image with its data.
+    /// Uploads and verifies the data, and returns the updated image record.
     pub(super) async fn run(&self, client: &Client) -> Result<Value, Failure> {
-        // What cannot be read leaves no image behind.
+        // Open the input first, so that an unreadable file leaves no image behind.
         let mut source = Source::open(&self.file).await?;
         let mut marker = match &self.image {
             None => self.key(client).and_then(|key| Marker::open(&key)),
@@ -74,7 +74,7 @@ impl Upload {
             Err(broken) => Err(broken.cause()),
         };
         if verified.is_err() && self.image.is_none() {
-            // Nobody has use for an image that was made for this data alone.
+            // The image was created only for this upload, so delete it.
             drop(client.change(Method::DELETE, &path, None).await);
         }
         if let Some(marker) = marker {
@@ -97,7 +97,7 @@ impl Upload {
         Ok(made.await?)
     }
 
-    /// Sends the data in a way that can go on after a cut, where the server offers that.
+    /// Sends the data, as a resumable upload if the server supports that and the size is known.
     async fn send(
         &self,
         client: &Client,
@@ -111,7 +111,7 @@ impl Upload {
         let store = self.store.as_deref();
         if let Some(size) = source.size {
             if marker.is_some() && image["status"] == "active" {
-                // Sent by the command before, which did not live to verify it.
+                // An earlier run sent all the data, but was killed before it could verify it.
                 let hashed = source.hash_to(size, hashes, bar).await;
                 return hashed.map_err(Broken::Refused);
             }
@@ -130,7 +130,8 @@ impl Upload {
         put(client, &format!("{path}/file"), store, source, hashes, bar).await
     }
 
-    /// What tells this upload from others: the file as it is now, where it goes, and as what.
+    /// Builds the key that identifies this upload across runs, from the file's path, size and modification time, the
+    /// destination and the image attributes.
     fn key(&self, client: &Client) -> Option<String> {
         let path = self.file.canonicalize().ok()?;
         let about = path.metadata().ok().filter(|about| about.is_file())?;
@@ -142,7 +143,7 @@ impl Upload {
     }
 }
 
-/// The image that a command before this one has begun to fill.
+/// Returns the image that an earlier run of the command started uploading to, if it is still usable.
 async fn begun(client: &Client, marker: Option<&mut Marker>) -> Result<Option<Value>, String> {
     let Some(id) = marker.and_then(Marker::image) else {
         return Ok(None);
@@ -157,7 +158,7 @@ async fn begun(client: &Client, marker: Option<&mut Marker>) -> Result<Option<Va
     Ok(image.filter(is_ours))
 }
 
-/// Stages data, to be imported.
+/// Stages a file for import.
 pub(super) async fn stage(client: &Client, image: &Value, file: &Path) -> Result<(), String> {
     let mut source = Source::open(file).await?;
     let path = format!("/v2/images/{}/stage", id(image));
@@ -167,7 +168,7 @@ pub(super) async fn stage(client: &Client, image: &Value, file: &Path) -> Result
     put.await.map_err(Broken::cause)
 }
 
-/// One `PUT` with all of the data.
+/// Sends all the data in a single `PUT` request.
 async fn put(
     client: &Client,
     path: &str,
@@ -189,7 +190,7 @@ async fn put(
     }
 }
 
-/// The format that a file's name tells; `.img` may be either of two.
+/// Guesses the disk format from the file extension. For `.img`, the magic bytes decide between qcow2 and raw.
 fn guess(path: &Path) -> Option<String> {
     let extension = path.extension()?.to_str()?.to_ascii_lowercase();
     let format = match extension.as_str() {

@@ -1,4 +1,4 @@
-//! Namespaces into files that `load` takes, here and in the reference.
+//! Exports namespaces to files that both Glimpse and Glance can load.
 
 use std::{collections::BTreeSet, fs, path::Path};
 
@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use super::{Line, path};
 use crate::cli::client::Client;
 
-/// Writes every namespace that the caller sees.
+/// Writes each namespace that is visible to the caller to its own file.
 pub(super) async fn run(client: &Client, directory: &Path) -> Result<Vec<Line>, String> {
     if !directory.is_dir() {
         return Err(format!("{}: no such directory", directory.display()));
@@ -19,7 +19,7 @@ pub(super) async fn run(client: &Client, directory: &Path) -> Result<Vec<Line>, 
         let written = match client.find(&path(&name, &[])).await? {
             Some(Value::Object(namespace)) => write(&file, namespace),
             Some(_) => Err("the node answered no JSON object".to_owned()),
-            // Removed meanwhile.
+            // The namespace was deleted after it was listed.
             None => continue,
         };
         let (result, cause) = match written {
@@ -36,7 +36,7 @@ pub(super) async fn run(client: &Client, directory: &Path) -> Result<Vec<Line>, 
     Ok(lines)
 }
 
-/// The names of all namespaces.
+/// Lists the names of all namespaces.
 async fn names(client: &Client) -> Result<Vec<String>, String> {
     let first = "/v2/metadefs/namespaces?sort_key=namespace&sort_dir=asc";
     let all = client.list(first, "namespaces", usize::MAX).await?;
@@ -44,7 +44,7 @@ async fn names(client: &Client) -> Result<Vec<String>, String> {
     Ok(names.map(str::to_owned).collect())
 }
 
-/// A name of its own for the file of a namespace.
+/// Picks a safe, unique file name for a namespace.
 fn file_name(namespace: &str, taken: &mut BTreeSet<String>) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     let stem: String = namespace
@@ -54,7 +54,7 @@ fn file_name(namespace: &str, taken: &mut BTreeSet<String>) -> String {
         .collect();
     let mut name = format!("{stem}.json");
     let mut number = 2;
-    // Some file systems take no notice of case.
+    // Some file systems are case-insensitive.
     while !taken.insert(name.to_ascii_lowercase()) {
         name = format!("{stem}-{number}.json");
         number += 1;
@@ -62,7 +62,7 @@ fn file_name(namespace: &str, taken: &mut BTreeSet<String>) -> String {
     name
 }
 
-/// Writes a file as a whole or not at all.
+/// Writes a namespace to a file atomically, without its server-generated fields.
 fn write(file: &Path, mut namespace: Map<String, Value>) -> Result<(), String> {
     const COMPUTED: [&str; 4] = ["self", "schema", "created_at", "updated_at"];
     namespace.retain(|name, _| !COMPUTED.contains(&name.as_str()));
@@ -72,7 +72,7 @@ fn write(file: &Path, mut namespace: Map<String, Value>) -> Result<(), String> {
             item.retain(|name, _| !COMPUTED.contains(&name.as_str()));
         }
     }
-    // The newest comes first when they are shown, and last when they are made.
+    // The API lists tags newest first, so reverse them into creation order.
     if let Some(tags) = namespace.get_mut("tags").and_then(Value::as_array_mut) {
         tags.reverse();
     }

@@ -1,4 +1,4 @@
-//! Files into namespaces.
+//! Loads metadata definition namespaces from files.
 
 use std::path::{Path, PathBuf};
 
@@ -8,10 +8,10 @@ use serde_json::{Map, Value, json};
 use super::{Existing, Line, path};
 use crate::cli::client::Client;
 
-/// Bytes of a file at most.
+/// The maximum size of a file, in bytes.
 const FILE_BYTES: u64 = 16 << 20;
 
-/// Loads all files, each by itself; what cannot be loaded keeps no other waiting.
+/// Loads each file independently, so that a failure does not stop the others.
 pub(super) async fn run(
     client: &Client,
     paths: &[PathBuf],
@@ -40,7 +40,7 @@ pub(super) async fn run(
     Ok(lines)
 }
 
-/// The files that the paths name, those of a directory by their names.
+/// Expands each directory among the paths into its `.json` files, sorted by name.
 fn files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
     let mut found = Vec::new();
     for path in paths {
@@ -78,7 +78,7 @@ fn read(file: &Path) -> Result<Map<String, Value>, String> {
     if text(&members, "namespace").is_empty() {
         return Err("it names no namespace".to_owned());
     }
-    // What another service's answer or export has besides: nulls say nothing.
+    // Drop the nulls and read-only fields that another service's response or export may contain.
     members.retain(|name, value| !value.is_null() && !READ_ONLY.contains(&name.as_str()));
     for part in ["objects", "resource_type_associations"] {
         for item in items_mut(&mut members, part) {
@@ -123,7 +123,8 @@ async fn create(client: &Client, body: Map<String, Value>) -> Result<(), String>
         .map(drop)
 }
 
-/// Makes the new one beside the old one first, so that nothing is lost where it is refused.
+/// Replaces a namespace. The new one is first created under a temporary name, so nothing is lost if the server rejects
+/// it.
 async fn overwrite(
     client: &Client,
     name: &str,
@@ -150,7 +151,7 @@ async fn overwrite(
         .map_err(|cause| format!("{cause} (what was loaded is in the namespace {aside})"))
 }
 
-/// Adds what is not there; with `prefer_new` replaces what is.
+/// Adds missing items to an existing namespace. With `prefer_new`, also replaces existing items.
 async fn merge(
     client: &Client,
     name: &str,
@@ -168,7 +169,7 @@ async fn merge(
         let item = text(new, "name");
         match named(known, "resource_type_associations", &item) {
             Some(old) if prefer_new && differs(old, new) => {
-                // An association cannot be changed but by making it anew.
+                // An association cannot be updated, only deleted and recreated.
                 if !unprotected {
                     unprotect(client, name, known).await?;
                     unprotected = true;
@@ -248,7 +249,7 @@ async fn put(
         .map(drop)
 }
 
-/// Lets something be removed from a namespace.
+/// Clears a namespace's `protected` flag, so that it or its items can be deleted.
 async fn unprotect(client: &Client, name: &str, known: &Map<String, Value>) -> Result<(), String> {
     if known.get("protected") != Some(&Value::Bool(true)) {
         return Ok(());
@@ -263,7 +264,7 @@ async fn unprotect(client: &Client, name: &str, known: &Map<String, Value>) -> R
         .map(drop)
 }
 
-/// A namespace without what is in it.
+/// Returns a namespace's own attributes, without the items it contains.
 fn attributes_of(namespace: &Map<String, Value>) -> Map<String, Value> {
     const ATTRIBUTES: [&str; 6] = [
         "namespace",

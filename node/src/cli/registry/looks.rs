@@ -1,4 +1,4 @@
-//! `glimpse registry check`, `stats`, `compare` and `backup`: each works on a copy, and changes nothing.
+//! The read-only registry commands: `glimpse registry check`, `stats`, `compare` and `backup`.
 
 use std::{path::Path, sync::Arc};
 
@@ -19,14 +19,14 @@ fn now() -> Timestamp {
     Timestamp(0).plus(SystemClock::default().wall())
 }
 
-/// A copy of what a database has, and its rows that break the rules.
+/// Reads a database into a local copy, and returns it with the findings about invalid rows.
 pub(super) async fn read(database: &Database, scratch: &Scratch) -> Result<(Mirror, Vec<Finding>)> {
     let mut copy = scratch.mirror()?;
     let flaws = glimpse_sql::read(database, &mut copy, now()).await?;
     Ok((copy, flaws))
 }
 
-/// No node serves a registry that is closed.
+/// Reports a closed registry as a finding, because no node will serve it.
 fn closed(why: Option<String>) -> Option<Finding> {
     why.map(|why| Finding::new("the registry", format!("it is closed: {why}")))
 }
@@ -84,7 +84,7 @@ pub(super) async fn backup(scene: &Scene, file: &Path) -> Result<Said> {
         None => scene.node()?.snapshot(&scratch)?,
     };
     if let Some(why) = copy.view().note(CLOSED)? {
-        // Else a job that nobody thinks of would go on saving what is of no use.
+        // Fail, so that a forgotten scheduled job does not keep writing useless backups.
         return Err(Error::Refused(format!(
             "it is closed, so a backup would not have all: {}",
             plain(&why)
@@ -100,7 +100,7 @@ pub(super) async fn backup(scene: &Scene, file: &Path) -> Result<Said> {
     )))
 }
 
-/// One of two that are compared.
+/// One side of a comparison.
 enum Side {
     Database(Box<Database>),
     Copy(Mirror),

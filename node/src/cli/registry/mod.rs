@@ -1,4 +1,4 @@
-//! `glimpse registry`: the metadata as a whole, in whichever home.
+//! `glimpse registry`: checks, backs up, compares and migrates the metadata as a whole, with either metadata backend.
 
 mod looks;
 mod moves;
@@ -107,17 +107,17 @@ enum Action {
     Stats,
 }
 
-/// What the actions have in common.
+/// The context shared by all registry subcommands.
 struct Scene {
     config: Config,
     timeout: Duration,
     bar: ProgressBar,
 }
 
-/// What an action has to say.
+/// The output of a registry subcommand.
 enum Said {
     Thing(Value),
-    /// And what they are called.
+    /// A list of findings, and the plural noun to print for them.
     Findings(Vec<Finding>, &'static str),
     Nothing,
 }
@@ -135,14 +135,14 @@ impl Scene {
         }
     }
 
-    /// That of the configuration; `None`: the registry is replicated.
+    /// Returns the configured database, or `None` if the registry is replicated.
     fn own(&self) -> Result<Option<Database>> {
         let own = self.config.registry.database();
         let own = own.map_err(|problem| Error::Refused(problem.to_string()))?;
         Ok(own.map(|it| self.fitted(it)))
     }
 
-    /// Another one.
+    /// Returns the settings for a database given by URL on the command line.
     fn at(&self, url: &str, secrets: &Secrets) -> Result<Database> {
         let (password, key) = (
             secrets.password_file.as_ref(),

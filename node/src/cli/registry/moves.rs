@@ -1,4 +1,4 @@
-//! `glimpse registry import`, `export` and `reopen`.
+//! The commands that move the registry between backends: `glimpse registry import`, `export` and `reopen`.
 
 use std::{sync::Arc, time::Duration};
 

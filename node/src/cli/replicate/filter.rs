@@ -1,4 +1,4 @@
-//! Which images a command is about.
+//! Selects the images that a `glimpse replicate` command operates on.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -67,12 +67,12 @@ impl Filter {
             && self.max_age.is_none_or(|most| age <= most)
     }
 
-    /// Whether it may take an image of which only the id is known.
+    /// Returns true if an image could match the filter, judging by its ID alone.
     pub(super) fn may_take(&self, id: &str) -> bool {
         self.ids.is_empty() || self.ids.iter().any(|named| named.to_string() == id)
     }
 
-    /// The ids that were named and are not among these.
+    /// Returns the IDs given on the command line that are missing from `images`.
     pub(super) fn not_among(&self, images: &[Record]) -> impl Iterator<Item = &ImageId> {
         self.ids
             .iter()

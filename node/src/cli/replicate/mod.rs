@@ -1,4 +1,4 @@
-//! `glimpse replicate`: what is asked for. `run.rs` does it.
+//! `glimpse replicate`: the arguments and the connection setup. The subcommands are implemented in `run.rs`.
 
 mod filter;
 mod run;
@@ -168,7 +168,7 @@ impl Uploads {
     }
 }
 
-/// On standard error, in the place of the progress bar, which draws itself again.
+/// Prints a message to standard error over the progress bar, which then redraws itself.
 fn tell(text: &str) {
     if stderr().is_terminal() {
         drop(stderr().write_all(b"\r\x1b[2K"));
@@ -177,11 +177,12 @@ fn tell(text: &str) {
 }
 
 impl Scope {
-    /// Logs in, and fails at once where no Image API answers.
+    /// Logs in to a site and checks that its Image API responds.
     async fn connect(&self, site: &str) -> Result<Endpoint, Failure> {
         let url = site.contains("://").then_some(site);
         let mut cloud = match url {
-            // The variables `OS_*` are of one cloud, and a token of it is not for the other.
+            // Ignore the `OS_*` variables. They describe a single cloud, whose token must not be sent to the other
+            // site.
             Some(_) => Cloud::default(),
             None => {
                 cloud::find_without_variables(site, &cloud::environment()).map_err(|cause| {
@@ -196,14 +197,14 @@ impl Scope {
             cloud.set("cacert", path);
         }
         let endpoint = Endpoint::connect(&cloud, url).await?;
-        // A URL may have secrets.
+        // Strip any credentials from the URL.
         let subject = format!("site {}", site.rsplit('@').next().unwrap_or_default());
         self.patiently(&subject, async || endpoint.answers().await)
             .await?;
         Ok(endpoint)
     }
 
-    /// Asks until there is an answer, or no hope of one.
+    /// Retries a request until it succeeds, fails permanently or exceeds `--retry-for`.
     async fn patiently<T>(
         &self,
         subject: &str,

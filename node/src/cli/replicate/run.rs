@@ -1,4 +1,5 @@
-//! The commands of `glimpse replicate`: each image by itself, several at once, and a report.
+//! Implements the `glimpse replicate` subcommands. Images are processed independently and concurrently, and the results
+//! are reported at the end.
 
 use std::{collections::BTreeMap, path::Path, pin::pin, process::ExitCode, time::Duration};
 
@@ -25,7 +26,7 @@ use crate::{
     },
 };
 
-/// Progress is shown so often.
+/// How often the progress bar is updated.
 const TICK: Duration = Duration::from_millis(200);
 
 pub(super) async fn size(source: &str, scope: &Scope) -> Result<ExitCode, Failure> {
@@ -107,7 +108,8 @@ pub(super) async fn load(
     Ok(report(lines, copier.meter.moved(), scope, is_failure))
 }
 
-/// What became of each image, the bytes that were moved, and what only the target has.
+/// Copies or compares images between two sites. Returns the result for each image, the number of bytes transferred, and
+/// the images that exist only on the target.
 async fn between(
     sites: &Sites,
     form: &Form,
@@ -150,7 +152,8 @@ async fn listed(
     scope.patiently(&format!("listing the {role}"), list).await
 }
 
-/// Sees to the images, the oldest first, with the members that a live source has where they are asked for.
+/// Processes the images concurrently, oldest first. With `--members` and a live source, fetches each image's members
+/// first.
 async fn each(
     mut images: Vec<Record>,
     source: Option<&Endpoint>,
@@ -199,7 +202,7 @@ fn is_failure(outcome: Outcome) -> bool {
     matches!(outcome, Outcome::Conflict | Outcome::Failed)
 }
 
-/// Counts all images, and names those that were not equal.
+/// Prints the number of images per outcome, and lists those that were not already equal.
 fn report(mut lines: Vec<Line>, moved: u64, scope: &Scope, fails: fn(Outcome) -> bool) -> ExitCode {
     let code = u8::from(lines.iter().any(|line| fails(line.result)));
     let mut counts = BTreeMap::<Outcome, usize>::new();

@@ -1,5 +1,5 @@
-//! `glimpse store check`: the steps in their order, and what came of them. One that fails keeps only those from being
-//! tried that need it, so that one run names all that is missing.
+//! `glimpse store check`: runs a sequence of operations against each store and reports the results. A failed step skips
+//! only the steps that depend on it, so one run shows everything that is missing.
 
 use std::{io, process::ExitCode};
 
@@ -16,27 +16,27 @@ use crate::{
     config::StoreConfig,
 };
 
-/// Bytes of the small object, and of the last part of the large one.
+/// The size of the small test object, and of the last part of the large one, in bytes.
 const SMALL: usize = 1000;
 
-/// What came of one step.
+/// The result of one step.
 #[derive(Serialize)]
 struct Outcome {
     step: &'static str,
     ok: bool,
     error: Option<String>,
-    /// The permission, where it was denied.
+    /// The missing permission, if the store denied the step.
     needs: Option<String>,
 }
 
-/// What may still be in the store.
+/// A test object that could not be removed and may still be in the store.
 #[derive(Serialize)]
 struct Left {
     key: String,
     error: String,
 }
 
-/// The check of one place.
+/// The check of one store, or of one directory of a file store.
 #[derive(Serialize)]
 struct Check<'a> {
     name: &'a str,
@@ -53,7 +53,7 @@ struct Check<'a> {
 pub(super) async fn run(places: &[Place], output: Output) -> ExitCode {
     let stop = CancellationToken::new();
     let checks = tokio::select! {
-        // Signals are listened to before anything is written.
+        // Install the signal handlers before anything is written.
         biased;
         told = told_twice(&stop) => return match told {
             Ok(()) => fail(1, &"broken off: objects with \"-check-\" in their names may be left"),
@@ -71,7 +71,8 @@ pub(super) async fn run(places: &[Place], output: Output) -> ExitCode {
     }
 }
 
-/// The first signal lets no more steps begin; this ends with the second.
+/// Handles SIGINT and SIGTERM. The first signal cancels `stop`, so that no further step starts, and the second makes
+/// this function return.
 async fn told_twice(stop: &CancellationToken) -> io::Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -109,7 +110,7 @@ impl<'a> Check<'a> {
     }
 
     async fn prove(&mut self, store: &dyn Store) {
-        // A part of the configured size: a proxy on the way may take only smaller ones.
+        // Upload a part of the full configured size, because a proxy in between may accept only smaller ones.
         let settings = self.config.settings("");
         let data = noise((settings.part_size as usize).next_multiple_of(BLOCK) + SMALL);
         let mut probes =
@@ -122,7 +123,7 @@ impl<'a> Check<'a> {
             self.step(Step::Stat, probe.stat()).await;
             self.step(Step::Read, probe.read(0..size)).await;
             if store.capabilities().random_access {
-                // Across the end of the first part.
+                // Read a range that crosses the end of the first part.
                 self.step(Step::Range, probe.read(size / 8 * 7..size - 1))
                     .await;
             }
@@ -148,11 +149,11 @@ impl<'a> Check<'a> {
         }
     }
 
-    /// What it takes for a failed upload to leave nothing.
+    /// Tests the operations needed to clean up a failed upload: listing unfinished uploads and aborting one.
     async fn prove_unfinished(&mut self, store: &dyn Store, probe: &mut Probe<'_>) {
         let aborted = async {
             let write = probe.begin().await?;
-            // Others know their unfinished uploads without a listing of their own.
+            // Other stores find their unfinished uploads without a separate listing call.
             if store.capabilities().one_server {
                 let patience = self.config.timeout.unwrap_or_default();
                 self.step(Step::ListUnfinished, probe.find_unfinished(patience))
@@ -164,7 +165,7 @@ impl<'a> Check<'a> {
         self.note(Step::Abort, aborted);
     }
 
-    /// Whether it was tried and went well.
+    /// Runs and records a step, unless the check was interrupted. Returns true if the step ran and succeeded.
     async fn step(&mut self, step: Step, work: impl Future<Output = Result<()>>) -> bool {
         if self.stop.is_cancelled() {
             self.ok = false;
@@ -213,7 +214,7 @@ impl<'a> Check<'a> {
     }
 }
 
-/// Bytes of which no range is like another.
+/// Generates pseudo-random test data, so that reading the wrong range is detected.
 fn noise(size: usize) -> Bytes {
     let mut data = vec![0; size];
     blake3::Hasher::new().finalize_xof().fill(&mut data);

@@ -1,4 +1,4 @@
-//! `glimpse store get`: copies an object into a file, whether or not an image names it.
+//! `glimpse store get`: copies an object to a file, whether or not an image refers to it.
 
 use std::{path::Path, process::ExitCode};
 

@@ -1,4 +1,5 @@
-//! `glimpse store`: the stores of a configuration, asked by this process itself and with its rights.
+//! `glimpse store`: accesses the configured stores directly, with this process's permissions and without going through
+//! a node.
 
 mod check;
 mod get;
@@ -97,12 +98,12 @@ pub(super) fn run(command: &StoreCommand) -> ExitCode {
             }
         }
     });
-    // A call to a disk or a cluster that hangs may never end.
+    // Do not wait for blocking calls, because a call to a hung disk or storage cluster may never return.
     runtime.shutdown_background();
     code
 }
 
-/// One line of the list.
+/// One row of `glimpse store list`.
 #[derive(Serialize)]
 struct Listed<'a> {
     name: &'a str,
@@ -111,7 +112,7 @@ struct Listed<'a> {
     default: bool,
     capabilities: Vec<&'static str>,
     r#where: &'a str,
-    /// `None`: there is nobody to ask.
+    /// Whether the store responds, or `None` if it has no server or directory to probe.
     answers: Option<bool>,
     error: Option<String>,
 }
@@ -175,8 +176,8 @@ async fn list(places: &[Place], output: Output) -> ExitCode {
     print(columns(&rows).as_bytes(), 0)
 }
 
-/// Returns the place and the store that have the object, its size, and whether it has clones. The error does not repeat the
-/// URL, which may hold credentials.
+/// Finds the store that holds the object at `url`, and returns it with the object's size and whether it has clones. The
+/// error omits the URL, which may contain credentials.
 async fn find<'a>(
     places: &'a [Place],
     url: &str,
@@ -191,7 +192,7 @@ async fn find<'a>(
             Ok(store) => match look(store.as_ref()).await {
                 Ok((size, clones)) => return Ok((place, store.as_ref(), size, clones)),
                 Err(StoreError::BadLocation) => {}
-                // Another may have it all the same: pools of two clusters can have one name.
+                // Keep looking, because pools in two different clusters can have the same name.
                 Err(error) => failed.push(format!("store {name:?}: {error}")),
             },
         }

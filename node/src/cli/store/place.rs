@@ -1,4 +1,5 @@
-//! The stores of a configuration, opened beside a node or without one: nothing is made, locked or marked.
+//! Opens the configured stores for `glimpse store`, whether or not a node is running. Opening creates, locks and marks
+//! nothing.
 
 use std::{path::Path, sync::Arc};
 
@@ -14,25 +15,25 @@ use crate::{
     stores::{self, health, server},
 };
 
-/// In place of a cluster's id: no node takes what is put here for its own.
+/// The owner used instead of a cluster ID, so that no node mistakes objects written here for its own.
 const OWNER: &str = "check";
 
-/// A store; of one with several directories one of these, since each can fail by itself.
+/// A store to inspect. A file store has one of these per directory, because each directory can fail independently.
 pub(super) struct Place {
     pub(super) config: StoreConfig,
-    /// Where it is, without credentials.
+    /// A description of where the store is, without credentials.
     pub(super) shown: String,
-    /// Or why it cannot be opened.
+    /// The driver, or the error from opening it.
     pub(super) store: Result<Arc<dyn Store>, StoreError>,
 }
 
 impl Place {
-    /// Those of a store. Blocks.
+    /// Opens a configured store, once per directory if it has several. Blocks.
     pub(super) fn of(config: &Config, store: &StoreConfig) -> Vec<Self> {
         let store = &StoreConfig {
-            // Somebody waits for the answer, also for that of a disk.
+            // Always use a timeout, even for local disks, because the operator is waiting.
             timeout: Some(store.settings(OWNER).timeout),
-            // A part that is refused fails the call that wrote it, and not a later one.
+            // Upload one part at a time, so that a rejected part fails the call that wrote it rather than a later one.
             parallel_parts: 1,
             ..store.clone()
         };
@@ -66,7 +67,7 @@ impl Place {
         }
     }
 
-    /// The staging directory, for reading.
+    /// Opens the staging directory for reading.
     pub(super) fn staging(config: &Config) -> Self {
         let path = &config.import.staging_dir;
         let store = match path.is_dir() {
@@ -83,7 +84,8 @@ impl Place {
         }
     }
 
-    /// Whether it answers; `None` where it has no place of its own that could.
+    /// Probes whether the store responds. Returns `None` for a read-only store, which has no server or directory of its
+    /// own.
     pub(super) async fn reach(&self) -> Option<Result<(), StoreError>> {
         let patience = self.config.timeout.unwrap_or_default();
         match &self.store {
@@ -94,7 +96,7 @@ impl Place {
     }
 }
 
-/// Opens a directory that is there, and that the node has or would take.
+/// Opens a store directory. Fails unless it exists and the node either owns it or would claim it.
 fn directory(
     config: &Config,
     store: &StoreConfig,

@@ -1,4 +1,4 @@
-//! An object that is put into a store to prove it, and what is done with it.
+//! A temporary object that `glimpse store check` writes, reads, lists and deletes to test a store.
 
 use std::{future::ready, ops::Range, time::Duration};
 
@@ -8,16 +8,16 @@ use glimpse_store::{Result, Store, StoreError, Write, buffer::BLOCK, discard_att
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-/// Between two looks at a listing that is behind, as those of Swift can be.
+/// The delay between polls of a listing, which can lag behind writes, as in Swift.
 const PAUSE: Duration = Duration::from_millis(250);
 
 pub(super) struct Probe<'a> {
     store: &'a dyn Store,
     pub(super) key: String,
     data: Bytes,
-    /// Once it is written.
+    /// The object's URL, or empty until it is written.
     url: String,
-    /// Something of it may be in the store.
+    /// Whether the store may hold data of this object.
     begun: bool,
 }
 
@@ -27,7 +27,8 @@ fn wrong(what: &str) -> StoreError {
 
 impl<'a> Probe<'a> {
     pub(super) fn new(store: &'a dyn Store, data: Bytes) -> Self {
-        // No id, but it begins as the least one: it is first in listings, and in one of the containers of images.
+        // The key is not a valid image ID, but starts with the lowest one, so it comes first in listings and lands in
+        // a container used for images.
         let key = format!("{}-check-{:016x}", Uuid::nil(), rand::random::<u64>());
         Self {
             store,
@@ -38,13 +39,13 @@ impl<'a> Probe<'a> {
         }
     }
 
-    /// Sends all of it, and leaves the upload unfinished.
+    /// Uploads all the data without finishing the upload.
     pub(super) async fn begin(&mut self) -> Result<Box<dyn Write>> {
         self.begun = true;
         let mut write = self.store.put(&self.key, Some(self.size())).await?;
         for block in self.data.chunks(BLOCK) {
             if let Err(error) = write.write(self.data.slice_ref(block)).await {
-                // What stays is told by `clean_up`.
+                // Ignore a failed abort here; `clean_up` reports any leftovers.
                 drop(write.abort().await);
                 return Err(error);
             }
@@ -108,13 +109,13 @@ impl<'a> Probe<'a> {
         Ok(())
     }
 
-    /// Removes what the steps have not, wherever they ended.
+    /// Removes whatever the steps left behind, no matter where they stopped.
     pub(super) async fn clean_up(&self) -> Result<()> {
         if !self.begun {
             return Ok(());
         }
         for url in self.store.urls(&self.key)? {
-            // Asked first: who was denied writing has left nothing, and would be denied deleting it.
+            // Check first: a user without write access has left nothing, and the delete would be denied too.
             if self.is_at(&url).await? {
                 self.store.delete(&url).await?;
             }

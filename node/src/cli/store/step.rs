@@ -1,8 +1,8 @@
-//! The steps of a check, and what each must be permitted, in the words of who permits it.
+//! The steps of a store check, and the permission that each one needs, in the terms of the storage backend.
 
 use crate::config::StoreConfig;
 
-/// Something that the node asks of a store.
+/// An operation that a node performs on a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
     Reach,
@@ -35,7 +35,7 @@ impl Step {
         }
     }
 
-    /// What is missing where a store denies it.
+    /// Describes the permission that is missing if a store denies this step.
     pub(super) fn needs(self, store: &StoreConfig) -> String {
         let access = match self {
             Write | WriteParts | Abort | Delete => "write",
@@ -48,7 +48,7 @@ impl Step {
                 "one of Swift's operator_roles in the user's own project".to_owned()
             }
             "swift" => {
-                // An upload asks for its container and its object too.
+                // An upload also queries its container and its object.
                 let acl = match access {
                     "write" => "X-Container-Write and X-Container-Read",
                     _ => "X-Container-Read",
@@ -66,15 +66,15 @@ impl Step {
         }
     }
 
-    /// As policies of S3 name them.
+    /// Returns the S3 policy actions that this step needs.
     fn actions(self, store: &StoreConfig) -> &'static str {
         match self {
-            // Who may not list is not told that an object is missing.
+            // Without the permission to list, S3 does not reveal that an object is missing.
             Reach => "s3:GetObject and s3:ListBucket",
             Write if store.s3.create_bucket => {
                 "s3:PutObject, s3:GetObject and at first s3:CreateBucket"
             }
-            // An upload ends by asking what the server has kept.
+            // An upload ends by querying the stored object.
             Write | WriteParts => "s3:PutObject and s3:GetObject",
             Stat | Read | Range => "s3:GetObject",
             List => "s3:ListBucket",
@@ -85,7 +85,7 @@ impl Step {
     }
 }
 
-/// As `ceph auth caps` takes them. One profile has all that is needed.
+/// Returns the required capabilities in the syntax of `ceph auth caps`. The `rbd` profile covers all steps.
 fn caps(StoreConfig { rbd, .. }: &StoreConfig) -> String {
     let pools = [&rbd.pool, &rbd.data_pool]
         .into_iter()

@@ -13,36 +13,36 @@ use crate::{
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ApiConfig {
-    /// Address to serve on.
+    /// The address that the API listens on.
     pub listen: String,
-    /// Base of absolute URLs; empty: from the request.
+    /// The base of absolute URLs in responses. If empty, it is derived from the request.
     pub public_endpoint: String,
-    /// Take that base from what a proxy forwards of the request.
+    /// Derive the base URL from the forwarding headers set by a proxy.
     pub enable_proxy_headers_parsing: bool,
-    /// `/healthcheck` answers 503 while this file is there.
+    /// `/healthcheck` returns 503 while this file exists.
     #[serde(with = "values::optional_path")]
     pub healthcheck_disable_file: Option<PathBuf>,
-    /// `/healthcheck` answers 503 while one of these files is missing.
+    /// `/healthcheck` returns 503 while any of these files is missing.
     pub healthcheck_enable_files: Vec<PathBuf>,
-    /// Networks that `/healthcheck` answers; none: all.
+    /// Networks that may call `/healthcheck`. An empty list allows all.
     pub healthcheck_allowed_sources: Vec<String>,
-    /// `/healthcheck` does not answer what came through a proxy.
+    /// Return 404 for `/healthcheck` requests that came through a proxy.
     pub healthcheck_ignore_proxied: bool,
     /// `[api.cors]`
     pub cors: CorsConfig,
     /// `[api.tls]`
     pub tls: Tls,
-    /// Show `direct_url`.
+    /// Include `direct_url` in image responses.
     pub show_image_direct_url: bool,
-    /// Show `locations`.
+    /// Include `locations` in image responses.
     pub show_multiple_locations: bool,
-    /// Compress JSON answers for clients that accept gzip.
+    /// Compress JSON responses for clients that accept gzip.
     pub gzip: bool,
-    /// How the filter `name=` compares names.
+    /// How the `name=` filter compares names.
     pub name_match: NameMatch,
-    /// The hash beside MD5 of every upload.
+    /// The hash that is computed for every upload in addition to MD5.
     pub hashing_algorithm: Algorithm,
-    /// Offer what is below `glimpse/v1/` to edges and other sites.
+    /// Enable the extension routes under `glimpse/v1/`, which edges and other sites use.
     pub chunks: bool,
     /// `[api.events]`
     pub events: EventsConfig,
@@ -52,22 +52,22 @@ pub struct ApiConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NameMatch {
-    /// Character for character.
+    /// Names must match exactly.
     Exact,
-    /// As MySQL's default collation does: letter case, most accents and trailing spaces are ignored.
+    /// Names are compared as in MySQL's default collation, ignoring case, most accents and trailing spaces.
     Mysql,
 }
 
-/// `[api.events]`: the streams by which edges hear of changes.
+/// `[api.events]`: the event streams that notify edges of changes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EventsConfig {
-    /// At once.
+    /// Maximum number of concurrent streams.
     pub max_streams: usize,
-    /// Changes are looked for so often.
+    /// How often the registry is polled for changes.
     #[serde(with = "values::duration")]
     pub interval: Duration,
-    /// A stream ends when a look takes longer.
+    /// Timeout for one poll. When it expires, the stream is closed.
     #[serde(with = "values::duration")]
     pub patience: Duration,
 }

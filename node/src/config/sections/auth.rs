@@ -1,4 +1,4 @@
-//! `[auth]`: who calls, and who may do what.
+//! `[auth]`: authentication and authorization.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -13,28 +13,28 @@ use crate::{
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AuthConfig {
-    /// none | keystone | trusted-headers
+    /// The auth mode: `none`, `keystone` or `trusted-headers`.
     pub mode: AuthMode,
-    /// Rules merged over the defaults.
+    /// A file of policy rules that override the defaults.
     #[serde(with = "values::optional_path")]
     pub policy_file: Option<PathBuf>,
-    /// Directories whose files are merged over those.
+    /// Directories of policy files that override `policy_file` and the defaults.
     pub policy_dirs: Vec<PathBuf>,
-    /// Whether the old defaults of image-api 4.2 no longer hold beside the new ones.
+    /// If false, Glance's legacy default rules, which require no role, apply in addition to the new ones.
     pub enforce_new_defaults: bool,
-    /// Who may do what with custom properties.
+    /// A file that restricts access to custom properties.
     #[serde(with = "values::optional_path")]
     pub property_protection_file: Option<PathBuf>,
-    /// What that file names: roles or rules.
+    /// Whether `property_protection_file` refers to roles or to policy rules.
     pub property_protection_rule_format: RuleFormat,
-    /// How servers are asked that rules name.
+    /// Settings for remote policy checks.
     pub remote: RemoteConfig,
-    /// How often the files are looked at for changes.
+    /// How often the policy and property protection files are checked for changes.
     #[serde(with = "values::duration")]
     pub reread_interval: Duration,
-    /// Serve an insecure mode beyond loopback.
+    /// Allow an insecure auth mode on a non-loopback address.
     pub allow_insecure: bool,
-    /// Who proves no identity may read what is public.
+    /// Allow unauthenticated callers to read public resources.
     pub allow_anonymous: bool,
     /// `[auth.keystone]`
     pub keystone: KeystoneConfig,
@@ -64,14 +64,14 @@ pub enum AuthMode {
     /// Every caller is an admin of project "default".
     #[default]
     None,
-    /// Tokens of an identity service.
+    /// Callers present Keystone tokens.
     Keystone,
-    /// Identity headers as an authenticating proxy sets them.
+    /// An authenticating proxy sets identity headers.
     TrustedHeaders,
 }
 
 impl AuthMode {
-    /// As in the configuration.
+    /// Returns the mode's name as written in the configuration.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::None => "none",

@@ -1,4 +1,4 @@
-//! `[cache]`: the pool of chunks and the manifests.
+//! `[cache]`: the chunk cache and the manifests.
 
 use std::time::Duration;
 
@@ -10,88 +10,91 @@ use crate::config::values;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CacheConfig {
-    /// Always true in this version.
+    /// Must be true in this version.
     pub enabled: bool,
-    /// Offer `/v2/cache` (image-api 1.8) and list the versions that have it (1.3).
+    /// Enable `/v2/cache`, and advertise the API versions that include it.
     pub api: bool,
-    /// Offer the older `/v2/cached_images` and `/v2/queued_images` besides.
+    /// Also enable the legacy `/v2/cached_images` and `/v2/queued_images`.
     pub legacy_api: bool,
-    /// Images of which hits and times are kept at most.
+    /// Maximum number of images for which access statistics (hits and times) are kept.
     pub accounts: usize,
-    /// How often they are written to disk, if anything changed.
+    /// How often the access statistics are written to disk, if they have changed.
     #[serde(with = "values::duration")]
     pub accounts_interval: Duration,
-    /// Downloads that can be explained at most, of those that had to wait for a chunk and of the others.
+    /// Number of recent downloads kept for `glimpse cache explain`. The limit applies separately to downloads that
+    /// waited for a chunk and to those that did not.
     pub explained_downloads: usize,
-    /// Images that wait to be fetched into the cache at most.
+    /// Maximum number of images queued for prefetching.
     pub queue: usize,
-    /// How often such a fetch is tried before it is given up.
+    /// Number of attempts before a prefetch is abandoned.
     pub prefetch_attempts: u32,
-    /// Bytes of the disk tier.
+    /// Size of the disk tier, in bytes.
     #[serde(with = "values::size")]
     pub size: u64,
-    /// Bytes of it that pinned images take at most.
+    /// Maximum number of bytes of the disk tier that pinned images may use.
     #[serde(with = "values::size")]
     pub pinned_size: u64,
-    /// Bytes of its file system that the disk tier leaves free.
+    /// Bytes that the disk tier leaves free on its file system.
     #[serde(with = "values::size")]
     pub keep_free: u64,
-    /// Send bytes of the disk tier from its files, where their file system is fit for it.
+    /// Use `sendfile` to serve data from the disk tier, if its file system is suitable.
     pub sendfile: bool,
-    /// Bytes of the memory tier; 0: none.
+    /// Size of the memory tier, in bytes. 0 disables it.
     #[serde(with = "values::size")]
     pub memory: u64,
-    /// Chunks that are read from one store, or verified in the pool, at once at most.
+    /// Maximum number of concurrent chunk reads per store, and of concurrent chunk verifications in the disk tier.
     pub max_fills: usize,
-    /// How long one may take at one of its image's locations.
+    /// Timeout for reading one chunk from one of the image's locations.
     #[serde(with = "values::duration")]
     pub fill_timeout: Duration,
-    /// How long what the server of an `http` store failed to give is not asked for again at most.
+    /// Maximum backoff before a failed read from an `http` store is retried.
     #[serde(with = "values::duration_or_zero")]
     pub outage_pause: Duration,
-    /// How long another node may say nothing that reads a chunk for this one; then the next is asked.
+    /// How long a peer that reads a chunk for this node may stay silent before the next peer is tried.
     #[serde(with = "values::duration")]
     pub peer_timeout: Duration,
-    /// How old what this node knows about the chunks of the others may be.
+    /// Maximum age of this node's inventory of the chunks that its peers have cached.
     #[serde(with = "values::duration")]
     pub holdings_interval: Duration,
-    /// A chunk whose last check is older is verified when it is read; 0: at every read.
+    /// A chunk that was last verified longer ago than this is verified again when it is read. 0 verifies on every read.
     #[serde(with = "values::duration_or_zero")]
     pub audit_interval: Duration,
-    /// Bytes a second that are verified at most so that those in memory are within that interval though nobody reads
-    /// them; 0: none are.
+    /// Rate limit in bytes per second for background verification, which checks unread chunks in memory within
+    /// `audit_interval`. 0 disables it.
     #[serde(with = "values::size")]
     pub audit_rate: u64,
-    /// Those that lie on the disk only are verified within so long, as a part of that; 0: only before they are served.
+    /// The period within which background verification covers chunks that are only on disk. With 0, they are verified
+    /// only before they are served.
     #[serde(with = "values::duration_or_zero")]
     pub cold_audit_interval: Duration,
-    /// How long pages that were seen in memory are taken to be there still; 0: not at all.
+    /// How long pages that were found in memory are assumed to stay resident. 0 checks on every read.
     #[serde(with = "values::duration_or_zero")]
     pub residency_interval: Duration,
-    /// Chunks of a download that are fetched at most beyond the one that is needed next.
+    /// Maximum number of chunks that a download fetches beyond the one needed next.
     pub read_ahead: usize,
-    /// Bytes of chunks that are served from memory because no slot can be had.
+    /// Bytes of memory for serving chunks when no cache slot is available.
     #[serde(with = "values::size")]
     pub unpooled_memory: u64,
-    /// How long a download waits for room in it.
+    /// How long a download waits for space in `unpooled_memory`.
     #[serde(with = "values::duration")]
     pub unpooled_wait: Duration,
-    /// Bytes of decoded manifests in memory.
+    /// Bytes of memory for decoded manifests.
     #[serde(with = "values::size")]
     pub manifest_memory: u64,
-    /// Lost manifests that are computed from the data at once.
+    /// Maximum number of lost manifests that are rebuilt from image data concurrently.
     pub manifest_rebuilds: usize,
-    /// First manifests of data that came without that are computed at once.
+    /// Maximum number of manifests that are built concurrently for images that never had one.
     pub manifest_learns: usize,
-    /// Those that run, wait, or failed lately.
+    /// Maximum number of manifest builds that are running, queued or recently failed.
     pub manifest_rebuild_queue: usize,
-    /// After one failed it is not tried again for so long.
+    /// How long to wait before retrying a failed manifest build.
     #[serde(with = "values::duration")]
     pub manifest_rebuild_pause: Duration,
 }
 
 impl CacheConfig {
-    /// Bytes that pinned images take at most: the rest is for others.
+    /// Returns the effective limit on pinned bytes: `pinned_size`, capped at three quarters of the disk tier to leave
+    /// room for other images.
     pub fn most_pinned(&self) -> u64 {
         self.pinned_size.min(self.size / 4 * 3)
     }

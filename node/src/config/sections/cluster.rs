@@ -1,4 +1,4 @@
-//! `[cluster]`: the port between nodes.
+//! `[cluster]`: communication between nodes.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -10,32 +10,32 @@ use crate::config::values;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterConfig {
-    /// Address of the internal port; empty: a cluster of one.
+    /// The address of the cluster listener. Empty means that the node runs alone.
     pub listen: String,
-    /// `host:port` where the others reach it; empty: as `listen`.
+    /// The `host:port` at which peers reach this node. Empty means `listen`.
     pub advertise: String,
-    /// `name@address` of the first nodes; first start only.
+    /// The initial members of a new cluster, as `name@address`. Used only at the first start.
     pub bootstrap: Vec<String>,
-    /// Messages that wait for one peer at most.
+    /// Maximum number of messages queued for one peer.
     pub queue: usize,
-    /// Bytes of one message at most.
+    /// Maximum size of a message, in bytes.
     #[serde(with = "values::size")]
     pub max_message: usize,
-    /// Bytes a second at which a snapshot of the registry is sent.
+    /// Rate limit for sending a registry snapshot, in bytes per second.
     #[serde(with = "values::size")]
     pub snapshot_rate: u64,
-    /// Requests to one peer at once, of each kind: data that this node lacks, clients, snapshots, and chunks and images
-    /// that are read for all.
+    /// Maximum number of concurrent requests to one peer. It applies separately to each kind: data that this node
+    /// lacks, forwarded client requests, snapshots, and chunks and images that one node reads for the whole cluster.
     pub requests: usize,
-    /// How long a peer may take to connect, to greet, or to take what is sent.
+    /// Timeout for a peer to connect, complete the handshake or accept sent data.
     #[serde(with = "values::duration")]
     pub timeout: Duration,
-    /// Between the nodes, mutual.
+    /// Mutual TLS between the nodes.
     pub tls: ClusterTls,
 }
 
 impl ClusterConfig {
-    /// Where the others reach this node.
+    /// Returns the address at which peers reach this node.
     pub fn advertised(&self) -> &str {
         match self.advertise.as_str() {
             "" => &self.listen,
@@ -45,7 +45,7 @@ impl ClusterConfig {
 }
 
 impl ClusterTls {
-    /// Whether none is named.
+    /// Returns true if none of the files is configured.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -67,14 +67,14 @@ impl Default for ClusterConfig {
     }
 }
 
-/// `[cluster] tls`
+/// `[cluster] tls`: the files for mutual TLS between peers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterTls {
-    /// Certificate chain, PEM.
+    /// PEM file of the certificate chain.
     pub cert: PathBuf,
-    /// Key, PEM.
+    /// PEM file of the private key.
     pub key: PathBuf,
-    /// Who signs the peers' certificates, PEM.
+    /// PEM file of the CA that signs the peers' certificates.
     pub ca: PathBuf,
 }

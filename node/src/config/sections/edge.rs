@@ -1,4 +1,4 @@
-//! `[edge]`: this node stands before another Image API, and has no registry and no stores.
+//! `[edge]`: runs the node as a cache in front of another Image API. An edge has no registry and no stores.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -10,45 +10,45 @@ use crate::config::{ClusterTls, NbdConfig, NbdLimits, Window, values};
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EdgeConfig {
-    /// The Image API endpoint that this node is an edge of; empty: none.
+    /// The URL of the upstream Image API. Empty means that the node is not an edge.
     pub upstream: String,
-    /// More addresses of the same service, in the order in which they stand in.
+    /// Further URLs of the same upstream, in failover order.
     pub fallbacks: Vec<String>,
-    /// Certificates to trust there; none: those of the system.
+    /// PEM file of the CAs trusted for the upstream. `None` uses the system's CAs.
     #[serde(with = "values::optional_path")]
     pub ca_file: Option<PathBuf>,
-    /// Speak HTTP/2 without asking; else only where TLS offers it.
+    /// Use HTTP/2 with prior knowledge. Otherwise it is used only if negotiated through TLS.
     pub http2_only: bool,
-    /// Origins that the upstream may send clients to.
+    /// Origins that the upstream may redirect to.
     pub allowed_redirects: Vec<String>,
-    /// So often each address, and each edge of the site, is asked whether it is there,
+    /// How often each upstream address and each edge of the site is health-checked.
     #[serde(with = "values::duration")]
     pub health_interval: Duration,
-    /// and one that says nothing at all for so long is not.
+    /// How long an upstream address or a peer edge may stay silent before it is considered down.
     #[serde(with = "values::duration")]
     pub health_timeout: Duration,
-    /// An answer, or its next byte, is waited for so long.
+    /// Timeout for an upstream response, and for each further byte of it.
     #[serde(with = "values::duration")]
     pub answer_timeout: Duration,
-    /// The upstream's word that a caller may download an image holds for so long.
+    /// How long the upstream's authorization for a caller to download an image is cached.
     #[serde(with = "values::duration")]
     pub right_ttl: Duration,
-    /// And for so long while the link is cut; 0: no longer than otherwise.
+    /// How long a cached authorization stays valid while the edge is offline. 0 means no longer than `right_ttl`.
     #[serde(with = "values::duration_or_zero")]
     pub offline_grace: Duration,
-    /// Pairs of caller and image that are remembered.
+    /// Maximum number of cached authorizations, each for one caller and one image.
     pub max_rights: usize,
-    /// Images that are remembered.
+    /// Maximum number of images that the edge keeps track of.
     pub max_images: usize,
-    /// What becomes of data whose hash is not proved yet.
+    /// How to handle data whose hash has not been verified yet.
     pub unverified: Unverified,
-    /// An image whose data was not that of its hash is refused for so long, and twice as long each time.
+    /// How long an image is refused after its data failed hash verification. The time doubles with each failure.
     #[serde(with = "values::duration")]
     pub mismatch_pause: Duration,
-    /// A Unix socket at which the API is served besides.
+    /// A Unix socket on which the API is also served.
     #[serde(with = "values::optional_path")]
     pub socket: Option<PathBuf>,
-    /// Its mode, and that of the sockets of NBD; none: for the node's user alone.
+    /// The file mode of `socket` and of the NBD sockets. `None` restricts them to the node's user.
     #[serde(with = "values::file_mode")]
     pub socket_mode: Option<u32>,
     /// `[[edge.nbd]]`
@@ -67,9 +67,9 @@ pub struct EdgeConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Unverified {
-    /// It is served and marked; the last chunk of a whole read waits for the proof.
+    /// Serve the data, marked as unverified. A full download's last chunk is held back until the hash is verified.
     Serve,
-    /// Nothing is served before the proof.
+    /// Serve nothing until the hash is verified.
     Hold,
 }
 
@@ -77,19 +77,19 @@ pub enum Unverified {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LinkConfig {
-    /// Bytes a second that come from the upstream at most; 0: no bound.
+    /// Rate limit for data from the upstream, in bytes per second. 0 means unlimited.
     #[serde(with = "values::size")]
     pub rate: u64,
-    /// When that bound holds.
+    /// When `rate` applies.
     pub rate_window: Window,
-    /// When images may be fetched that nobody waits for.
+    /// When images may be prefetched.
     pub prefetch_window: Window,
-    /// Chunks that are on their way at once at most.
+    /// Maximum number of chunks in flight from the upstream.
     pub max_parallel: usize,
-    /// Fewer are while one takes longer than this.
+    /// Target latency for a chunk. Concurrency is reduced while chunks take longer.
     #[serde(with = "values::duration")]
     pub target_delay: Duration,
-    /// A running transfer waits so long for a link that fails.
+    /// How long a running transfer waits for a failed link to recover.
     #[serde(with = "values::duration_or_zero")]
     pub patience: Duration,
 }
@@ -98,13 +98,13 @@ pub struct LinkConfig {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EdgeSiteConfig {
-    /// Where the other edges of the site reach this one; empty: it is alone.
+    /// The address at which the site's other edges reach this one. Empty means that the edge runs alone.
     pub listen: String,
-    /// `host:port` of the site's edges; a name stands for all its addresses.
+    /// The site's edges, as `host:port`. A host name stands for all of its addresses.
     pub peers: Vec<String>,
-    /// What the certificates of all of them are for.
+    /// The DNS name in the certificates of all edges of the site.
     pub name: String,
-    /// This edge's certificate, and the site's authority.
+    /// This edge's certificate and key, and the site's CA.
     pub tls: ClusterTls,
 }
 
@@ -112,10 +112,11 @@ pub struct EdgeSiteConfig {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BootSetsConfig {
-    /// What a client reads within so long from an image's first byte is a boot; 0: nothing is learned.
+    /// Reads within this time after a client reads an image's first byte count as a boot. 0 disables learning boot
+    /// sets.
     #[serde(with = "values::duration_or_zero")]
     pub window: Duration,
-    /// Boots that are watched at once.
+    /// Maximum number of boots that are tracked concurrently.
     pub max_boots: usize,
 }
 

@@ -1,4 +1,4 @@
-//! `[image_format]`: what images may be, and their custom properties.
+//! `[image_format]`: the allowed image formats and the definitions of custom properties.
 
 use std::path::PathBuf;
 
@@ -17,16 +17,16 @@ pub struct ImageFormatConfig {
     pub container_formats: Vec<String>,
     /// Allowed disk formats.
     pub disk_formats: Vec<String>,
-    /// VMDK createTypes that pass.
+    /// The allowed VMDK `createType` values.
     pub vmdk_allowed_types: Vec<String>,
-    /// Refuse data that is not of the declared format.
+    /// Reject data that does not match the declared format.
     pub require_image_format_match: bool,
-    /// GPT checks by name whose failure is only noted.
+    /// Names of the GPT safety checks whose failure does not reject the image.
     pub gpt_safety_checks_nonfatal: Vec<String>,
-    /// Definitions of custom properties, in place of the usual ones.
+    /// A file of custom property definitions that replaces the default ones.
     #[serde(with = "values::optional_path")]
     pub schema_file: Option<PathBuf>,
-    /// What they are.
+    /// The custom property definitions, from `schema_file` or the defaults.
     #[serde(skip)]
     pub properties: Properties,
 }

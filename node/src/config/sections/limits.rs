@@ -1,4 +1,4 @@
-//! `[limits]`: every bound on what callers may have, send and take.
+//! `[limits]`: quotas, size limits, concurrency limits and timeouts for API callers.
 
 use std::time::Duration;
 
@@ -6,143 +6,144 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::{LimitsKeystoneConfig, values};
 
-/// `[limits]`; counts of `None` are unlimited.
+/// `[limits]`. A quota of `None` means unlimited.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Limits {
-    /// Bytes of one image at most.
+    /// Maximum size of an image, in bytes.
     #[serde(with = "values::size")]
     pub image_size_cap: u64,
-    /// Members of an image.
+    /// Maximum number of members per image.
     #[serde(with = "values::quota")]
     pub image_member_quota: Option<u64>,
-    /// Custom properties of an image.
+    /// Maximum number of custom properties per image.
     #[serde(with = "values::quota")]
     pub image_property_quota: Option<u64>,
-    /// Bytes of the value of one custom property.
+    /// Maximum size of one custom property's value, in bytes.
     #[serde(rename = "image_property_size", with = "values::size")]
     pub image_property_bytes: usize,
-    /// Bytes of all custom properties of an image, names and values.
+    /// Maximum total size of an image's custom properties, names and values, in bytes.
     #[serde(rename = "image_properties_size", with = "values::size")]
     pub image_properties_bytes: usize,
-    /// Tags of an image.
+    /// Maximum number of tags per image.
     #[serde(with = "values::quota")]
     pub image_tag_quota: Option<u64>,
-    /// Locations of an image.
+    /// Maximum number of locations per image.
     #[serde(with = "values::quota")]
     pub image_location_quota: Option<u64>,
-    /// Bytes of one owner; `None`: off.
+    /// Storage quota per owner, in bytes. `None` means unlimited.
     #[serde(with = "values::size_or_off")]
     pub user_storage_quota: Option<u64>,
-    /// Take the limits of projects from the identity service, instead of `user_storage_quota`.
+    /// Use Keystone's unified limits for projects instead of `user_storage_quota`.
     pub unified: bool,
-    /// How long they are remembered.
+    /// How long unified limits are cached.
     #[serde(with = "values::duration_or_zero")]
     pub unified_cache_time: Duration,
     /// `[limits.keystone]`
     pub keystone: LimitsKeystoneConfig,
-    /// Images that one project may make per minute; 0: any.
+    /// Maximum number of images that a project may create per minute. 0 means unlimited.
     pub create_rate: u32,
-    /// Images that it may make at once after a rest.
+    /// Number of images that a previously idle project may create in a burst before `create_rate` applies.
     pub create_burst: u32,
-    /// Namespaces of metadata definitions.
+    /// Maximum number of metadata definition namespaces.
     pub metadef_namespaces: u64,
-    /// Types of resources that they are associated with.
+    /// Maximum number of resource types for metadata definitions.
     pub metadef_resource_types: u64,
-    /// Definitions in one namespace.
+    /// Maximum number of definitions per namespace.
     pub metadef_definitions: u64,
-    /// Bytes of the definitions in one namespace, names and bodies.
+    /// Maximum total size of a namespace's definitions, names and bodies, in bytes.
     #[serde(with = "values::size")]
     pub metadef_namespace_size: u64,
-    /// Largest page.
+    /// Maximum number of items per page.
     pub api_limit_max: usize,
-    /// Page without `limit=`.
+    /// Number of items per page if the request has no `limit=`.
     pub limit_param_default: usize,
-    /// Bytes of images after which a page ends, with a link to the next.
+    /// Size in bytes after which a page of images ends early, with a link to the next page.
     #[serde(rename = "page_size", with = "values::size")]
     pub page_bytes: usize,
-    /// Longest request id.
+    /// Maximum length of a client-supplied request ID.
     pub max_request_id_length: usize,
-    /// Bytes of a JSON body.
+    /// Maximum size of a JSON request body, in bytes.
     #[serde(rename = "json_body", with = "values::size")]
     pub json_body_bytes: usize,
-    /// A JSON body that is not complete after so long is given up.
+    /// Timeout for receiving a complete JSON request body.
     #[serde(with = "values::duration")]
     pub json_timeout: Duration,
-    /// Bytes of all JSON bodies that are read and all answers that are not taken yet; small ones do
-    /// not count.
+    /// Bytes of memory for all JSON bodies being received and all responses that clients have not read yet. Small ones
+    /// are not counted.
     #[serde(with = "values::size")]
     pub json_memory: usize,
-    /// Listings at once that sort, or filter by number or time.
+    /// Maximum number of concurrent listings that sort, or that filter by number or time.
     pub concurrent_pages: usize,
-    /// How long such a listing, or a PATCH to an image that others change, waits for its turn.
+    /// How long a request may queue for one of the `concurrent_pages` permits, or behind other changes to the image it
+    /// patches.
     #[serde(with = "values::duration")]
     pub turn_timeout: Duration,
-    /// How old an answer may be that a caller lets be old (`Cache-Control: max-stale`); 0: none may.
+    /// Upper limit on the staleness that a caller can accept with `Cache-Control: max-stale`. 0 disables stale
+    /// responses.
     #[serde(with = "values::duration_or_zero")]
     pub max_staleness: Duration,
-    /// Uploads at once.
+    /// Maximum number of concurrent uploads.
     pub concurrent_uploads: usize,
-    /// Uploads of one project at once; 0: only the bound on all.
+    /// Maximum number of concurrent uploads per project. With 0, only the overall limit applies.
     pub concurrent_uploads_per_project: usize,
-    /// Downloads at once.
+    /// Maximum number of concurrent downloads.
     pub concurrent_downloads: usize,
-    /// Downloads of one project at once; 0: only the bound on all.
+    /// Maximum number of concurrent downloads per project. With 0, only the overall limit applies.
     pub concurrent_downloads_per_project: usize,
-    /// No download is begun while work waits longer for a processor; 0: however long.
+    /// New downloads are rejected while the scheduling delay exceeds this. 0 disables the check.
     #[serde(with = "values::duration_or_zero")]
     pub max_lateness: Duration,
-    /// An upload that brings no byte for so long is cut.
+    /// An upload that sends no data for this long is aborted.
     #[serde(with = "values::duration")]
     pub upload_idle_timeout: Duration,
-    /// Bytes per second that an upload must bring, averaged over `upload_idle_timeout`; 0: any.
+    /// Minimum upload rate in bytes per second, averaged over `upload_idle_timeout`. 0 means no minimum.
     #[serde(with = "values::size")]
     pub upload_min_rate: u64,
-    /// Bytes of one upload in memory, between client and store.
+    /// Maximum number of bytes per upload that are buffered between the client and the store.
     #[serde(with = "values::size")]
     pub upload_window: usize,
-    /// Bytes of a refused upload that are still read, so that the client sees the answer,
+    /// Maximum number of bytes of a rejected upload that are read and discarded, so that the client sees the response.
     #[serde(with = "values::size")]
     pub upload_drain_size: u64,
-    /// and for how long.
+    /// Maximum time spent on reading and discarding a rejected upload.
     #[serde(with = "values::duration")]
     pub upload_drain_timeout: Duration,
-    /// An upload's lease, renewed by thirds.
+    /// Duration of an upload's lease, which is renewed after each third of it.
     #[serde(with = "values::duration")]
     pub upload_lease: Duration,
-    /// Steps in which an upload of unknown size reserves quota, bytes.
+    /// The increment, in bytes, in which an upload of unknown size reserves quota.
     #[serde(with = "values::size")]
     pub reserve_step: u64,
-    /// Uploads in parts that are open at once.
+    /// Maximum number of open resumable uploads.
     pub resumable_uploads: usize,
-    /// One that nobody goes on with is kept for so long; then its data goes.
+    /// How long an inactive resumable upload is kept before its data is deleted.
     #[serde(with = "values::duration")]
     pub resumable_max_age: Duration,
-    /// Bytes of a part that is not the last, at least.
+    /// Minimum size of each part of a resumable upload except the last, in bytes.
     #[serde(with = "values::size")]
     pub resumable_min_append: u64,
-    /// Bytes that one request of such an upload may bring.
+    /// Maximum size of one request of a resumable upload, in bytes.
     #[serde(with = "values::size")]
     pub resumable_max_append: u64,
-    /// Connections to the API at once; one more is answered 503.
+    /// Maximum number of API connections. Further connections get 503.
     pub connections: usize,
-    /// Connections of one address (IPv6: of one /64) at once; one more is answered 503. 0: as many
-    /// as there are.
+    /// Maximum number of connections per client address (per /64 for IPv6). Further connections get 503. 0 disables
+    /// this limit.
     pub connections_per_peer: usize,
-    /// Bytes of a request head; more is 431.
+    /// Maximum size of the request line and headers, in bytes. Larger requests get 431.
     #[serde(rename = "header_size", with = "values::size")]
     pub header_bytes: usize,
-    /// A connection whose next request head is not complete after so long is closed; so is one
-    /// that idles between requests.
+    /// Timeout for receiving complete request headers. It also closes connections that are idle between requests.
     #[serde(with = "values::duration")]
     pub header_timeout: Duration,
-    /// A client that takes no byte of an answer for so long is cut.
+    /// A client that reads none of its response for this long is disconnected.
     #[serde(with = "values::duration")]
     pub slow_client_timeout: Duration,
-    /// What running transfers get to end when the node is told to stop.
+    /// How long running transfers have to finish at shutdown.
     #[serde(with = "values::duration")]
     pub drain_timeout: Duration,
-    /// What connections without a request get for one more when the node is told to stop.
+    /// How long idle connections stay open at shutdown for one last request.
     #[serde(with = "values::duration")]
     pub idle_grace: Duration,
 }

@@ -1,4 +1,4 @@
-//! `[log]`: what is told, and how.
+//! `[log]`: the level and format of the log.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,14 +8,13 @@ use crate::config::values;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LogConfig {
-    /// `error` … `trace`, or a list of `target=level`.
+    /// A level from `error` to `trace`, or a list of `target=level` directives.
     pub level: String,
-    /// human | json | auto
+    /// The log format: `human`, `json` or `auto`.
     pub format: LogFormat,
-    /// One line per request.
+    /// Whether to log one line per request.
     pub access: bool,
-    /// Bytes of lines that may wait for a slow reader of the log; then lines are dropped and
-    /// counted.
+    /// Bytes of log lines to buffer for a slow reader. When the buffer is full, lines are dropped and counted.
     #[serde(with = "values::size")]
     pub buffer: usize,
 }
@@ -35,11 +34,11 @@ impl Default for LogConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LogFormat {
-    /// Human on a terminal, JSON otherwise.
+    /// Human-readable on a terminal, JSON otherwise.
     #[default]
     Auto,
-    /// For people.
+    /// Human-readable text.
     Human,
-    /// One object a line.
+    /// One JSON object per line.
     Json,
 }

@@ -1,4 +1,5 @@
-//! `[[edge.nbd]]`: where an edge offers images as block devices, and `[edge.nbd_limits]`.
+//! `[[edge.nbd]]` and `[edge.nbd_limits]`: the listeners on which an edge exports images as block devices, and their
+//! limits.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -9,23 +10,23 @@ use crate::{
     config::values,
 };
 
-/// One of `[[edge.nbd]]`.
+/// An `[[edge.nbd]]` listener.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NbdConfig {
-    /// An IP address and a port,
+    /// The IP address and port to listen on, as an alternative to `socket`.
     pub listen: String,
-    /// or a Unix socket.
+    /// The Unix socket to listen on, as an alternative to `listen`.
     #[serde(with = "values::optional_path")]
     pub socket: Option<PathBuf>,
-    /// That address need not be one of loopback.
+    /// Allow `listen` to be a non-loopback address.
     pub allow_insecure: bool,
-    /// The id of the only image that is offered; empty: any that the login may read.
+    /// The ID of the only image to export. If empty, any image that the credentials can read is exported.
     pub image: String,
-    /// A file like `clouds.yaml`; none: the upstream asks for no login.
+    /// A credentials file in `clouds.yaml` format. `None` if the upstream needs no login.
     #[serde(with = "values::optional_path")]
     pub credentials: Option<PathBuf>,
-    /// The cloud in that file.
+    /// The name of the cloud in the credentials file.
     pub cloud: String,
 }
 
@@ -33,20 +34,20 @@ pub struct NbdConfig {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NbdLimits {
-    /// Connections of one listener at once.
+    /// Maximum number of connections per listener.
     pub connections: usize,
-    /// Chunks that the requests of one connection hold before its next one is taken.
+    /// Maximum number of chunks held by one connection's requests before its next request has to wait.
     pub in_flight: usize,
-    /// For a client to choose its export.
+    /// Timeout for a client to select its export.
     #[serde(with = "values::duration")]
     pub handshake_timeout: Duration,
-    /// Between two logins of one listener at least.
+    /// Minimum time between two logins of one listener.
     #[serde(with = "values::duration")]
     pub login_pause: Duration,
 }
 
 impl NbdConfig {
-    /// How it logs in. The file is read each time, so that secrets can be changed.
+    /// Returns the listener's login settings. The file is read on every call, so that secrets can be rotated.
     pub(crate) fn cloud(&self) -> Result<Cloud, String> {
         let file = self.credentials.as_ref();
         file.map_or(Ok(Cloud::default()), |file| {

@@ -1,4 +1,4 @@
-//! `[node]` and `[admin]`: who this node is, and where it tells how it is.
+//! `[node]` and `[admin]`: the node's name and data directory, and its admin listener.
 
 use std::path::PathBuf;
 
@@ -10,12 +10,12 @@ use crate::config::values;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeConfig {
-    /// Unique in the cluster.
+    /// The node's name, which must be unique in the cluster.
     pub name: String,
-    /// Registry, log, pool and the default file store live below it.
+    /// The directory that holds the registry, the replicated log, the disk cache and the default file store.
     pub data_dir: PathBuf,
-    /// Bytes that uploads to a `file` store leave free on the file system of `data_dir`, so that
-    /// the log can go on.
+    /// Bytes that uploads to a `file` store leave free on the file system of `data_dir`, so that the replicated log can
+    /// still be written.
     #[serde(with = "values::size")]
     pub keep_free: u64,
 }
@@ -34,9 +34,9 @@ impl Default for NodeConfig {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AdminConfig {
-    /// Address of metrics, health and status; empty: none.
+    /// The address that serves metrics, health and status. Empty disables the listener.
     pub listen: String,
-    /// Connections at once.
+    /// Maximum number of connections to the admin listener.
     pub connections: usize,
 }
 

@@ -1,4 +1,4 @@
-//! `[outbound]` and `[locations]`: what is fetched from elsewhere.
+//! `[outbound]` and `[locations]`: settings for fetching image data from external URLs.
 
 use std::time::Duration;
 
@@ -6,15 +6,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::values::{self, Secret};
 
-/// `[locations]`: data that is added by URL (image-api 1.6).
+/// `[locations]`: settings for image data that is added by URL.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LocationsConfig {
-    /// Read and hash what `POST /v2/images/{id}/locations` adds.
+    /// Read and hash the data that `POST /v2/images/{id}/locations` adds.
     pub do_secure_hash: bool,
-    /// How often reading it is tried again.
+    /// Number of retries when reading a location's data fails.
     pub http_retries: u32,
-    /// Tasks that add locations and run at once.
+    /// Maximum number of concurrent tasks that add locations.
     pub concurrency: usize,
 }
 
@@ -28,32 +28,32 @@ impl Default for LocationsConfig {
     }
 }
 
-/// `[outbound]`: bounds of what is fetched from outside.
+/// `[outbound]`: limits and proxies for fetches from external servers.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OutboundConfig {
-    /// How long a source may take to be found and connected to.
+    /// Timeout for resolving and connecting to a server.
     #[serde(with = "values::duration")]
     pub connect_timeout: Duration,
-    /// A source that sends no byte for so long is cut.
+    /// A fetch that receives no data for this long is aborted.
     #[serde(with = "values::duration")]
     pub idle_timeout: Duration,
-    /// Bytes per second that a source must bring, averaged over `idle_timeout`; 0: any.
+    /// Minimum transfer rate in bytes per second, averaged over `idle_timeout`. 0 means no minimum.
     #[serde(with = "values::size")]
     pub min_rate: u64,
-    /// One fetch, with everything, at most.
+    /// Total timeout for one fetch.
     #[serde(with = "values::duration")]
     pub timeout: Duration,
-    /// Redirects that are followed.
+    /// Maximum number of redirects to follow.
     pub redirects: u32,
-    /// How often one fetch that was cut goes on where it was.
+    /// Maximum number of times that an interrupted fetch is resumed.
     pub resumes: u32,
-    /// How long a URL is left alone at most whose server has asked for it by `Retry-After`.
+    /// Maximum backoff for a URL whose server responded with `Retry-After`.
     #[serde(with = "values::duration")]
     pub max_retry_after: Duration,
-    /// Through which proxy `http` URLs are fetched; empty: none. It may hold a password.
+    /// The proxy for `http` URLs, or empty for none. It may contain a password.
     pub http_proxy: Secret,
-    /// The same for `https` URLs.
+    /// The proxy for `https` URLs, or empty for none. It may contain a password.
     pub https_proxy: Secret,
 }
 

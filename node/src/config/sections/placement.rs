@@ -1,4 +1,4 @@
-//! `[[placement]]`: which images are to have how many copies, and where.
+//! `[[placement]]`: rules for how many copies of an image are kept, and where.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,35 +7,35 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::values;
 
-/// One rule. It is about the images that meet all of its conditions, and all rules hold at once.
+/// A placement rule, which applies to the images that meet all of its conditions. Every matching rule applies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Placement {
-    /// Their owner; empty: any.
+    /// Matches images owned by this project. Empty matches any owner.
     pub project: String,
-    /// Properties that they have, with these values.
+    /// Matches images that have all of these property values.
     pub properties: BTreeMap<String, String>,
-    /// Their visibility; empty: any.
+    /// Matches images with this visibility. Empty matches any.
     pub visibility: String,
-    /// Their bytes at least,
+    /// Matches images of at least this many bytes.
     #[serde(with = "values::size")]
     pub min_size: u64,
-    /// and at most; 0: any.
+    /// Matches images of at most this many bytes. 0 means no limit.
     #[serde(with = "values::size")]
     pub max_size: u64,
-    /// The time since they were made at least,
+    /// Matches images created at least this long ago.
     #[serde(with = "values::duration_or_zero")]
     pub min_age: Duration,
-    /// and at most; 0s: any.
+    /// Matches images created at most this long ago. 0 means no limit.
     #[serde(with = "values::duration_or_zero")]
     pub max_age: Duration,
-    /// The store that is to have them; it may be empty where there are sites.
+    /// The store that must hold the matching images. May be empty if `sites` is set.
     pub store: String,
-    /// On so many nodes, where each has its own directory of that store.
+    /// The number of nodes that must hold a copy, if each node has its own directory for the store.
     pub copies: usize,
-    /// Among these, by `node.name`; empty: among all.
+    /// The nodes that may hold the copies, by `node.name`. Empty means all nodes.
     pub nodes: Vec<String>,
-    /// Those of `[[sites]]` that are to have them.
+    /// The names of the `[[sites]]` that must hold the matching images.
     pub sites: Vec<String>,
 }
 
@@ -68,7 +68,7 @@ impl Placement {
             && self.max_age.is_zero()
     }
 
-    /// Whether the rule is about that image now.
+    /// Returns true if the rule applies to the image at time `now`.
     pub fn selects(&self, image: &Image, now: Timestamp) -> bool {
         let (attributes, size) = (&image.attributes, image.size.unwrap_or(0));
         let age = now.since(image.created_at);

@@ -1,4 +1,4 @@
-//! `[registry]`: the replicated log and the tables, or the database.
+//! `[registry]`: the metadata backend, which is either the replicated log with its tables or a database.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -6,75 +6,76 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::values;
 
-/// `[registry]`: the replicated log and the tables, or the database. The bounds of the group are documented in
+/// `[registry]`: settings of the metadata backend. The limits of the Raft group are documented in
 /// `glimpse_replication::Config`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RegistryConfig {
-    /// `replicated`, `sqlite` or `mysql`.
+    /// The backend: `replicated`, `sqlite` or `mysql`.
     #[serde(rename = "type")]
     pub kind: String,
-    /// Of the database. May hold a password.
+    /// The database URL, which may contain a password.
     pub url: values::Secret,
     /// File with the password of `url`.
     #[serde(with = "values::optional_path")]
     pub password_file: Option<PathBuf>,
-    /// Of a replica that reads ask instead; `password_file` is for it too.
+    /// The URL of a replica that serves reads instead of `url`. `password_file` applies to it too.
     pub read_url: values::Secret,
     /// File with Glance's `metadata_encryption_key`.
     #[serde(with = "values::optional_path")]
     pub encryption_key_file: Option<PathBuf>,
-    /// Whether a node of Galera waits for what the others have committed.
+    /// Whether reads on a Galera server wait for what the other servers have committed.
     pub causal_reads: bool,
-    /// How often a transaction is begun again.
+    /// Maximum number of retries for a transaction.
     pub retries: u32,
-    /// The longest pause before that.
+    /// Maximum delay before a transaction is retried.
     #[serde(with = "values::duration")]
     pub retry_interval: Duration,
-    /// How often a node without clients looks for changes.
+    /// How often an idle node polls the database for changes.
     #[serde(with = "values::duration")]
     pub poll_interval: Duration,
-    /// Records that are read from the database at once.
+    /// Number of records that are read from the database per query.
     pub page: usize,
-    /// Changes that a node may miss without having to read all anew.
+    /// Number of changes that a node can miss before it must reload everything from the database.
     pub history: u64,
-    /// At which a Glance on the same database reaches this node, to pass on imports of what is staged here; empty: at none.
+    /// The URL at which a Glance on the same database reaches this node, to forward imports of data staged here. Empty
+    /// disables this.
     pub worker_self_reference_url: String,
-    /// Proposals and reads that may wait.
+    /// Maximum number of queued proposals and reads.
     pub queue: usize,
-    /// Commands that share one fsync at most.
+    /// Maximum number of commands per fsync.
     pub max_batch: usize,
-    /// Bytes of commands that share one fsync at most.
+    /// Maximum total size of the commands per fsync, in bytes.
     #[serde(with = "values::size")]
     pub max_batch_size: usize,
-    /// Bytes of one command at most.
+    /// Maximum size of one command, in bytes.
     #[serde(with = "values::size")]
     pub max_command_size: usize,
-    /// How long a call waits for its answer.
+    /// Timeout for a registry read or write.
     #[serde(with = "values::duration")]
     pub timeout: Duration,
-    /// One Raft tick.
+    /// The duration of a Raft tick.
     #[serde(with = "values::duration")]
     pub tick: Duration,
     /// Ticks without a leader before an election.
     pub election_ticks: usize,
     /// Ticks between heartbeats.
     pub heartbeat_ticks: usize,
-    /// Bytes of log that cause a checkpoint.
+    /// Bytes of new log entries that trigger a checkpoint.
     #[serde(with = "values::size")]
     pub checkpoint_size: u64,
-    /// Time that causes a checkpoint.
+    /// Time since the last checkpoint that triggers the next one.
     #[serde(with = "values::duration")]
     pub checkpoint_interval: Duration,
-    /// Entries kept in the log for slow followers at most.
+    /// Maximum number of log entries retained for slow followers.
     pub keep_entries: u64,
-    /// Bytes of those at most.
+    /// Maximum size of the log entries retained for slow followers, in bytes.
     #[serde(with = "values::size")]
     pub keep_size: u64,
-    /// Bytes of one log segment.
+    /// Size of a log segment, in bytes.
     #[serde(with = "values::size")]
     pub segment_size: u64,
-    /// Bytes of memory for the tables: half for pages, half for what is not written yet.
+    /// Bytes of memory for the tables: half for cached pages and half for unwritten changes.
     #[serde(with = "values::size")]
     pub table_cache: usize,
 }

@@ -1,4 +1,5 @@
-//! `[[sites]]`: other Image APIs that images are kept at, and `[workers.site_replicator]`, which does that.
+//! `[[sites]]`, the other Image APIs that images are replicated to, and `[workers.site_replicator]`, the worker that
+//! replicates them.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -6,29 +7,29 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::{Window, values};
 
-/// One of `[[sites]]`.
+/// A `[[sites]]` entry.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct SiteConfig {
-    /// What rules of `[[placement]]` call it, and the registry what was put there.
+    /// The site's name. `[[placement]]` rules refer to it, and the registry records the replicated images under it.
     pub name: String,
-    /// Base URL of its Image API; empty: as its cloud says.
+    /// The base URL of the site's Image API. If empty, it comes from the site's cloud settings.
     pub endpoint: String,
-    /// A file like `clouds.yaml` with a cloud of its name; none: it asks for no login.
+    /// A file in `clouds.yaml` format with a cloud named after the site. `None` if the site needs no login.
     #[serde(with = "values::optional_path")]
     pub credentials: Option<PathBuf>,
-    /// Members of shared images go there too.
+    /// Also replicate the members of shared images.
     pub members: bool,
-    /// The project that owns the copies; empty: that of each image.
+    /// The project that owns the copies. If empty, each copy has the same owner as its original.
     pub owner: String,
-    /// Images that it has from elsewhere, with the same id and data, are kept as if they had been put there.
+    /// Treat images that the site already has, with the same ID and data, as if they had been replicated there.
     pub adopt: bool,
-    /// Signatures are set after the data, so that it does not verify them.
+    /// Set the signature properties after uploading the data, so that the site does not verify them.
     pub unchecked_signatures: bool,
-    /// Bytes that are sent in a second at most; 0: no bound.
+    /// Rate limit for sending to the site, in bytes per second. 0 means unlimited.
     #[serde(with = "values::size")]
     pub rate: u64,
-    /// When work for it may begin.
+    /// When replication to the site may start.
     pub window: Window,
 }
 
@@ -36,17 +37,17 @@ pub struct SiteConfig {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SiteReplicatorConfig {
-    /// So often it looks for what has changed here,
+    /// How often the worker checks for local changes.
     #[serde(with = "values::duration")]
     pub interval: Duration,
-    /// and so often for what has changed there.
+    /// How often the worker checks for changes at each site.
     #[serde(with = "values::duration")]
     pub recheck_interval: Duration,
-    /// Images that go to one site at once.
+    /// Maximum number of images that are sent to one site concurrently.
     pub at_once: usize,
-    /// Chunks of a site that are remembered, so as not to send them.
+    /// Maximum number of a site's chunks that are remembered to avoid sending them again.
     pub known_chunks: usize,
-    /// An upload of so many bytes or more goes on where it was cut.
+    /// Minimum size in bytes at which a resumable upload is used.
     #[serde(with = "values::size")]
     pub resumable_size: u64,
 }

@@ -1,4 +1,4 @@
-//! `[[stores]]`: where image data lies.
+//! `[[stores]]`: where image data is stored.
 
 use std::{
     path::{Path, PathBuf},
@@ -14,66 +14,68 @@ use crate::config::values;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoreConfig {
-    /// Unique.
+    /// The store's unique name.
     pub name: String,
-    /// `file`, `http`, `rbd`, `s3` or `swift`. The last three are those of servers.
+    /// The store type: `file`, `http`, `rbd`, `s3` or `swift`. The last three are called remote stores.
     #[serde(rename = "type")]
     pub kind: String,
     /// Shown by `/v2/info/stores`.
     pub description: String,
-    /// `file`: the directory. Empty in the file means `images` below the data directory; loading
-    /// fills that in.
+    /// `file`: the store's directory. If empty in the file, it defaults to `images` under the data directory.
     pub path: PathBuf,
     /// `file`: several directories, instead of `path`.
     pub directories: Vec<Directory>,
-    /// Takes uploads that name no store.
+    /// Whether this store receives uploads that do not name a store.
     pub default: bool,
-    /// Higher is tried first.
+    /// The store's priority. Stores with a higher weight are tried first.
     pub weight: i64,
-    /// What of it goes into the pool of the cache.
+    /// Which of the store's data goes into the disk cache.
     pub cache: StoreCache,
     /// `file`, `rbd`: leave holes for runs of zeros.
     pub thin_provisioning: bool,
-    /// `file`: a JSON file that says how others mount the directory; `None`: nothing is said of it.
+    /// `file`: a JSON file that describes how other hosts mount the directory. With `None`, locations carry no mount
+    /// information.
     #[serde(with = "values::optional_path")]
     pub metadata_file: Option<PathBuf>,
-    /// `file`: mode of the files; `None`: as the umask says.
+    /// `file`: the mode of new files. With `None`, the umask applies.
     #[serde(with = "values::file_mode")]
     pub file_mode: Option<u32>,
-    /// `file`, `rbd`: calls that block, at once at most.
+    /// `file`, `rbd`: maximum number of concurrent blocking calls.
     pub threads: usize,
-    /// How long a file system call may take, or a server be silent; `None`: for ever, or as drivers have it.
+    /// Timeout for a file system call or a silent server. `None` means no timeout for files, and the driver's default
+    /// otherwise.
     #[serde(with = "values::optional_duration")]
     pub timeout: Option<Duration>,
-    /// `http`, `s3`, `swift`: take any certificate.
+    /// `http`, `s3`, `swift`: skip verification of TLS certificates.
     pub https_insecure: bool,
-    /// `http`, `s3`, `swift`: who must have signed the certificates, PEM; `None`: whom the system trusts.
+    /// `http`, `s3`, `swift`: PEM file of the trusted CAs. `None` uses the system's CAs.
     #[serde(with = "values::optional_path")]
     pub https_ca_certificates_file: Option<PathBuf>,
-    /// `s3`, `swift`: the URL of an HTTP proxy, which may hold a password; empty: none.
+    /// `s3`, `swift`: the URL of an HTTP proxy, or empty for none. It may contain a password.
     pub proxy: Secret,
-    /// Servers: how often what found one unavailable is tried again.
+    /// Remote stores: number of retries when the server is unavailable.
     pub retries: u32,
-    /// Servers: before the first of these tries at most; doubled for each other one.
+    /// Remote stores: maximum delay before the first retry. It doubles for each further retry.
     #[serde(with = "values::duration")]
     pub retry_pause: Duration,
-    /// Servers: calls at once at most, beside the parts of uploads.
+    /// Remote stores: maximum number of concurrent calls, not counting upload parts.
     pub concurrent_calls: usize,
-    /// Servers: how often one is asked whether it is there.
+    /// Remote stores: how often the server is health-checked.
     #[serde(with = "values::duration")]
     pub probe_interval: Duration,
-    /// Servers: a chunk that takes longer is asked of the image's next copy besides; `None`: never.
+    /// Remote stores: a chunk read that takes longer than this is also sent to the image's next copy. `None` disables
+    /// hedging.
     #[serde(with = "values::optional_duration")]
     pub hedge_after: Option<Duration>,
-    /// Servers: bytes of a part, a segment, or an object of RADOS; `None`: as is usual for the driver.
+    /// Remote stores: size of an upload part, a segment or a RADOS object, in bytes. `None` uses the driver's default.
     #[serde(with = "values::size_or_off")]
     pub part_size: Option<u64>,
-    /// Servers: parts of one upload that are on their way at once at most.
+    /// Remote stores: maximum number of parts in flight per upload.
     pub parallel_parts: usize,
-    /// `s3`, `swift`: bytes of parts that all uploads together hold beyond one part each.
+    /// `s3`, `swift`: bytes of part buffers shared by all uploads, beyond the one part that each upload holds.
     #[serde(with = "values::size")]
     pub upload_memory: u64,
-    /// `s3`, `swift`: have the server compare each part with its checksum.
+    /// `s3`, `swift`: make the server verify each part against its checksum.
     pub checksums: bool,
     /// `[stores.rbd]`
     pub rbd: rbd::Config,
@@ -83,32 +85,32 @@ pub struct StoreConfig {
     pub swift: swift::Config,
 }
 
-/// `cache`: what of a store goes into the pool. The memory tier gets all of it.
+/// `[[stores]] cache`: which of a store's data goes into the disk cache. The memory tier receives all of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StoreCache {
-    /// What is read again, where the store is on a disk of this node; else all.
+    /// For a store on this node's disks, cache only data that is read again. For other stores, cache everything.
     Auto,
-    /// All.
+    /// Cache everything on disk.
     Pool,
-    /// Nothing.
+    /// Cache nothing on disk.
     None,
-    /// `file`: nothing, and what is read there is not verified either.
+    /// `file` only: cache nothing on disk, and serve the store's data without verifying it.
     Trust,
 }
 
-/// One of several directories of a store.
+/// One directory of a file store that has several.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Directory {
-    /// Where.
+    /// The path of the directory.
     pub path: PathBuf,
-    /// Higher is filled first.
+    /// The directory's priority. Directories with a higher weight are filled first.
     pub weight: i64,
 }
 
 impl StoreConfig {
-    /// For the driver of a server, which puts objects for this owner.
+    /// Builds the settings for a remote store's driver, which writes objects on behalf of `owner`.
     pub fn settings(&self, owner: &str) -> Settings {
         let usual = Settings::default();
         let usual_part = match self.kind.as_str() {
@@ -134,7 +136,7 @@ impl StoreConfig {
         }
     }
 
-    /// Its directories with their weights; only a store of files has any.
+    /// Returns the store's directories with their weights. Only `file` stores have any.
     pub fn places(&self) -> impl Iterator<Item = (&Path, i64)> {
         let only = self.directories.is_empty().then_some((&*self.path, 0));
         let several = self.directories.iter();

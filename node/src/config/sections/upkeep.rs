@@ -1,4 +1,5 @@
-//! `[workers.registry_auditor]`, `[workers.updater]` and `[workers.purger]`: who sees to the records.
+//! `[workers.registry_auditor]`, `[workers.updater]` and `[workers.purger]`: the workers that maintain registry
+//! records.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -9,34 +10,37 @@ use crate::config::{Config, Problem, values};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// Leftovers in stores are known by the ids of deleted images, and others' caches by theirs (OSSN-0075).
+/// The minimum of `keep_ids`. Leftovers in stores are recognized by the IDs of deleted images, and external caches are
+/// keyed by image ID too (OSSN-0075).
 const LEAST_KEEP_IDS: Duration = Duration::from_secs(30 * DAY.as_secs());
 
 /// `[workers.registry_auditor]`
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RegistryAuditorConfig {
-    /// A look begins so long after the one before has ended; 0s: only by `glimpse worker run`.
+    /// Delay between the end of one scan and the start of the next. With 0, scans run only through `glimpse worker
+    /// run`.
     #[serde(with = "values::duration_or_zero")]
     pub interval: Duration,
-    /// A flaw is confirmed when it is seen again after so long.
+    /// Delay before an inconsistency is rechecked. It is confirmed only if it is still there.
     #[serde(with = "values::duration")]
     pub second_look: Duration,
-    /// Rows that are looked at in one go,
+    /// Number of rows checked per step.
     pub slice: usize,
-    /// and in a second at most; 0: any number.
+    /// Maximum number of rows checked per second. 0 means unlimited.
     pub rows_per_second: u32,
-    /// A look that is held up for so long lets go of its moment of the registry, and goes on at a later one.
+    /// A scan that is held up for this long releases its registry snapshot and continues on a newer one.
     #[serde(with = "values::duration")]
     pub max_hold: Duration,
-    /// So often it is kept how far a look is.
+    /// How often the progress of a scan is saved.
     #[serde(with = "values::duration")]
     pub checkpoint_interval: Duration,
-    /// Flaws that are remembered, for each kind of remedy; later looks find the rest.
+    /// Maximum number of inconsistencies recorded per kind of repair. Later scans find the rest.
     pub max_findings: usize,
-    /// Owners whose usage is summed up at once.
+    /// Maximum number of owners whose usage is totalled at the same time.
     pub max_owners: usize,
-    /// The usage of an owner with more images is not repaired: all writes wait while they are counted.
+    /// Usage is not repaired for an owner with more images than this, because all writes wait while the images are
+    /// counted.
     pub max_recount: u64,
 }
 
@@ -57,7 +61,7 @@ impl Default for RegistryAuditorConfig {
 }
 
 impl RegistryAuditorConfig {
-    /// Of a look by that node, which has these stores.
+    /// Builds the parameters for an audit by `node`, which has the given stores.
     pub fn terms(&self, node: u64, stores: BTreeSet<String>) -> Terms {
         Terms {
             node,
@@ -73,24 +77,26 @@ impl RegistryAuditorConfig {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UpdaterConfig {
-    /// A pass begins so long after the one before has ended; 0s: only by `glimpse worker run`.
+    /// Delay between the end of one pass and the start of the next. With 0, passes run only through `glimpse worker
+    /// run`.
     #[serde(with = "values::duration_or_zero")]
     pub interval: Duration,
-    /// The data of an image is read only when its record has not changed for so long.
+    /// An image's data is read only if its record has been unchanged for this long.
     #[serde(with = "values::duration_or_zero")]
     pub min_age: Duration,
-    /// Bytes that are read in a second at most; 0: any number.
+    /// Read rate limit in bytes per second. 0 means unlimited.
     #[serde(with = "values::size")]
     pub rate: u64,
-    /// Likewise slices that are read, and records whose locations are put right.
+    /// Maximum number of slice reads and location repairs per second. 0 means unlimited.
     pub reads_per_second: u32,
-    /// Bytes that are read in one go.
+    /// Bytes read per step.
     #[serde(with = "values::size")]
     pub slice: u64,
-    /// An image is put off of which they take longer: its server holds up no others.
+    /// An image is postponed if reading one slice takes longer than this, so that a slow server does not delay other
+    /// images.
     #[serde(with = "values::duration")]
     pub patience: Duration,
-    /// So often it is kept how far a pass is, and looked whether something is due.
+    /// How often the worker saves the progress of a pass and checks for due work.
     #[serde(with = "values::duration")]
     pub checkpoint_interval: Duration,
 }
@@ -113,22 +119,24 @@ impl Default for UpdaterConfig {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PurgerConfig {
-    /// The id of a deleted image is free again after so long, 30d at least; 0s: never.
+    /// How long the ID of a deleted image stays reserved. Must be at least 30 days, or 0 to reserve IDs forever.
     #[serde(with = "values::duration_or_zero")]
     pub keep_ids: Duration,
-    /// Such ids are looked for so often.
+    /// How often the purger scans for expired IDs.
     #[serde(with = "values::duration")]
     pub interval: Duration,
-    /// An encryption key stays for good if its image is still there so long after its delete was asked for.
+    /// If an image still exists this long after its deletion was requested, the deletion of its encryption key is
+    /// cancelled.
     #[serde(with = "values::duration")]
     pub delete_patience: Duration,
-    /// One that cannot be deleted is given up so long after its image has gone for good.
+    /// How long the purger keeps trying to delete an encryption key after its image is permanently deleted.
     #[serde(with = "values::duration")]
     pub secret_patience: Duration,
-    /// Such keys that are remembered at most, those of images that can be restored included. A project gets no more once it has as
-    /// many as there is room left for. For further ones there is one attempt, and none while the image can be restored.
+    /// Maximum number of pending key deletions, including those of images that can still be restored. A project can add
+    /// no more once it has as many entries as there are free slots. A key that cannot be queued gets a single attempt,
+    /// or none if its image can still be restored.
     pub max_secrets: usize,
-    /// Each is for one key and one batch of ids; 0: no bound.
+    /// Maximum number of steps per second, each of which handles one key and one batch of IDs. 0 means unlimited.
     pub steps_per_second: u32,
 }
 

@@ -1,4 +1,4 @@
-//! `[workers]`: the pace of background work.
+//! `[workers]`: scheduling and throttling of background workers.
 
 use std::time::Duration;
 
@@ -7,39 +7,39 @@ use serde::{Deserialize, Serialize};
 use super::{PurgerConfig, RegistryAuditorConfig, UpdaterConfig};
 use crate::config::{Schedule, SiteReplicatorConfig, Window, values};
 
-/// `[workers]`: the pace of background work.
+/// `[workers]`: the settings common to all workers, and each worker's own section.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WorkersConfig {
-    /// After a busy step a worker rests for so many times as long as the step took,
+    /// Throttle factor: after a step that did work, a worker sleeps for this multiple of the step's duration.
     pub rest: u32,
-    /// and up to so many times more while clients keep the node busy.
+    /// Maximum additional throttle factor while clients keep the node busy.
     pub rest_under_load: u32,
-    /// Longest rest.
+    /// Maximum throttle delay after a step.
     #[serde(with = "values::duration")]
     pub max_rest: Duration,
-    /// While clients use up the processors, all workers together wait up to so many times as long as they compute.
+    /// While clients saturate the CPUs, the workers together pause for up to this multiple of their compute time.
     pub break_under_load: u32,
-    /// Longest such wait.
+    /// Maximum length of a pause caused by `break_under_load`.
     #[serde(with = "values::duration")]
     pub max_break: Duration,
-    /// Pause after a failed step; doubled for each failure in a row,
+    /// Backoff after a failed step. It doubles with each consecutive failure.
     #[serde(with = "values::duration")]
     pub first_backoff: Duration,
-    /// up to this.
+    /// Maximum backoff after failed steps.
     #[serde(with = "values::duration")]
     pub max_backoff: Duration,
-    /// An item that has failed so often in a row is in quarantine:
+    /// Number of consecutive failures after which an item is quarantined.
     pub quarantine_after: u32,
-    /// it is tried again only after so long.
+    /// How long a quarantined item waits before it is retried.
     #[serde(with = "values::duration")]
     pub quarantine: Duration,
-    /// Failing items that a worker remembers at most.
+    /// Maximum number of failing items that a worker tracks.
     pub max_failing: usize,
-    /// How long a node of a cluster has what one does for all, without renewing it.
+    /// Duration of the lease that a node holds on a cluster-wide singleton task.
     #[serde(with = "values::duration")]
     pub duty_lease: Duration,
-    /// Others take over the copies and the work of a node that has been away for so long.
+    /// How long a node must be down before other nodes take over its copies and its work.
     #[serde(with = "values::duration")]
     pub absence: Duration,
     /// `[workers.prefetcher]`
@@ -94,14 +94,14 @@ impl Default for WorkersConfig {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PrefetcherConfig {
-    /// Bytes that a node fetches in a second at most; 0: no bound.
+    /// Prefetch rate limit per node, in bytes per second. 0 means unlimited.
     #[serde(with = "values::size")]
     pub rate: u64,
-    /// When it fetches.
+    /// When prefetching is allowed.
     pub window: Window,
-    /// Query strings of `GET /v2/images`; the images that they find are pinned.
+    /// Query strings for `GET /v2/images`. The matching images are pinned.
     pub pinned_sets: Vec<String>,
-    /// When they are looked up, besides at the start.
+    /// When `pinned_sets` are evaluated, in addition to at startup.
     pub schedule: Schedule,
 }
 
@@ -120,9 +120,9 @@ impl Default for PrefetcherConfig {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CleanerConfig {
-    /// When it looks through the cache.
+    /// When the cleaner scans the cache.
     pub schedule: Schedule,
-    /// It drops images that nobody has read for so long, unless they are pinned; 0s: none.
+    /// Unpinned images that have not been read for this long are evicted. 0 disables this.
     #[serde(with = "values::duration_or_zero")]
     pub max_unread: Duration,
 }
@@ -140,44 +140,49 @@ impl Default for CleanerConfig {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReaperConfig {
-    /// Data of a deleted image stays for so long, in which an admin can bring the image back; 0: none does.
+    /// How long a deleted image's data is kept so that an admin can restore the image. With 0, it is removed
+    /// immediately.
     #[serde(with = "values::duration_or_zero")]
     pub keep_deleted: Duration,
-    /// The queue is looked at so often, and at once when something was deleted here.
+    /// How often the deletion queue is polled. A deletion on this node wakes the reaper immediately.
     #[serde(with = "values::duration")]
     pub interval: Duration,
-    /// Rows taken from the registry at once, and removals in one step.
+    /// Number of queue entries read from the registry at a time, and of removals per step.
     pub batch: usize,
-    /// Those of each store's reaper at most; 0: no bound.
+    /// Maximum number of removals per second for each store's reaper. 0 means unlimited.
     pub removals_per_second: u32,
-    /// Pause after a failed removal; doubled for each failure of the same object,
+    /// Backoff after a failed removal. It doubles with each failure for the same object.
     #[serde(with = "values::duration")]
     pub first_backoff: Duration,
-    /// up to this.
+    /// Maximum backoff after failed removals.
     #[serde(with = "values::duration")]
     pub max_backoff: Duration,
-    /// Failed removals remembered at most; past it a pass ends after a batch of further failures,
-    /// and the next one goes on behind them.
+    /// Maximum number of failed removals that are tracked. Beyond this, a pass ends after a batch of further failures,
+    /// and the next pass resumes after them.
     pub max_failures: usize,
-    /// The stores are searched for orphans so often.
+    /// How often the stores are scanned for orphaned objects.
     #[serde(with = "values::duration")]
     pub sweep_interval: Duration,
-    /// An orphan must have been one for so long.
+    /// How long an object must have been orphaned before it is removed.
     #[serde(with = "values::duration")]
     pub orphan_grace: Duration,
-    /// How long a complete object that no record names is kept after it has left its image's key; 0: it is deleted.
+    /// How long a complete orphaned object is kept in quarantine after it is moved away from its image's key. With 0,
+    /// it is deleted instead.
     #[serde(with = "values::duration_or_zero")]
     pub orphan_quarantine: Duration,
-    /// How long a server may still carry out a delete that it did not answer. Nothing is written under that key meanwhile.
+    /// How long a server might still carry out a delete request that got no response. Nothing is written to that key
+    /// during this time.
     #[serde(with = "values::duration_or_zero")]
     pub late_delete_window: Duration,
-    /// Orphans remembered between sweeps at most; the rest wait for a later sweep.
+    /// Maximum number of orphans tracked between sweeps. The rest wait for a later sweep.
     pub max_suspects: usize,
-    /// No orphan of a store is removed without an operator's word while there are more than so many,
+    /// Removing a store's orphans needs an operator's confirmation if there are more than this many and they also
+    /// exceed `max_orphan_percent`.
     pub max_orphans: u64,
-    /// and more than so many of a hundred of its objects.
+    /// Removing a store's orphans needs an operator's confirmation if they exceed this percentage of its objects and
+    /// also exceed `max_orphans`.
     pub max_orphan_percent: u8,
-    /// It warns of deleted data that has waited so long for its removal.
+    /// The reaper warns about deleted data that has been waiting for removal for this long.
     #[serde(with = "values::duration")]
     pub overdue: Duration,
 }
@@ -208,34 +213,36 @@ impl Default for ReaperConfig {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoreAuditorConfig {
-    /// A pass begins so long after the one before began; 0s: only by `glimpse worker run`.
+    /// Time between the starts of two verification passes. With 0, passes run only through `glimpse worker run`.
     #[serde(with = "values::duration_or_zero")]
     pub interval: Duration,
-    /// The same for passes that only ask for each copy's size.
+    /// Time between the starts of two passes that check only each copy's size. With 0, they run only through `glimpse
+    /// worker run`.
     #[serde(with = "values::duration_or_zero")]
     pub scan_interval: Duration,
-    /// Sizes that a node asks for in a second at most.
+    /// Maximum number of size checks per second and node.
     pub scans_per_second: u32,
-    /// Passes go on only then.
+    /// When passes that read data may run.
     pub window: Window,
-    /// Bytes that a node reads in a second at most.
+    /// Read rate limit per node, in bytes per second.
     #[serde(with = "values::size")]
     pub rate: u64,
-    /// Slices that it reads in a second at most: the bound for small images.
+    /// Maximum number of slices read per second. This is the effective limit for small images.
     pub reads_per_second: u32,
-    /// Bytes that are read in one go.
+    /// Bytes read per step.
     #[serde(with = "values::size")]
     pub slice: u64,
-    /// A defect is confirmed when it is seen again after so long.
+    /// Delay before a defective copy is rechecked. The defect is confirmed only if it is still there.
     #[serde(with = "values::duration")]
     pub second_look: Duration,
-    /// A pass waits so long for a store that is away; then it leaves its copies unchecked.
+    /// How long a pass waits for an unavailable store before it skips that store's copies.
     #[serde(with = "values::duration_or_zero")]
     pub outage_patience: Duration,
-    /// So often it is kept how far a pass is, and looked whether something is due.
+    /// How often the worker saves the progress of a pass and checks for due work.
     #[serde(with = "values::duration")]
     pub checkpoint_interval: Duration,
-    /// Defective copies that a node remembers, 1024 at most; while so many wait for their second look, so does the pass.
+    /// Maximum number of defective copies that a node tracks, up to 1024. The pass pauses while this many are waiting
+    /// for their recheck.
     pub max_findings: usize,
 }
 
@@ -261,32 +268,32 @@ impl Default for StoreAuditorConfig {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReplicatorConfig {
-    /// It looks so often for records that have changed,
+    /// How often the replicator polls for changed records.
     #[serde(with = "values::duration")]
     pub poll: Duration,
-    /// and so often at all of them; also when a node comes or goes.
+    /// How often the replicator scans all records. It also scans them when a node comes or goes.
     #[serde(with = "values::duration")]
     pub interval: Duration,
-    /// Bytes that a node copies or verifies in a second at most.
+    /// Rate limit per node for copying and verifying, in bytes per second.
     #[serde(with = "values::size")]
     pub rate: u64,
-    /// It puts an image off that takes so much longer
+    /// An image is postponed if it takes this much longer than its size divided by `min_rate`.
     #[serde(with = "values::duration")]
     pub patience: Duration,
-    /// than at so many bytes in a second, its own rests not counted.
+    /// The slowest expected copy rate in bytes per second, excluding throttle delays.
     #[serde(with = "values::size")]
     pub min_rate: u64,
-    /// Copies that it sees to in a second at most: the bound for small images.
+    /// Maximum number of copies processed per second. This is the effective limit for small images.
     pub copies_per_second: u32,
-    /// Bytes that are moved in one go.
+    /// Bytes copied per step.
     #[serde(with = "values::size")]
     pub slice: u64,
-    /// An image that was saved in the spool stays there so long after its copies were put right.
+    /// How long an image that was saved in the spool stays there after its copies are repaired.
     #[serde(with = "values::duration_or_zero")]
     pub keep_spooled: Duration,
-    /// It works only then.
+    /// When the replicator may run.
     pub window: Window,
-    /// So often it is kept how far a pass is.
+    /// How often the progress of a pass is saved.
     #[serde(with = "values::duration")]
     pub checkpoint_interval: Duration,
 }

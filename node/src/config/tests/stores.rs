@@ -1,4 +1,4 @@
-//! Stores on servers: what each needs, and what is refused.
+//! Tests of the required and the rejected settings of remote stores.
 
 use super::{load, refused, schema};
 

@@ -1,4 +1,4 @@
-//! Sizes and durations as text.
+//! Tests of parsing and formatting sizes and durations.
 
 use std::time::Duration;
 

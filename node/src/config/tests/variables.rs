@@ -1,4 +1,4 @@
-//! Variables that set what a file would.
+//! Tests of environment variable overrides.
 
 use super::*;
 
@@ -14,7 +14,7 @@ fn unknown_variables_with_our_prefix_are_refused_by_name() {
     ] {
         refused(load_with("", &[(name, "x")]), name, words);
     }
-    // Others' variables are none of ours.
+    // Variables without the exact prefix are ignored.
     load_with("", &[("GLIMPSED", "x"), ("PATH", "/bin")]).unwrap();
 }
 
@@ -75,7 +75,7 @@ fn what_the_environment_sets_is_named() {
             ("stores", "GLIMPSE_STORES")
         ]
     );
-    // A wrong value is not looked for in the file.
+    // The error names the variable, so that the operator does not search the file for the value.
     for (variable, value, key) in [
         ("GLIMPSE_API__LISTEN", "nowhere", "api.listen"),
         ("GLIMPSE_CACHE__SIZE", "much", "cache.size"),

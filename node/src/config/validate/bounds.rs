@@ -1,16 +1,16 @@
-//! Every count and size has a least value, and some of them hang together.
+//! Validates the ranges of counts and sizes, and the constraints between them.
 
 use std::time::Duration;
 
 use crate::config::{Config, Problem, values::show_size};
 
-/// Nodes that work say so every 100 ms.
+/// The minimum of `cache.peer_timeout`. A peer that is working on a request reports that every 100 ms.
 const LEAST_PEER_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// They take 80 MiB.
+/// The maximum of `cache.explained_downloads`. This many slots take 80 MiB.
 const MOST_EXPLAINED: usize = 1_000_000;
 
-/// Findings of an auditor at most, and the bytes of one in its note.
+/// The maximum of `workers.store_auditor.max_findings`.
 const MOST_FINDINGS: usize = 1024;
 const FINDING_BYTES: usize = 256;
 
@@ -106,7 +106,7 @@ impl Config {
                 bytes(limits.upload_window),
                 256 << 10,
             ),
-            // hyper's least buffer.
+            // hyper's minimum buffer size.
             ("limits.header_size", bytes(limits.header_bytes), 8 << 10),
             ("limits.reserve_step", limits.reserve_step, 1 << 20),
             (
@@ -139,12 +139,12 @@ impl Config {
                 found.push(Problem::new(key, format!("must be at least {least}")));
             }
         }
-        // Their places are made at the start.
+        // The slots are allocated at startup.
         if cache.explained_downloads > MOST_EXPLAINED {
             let message = format!("must be at most {MOST_EXPLAINED}");
             found.push(Problem::new("cache.explained_downloads", message));
         }
-        // All of them are in one command.
+        // All findings are saved in a single registry command.
         let most = (registry.max_command_size / FINDING_BYTES).clamp(256, MOST_FINDINGS);
         if !(1..=most).contains(&auditor.max_findings) {
             let message = format!("must be between 1 and {most}");
@@ -170,7 +170,7 @@ impl Config {
                 "must not exceed limits.api_limit_max",
             ));
         }
-        // One answer must fit whatever is in it: JSON may take six bytes for one.
+        // The largest possible response must fit. JSON escaping can turn one byte into six.
         let largest = limits
             .page_bytes
             .saturating_add(limits.image_properties_bytes.saturating_mul(8))

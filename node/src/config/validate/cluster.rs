@@ -1,4 +1,4 @@
-//! The port between nodes, and who the first ones are.
+//! Validates `[cluster]`: the listener, the certificates and the bootstrap members.
 
 use std::{collections::HashSet, net::SocketAddr, path::PathBuf};
 
@@ -80,7 +80,8 @@ impl Config {
 const NEEDS_TLS: &str =
     "is not of this machine's loopback: between machines nodes need certificates (cluster.tls)";
 
-/// What is wrong with where a node is to be reached.
+/// Returns the problem, if any, with a node's address. `plain` means that the cluster has no TLS, so only loopback
+/// addresses are allowed.
 fn problem_of(address: &str, plain: bool) -> Option<&'static str> {
     let near = address.parse::<SocketAddr>();
     if member(&format!("node@{address}")).is_none() {

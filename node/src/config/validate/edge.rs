@@ -1,4 +1,4 @@
-//! `[edge]`
+//! Validates `[edge]`, and warns about its insecure settings.
 
 use std::net::SocketAddr;
 
@@ -103,7 +103,7 @@ impl Config {
         }
     }
 
-    /// What is insecure about the settings of an edge.
+    /// Returns warnings about an edge's insecure settings.
     pub(in crate::config) fn edge_warnings(&self) -> Vec<Problem> {
         let mut found = Vec::new();
         let is_near =

@@ -1,4 +1,4 @@
-//! Formats of images, and how their data is imported.
+//! Validates the image format and import settings.
 
 use crate::{
     config::{

@@ -1,4 +1,4 @@
-//! Addresses, certificates, and who is answered there.
+//! Validates the listen addresses and the TLS, CORS and health check settings.
 
 use std::net::SocketAddr;
 
@@ -13,7 +13,7 @@ impl Config {
         let api = self.api.listen.parse::<SocketAddr>();
         let is_guarded = match self.auth.mode {
             AuthMode::Keystone => true,
-            // There the upstream says who may do what.
+            // On an edge, the upstream authorizes requests.
             AuthMode::None => self.edge.is_on(),
             AuthMode::TrustedHeaders => false,
         };

@@ -1,4 +1,5 @@
-//! An NBD listener has one place, which strangers do not reach, and a login.
+//! Validates an edge's Unix socket and NBD listeners. Each NBD listener needs exactly one socket or address, which must
+//! be loopback unless `allow_insecure` is set, and valid login settings.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,4 @@
-//! Rules of placement name stores that can do what is asked of them.
+//! Validates that each `[[placement]]` rule is consistent and names a store that can fulfil it.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! Sites have names of their own and can be logged in to; rules name only such.
+//! Validates that each site has a unique name and usable credentials, and that placement rules name only existing
+//! sites.
 
 use super::is_url;
 use crate::{

@@ -1,4 +1,4 @@
-//! The repositories.
+//! Validates `[[stores]]`.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -6,7 +6,7 @@ use glimpse_store::{rbd, s3, swift};
 
 use crate::config::{Config, Problem, StoreCache, StoreConfig};
 
-/// The directories of a store of files. `taken`: those of the stores before it.
+/// Validates the directories of a file store. `taken` collects the directories of all stores checked so far.
 fn check_places<'a>(
     store: &'a StoreConfig,
     key: &dyn Fn(&str) -> String,
@@ -54,7 +54,7 @@ impl Config {
                     "must be letters, digits, '-', '_' and '.'",
                 ));
             }
-            // image-api 7.1
+            // Glance reserves this prefix for its internal stores.
             if store.name.starts_with("os_glance_") {
                 found.push(Problem::new(key("name"), "must not begin with os_glance_"));
             }
@@ -92,10 +92,10 @@ impl Config {
     }
 }
 
-/// Bytes of a part at most, for S3 and for Swift.
+/// The maximum part size for S3 and Swift, in bytes.
 const LARGEST_PART: u64 = 5 << 30;
 
-/// What the driver of a store needs.
+/// Validates the settings that depend on the store's type.
 fn check_driver(store: &StoreConfig, key: &dyn Fn(&str) -> String, found: &mut Vec<Problem>) {
     let mut refuse = |name: &str, message: &str| found.push(Problem::new(key(name), message));
     let (kind, part) = (store.kind.as_str(), store.settings("").part_size);
@@ -154,7 +154,8 @@ fn check_driver(store: &StoreConfig, key: &dyn Fn(&str) -> String, found: &mut V
     }
 }
 
-/// Where on a server a store has its objects. Two stores in one place would take one object for two copies.
+/// Returns the names that identify where a remote store keeps its objects. They must differ between stores, or one
+/// object would be counted as two copies.
 fn place_on_server(store: &StoreConfig) -> Option<Vec<&str>> {
     let StoreConfig {
         kind,

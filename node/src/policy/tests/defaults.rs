@@ -8,14 +8,14 @@ fn the_defaults_load_and_their_names_differ() {
     let policy = Policy::defaults();
     let names: HashSet<_> = RULES.iter().map(|rule| rule.name).collect();
     assert_eq!(names.len(), 67);
-    // Each is defined, so a rule that an admin passes answers yes by its name.
+    // An undefined rule denies, so allowing an admin shows that each rule is defined.
     let admin = caller("p", &["admin"]);
     for name in names {
         assert!(policy.allows(name, &admin, &Target::default()), "{name}");
     }
 }
 
-/// Written out by hand from image-api 4.2, to catch a slip in the constants of the table.
+/// The expected strings are written out independently, to catch typos in the table's constants.
 #[test]
 fn the_rule_strings_are_those_of_the_inventory() {
     let a = "rule:context_is_admin";
@@ -125,7 +125,7 @@ fn a_rule_that_does_not_exist_allows_nothing() {
     }
 }
 
-/// What `ops/POLICY.md` has to be.
+/// Generates the expected content of `ops/POLICY.md`.
 fn document() -> String {
     let mut text = "# Policy rules\n\n\
         Every rule of this service, its default, what it said before (which holds beside it where\n\
@@ -176,7 +176,7 @@ fn old_defaults_hold_beside_the_new_ones_only_where_that_is_asked_for() {
         policy.allows(rule, &nobody, &target)
     };
     let allowed = |policy: &Policy, rule: &str| {
-        // Members answer for themselves, owners do all else.
+        // Members set their own status; all other operations are for the owner.
         asks(
             policy,
             rule,
@@ -192,7 +192,7 @@ fn old_defaults_hold_beside_the_new_ones_only_where_that_is_asked_for() {
         let wide = allowed(&new, rule.name);
         assert_eq!(allowed(&old, rule.name), wide || opened, "{}", rule.name);
     }
-    // The old ones say nothing of owners.
+    // The legacy defaults ignore ownership, but it must still be enforced.
     assert!(!asks(&old, "modify_image", "q") && !asks(&old, "modify_member", "p"));
     assert!(asks(&old, "get_image", "q"));
     let explained = old.rules().explain(
@@ -204,7 +204,7 @@ fn old_defaults_hold_beside_the_new_ones_only_where_that_is_asked_for() {
         },
     );
     assert_eq!(explained.unwrap().holds, Some(false));
-    // Rules of a scope ask for it all the same.
+    // Project-scoped rules still require a project-scoped token.
     let system = Context {
         foreign_scope: true,
         ..nobody.clone()
@@ -223,7 +223,8 @@ fn old_defaults_hold_beside_the_new_ones_only_where_that_is_asked_for() {
         ..Sources::none()
     })
     .unwrap();
-    // What an old default refers to is the operator's; a rule of the file has no old default.
+    // A legacy default uses the operator's version of the rule it refers to. A rule that the file overrides has no
+    // legacy default.
     assert!(!allowed(&overridden, "get_image"));
     assert!(!allowed(&overridden, "get_images"));
     assert!(allowed(&overridden, "cache_list"));

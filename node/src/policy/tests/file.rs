@@ -173,7 +173,7 @@ fn chains_of_references_are_bounded() {
     assert!(policy(&chain(30)).is_ok());
     assert!(error(&chain(40)).contains("more than 32"));
     assert!(error(&chain(20_000)).contains("more than 32"));
-    // The same in the other order, where the bottom is known first.
+    // Repeat in reverse order, so that the end of the chain is defined first.
     let reversed: Vec<_> = chain(40).lines().rev().map(String::from).collect();
     assert!(error(&reversed.join("\n")).contains("more than 32"));
 }
@@ -228,7 +228,7 @@ fn files_of_directories_go_over_the_file_in_the_order_of_their_names() {
     let rules = policy.rules();
     let place = &rules.named("c").unwrap().place;
     assert!(place.ends_with("policy.d/20.yaml:1"), "{place}");
-    // A reference to a rule of another file is no error, one to nowhere is.
+    // A reference to a rule in another file is valid, but a reference to a missing rule is not.
     write("policy.d/30.yaml", "d: rule:nowhere\n");
     assert!(matches!(policy.reread(), Reread::Kept(cause) if cause.contains("30.yaml:1")));
     write("policy.d/30.yaml", "d: rule:a\n");
@@ -250,13 +250,13 @@ fn a_changed_file_is_read_again_and_a_broken_one_leaves_the_rules_as_they_were()
     std::fs::write(&path, "a: role:y\n").unwrap();
     assert_eq!(policy.reread(), Reread::Replaced);
     assert!(allows(&policy, "a", &["y"]) && !allows(&policy, "a", &["x"]));
-    // Who asked before goes on with what it had.
+    // A snapshot taken earlier keeps the old rules.
     assert!(held.allows("a", &caller("p", &["x"]), &Target::default(), None));
     assert!(!policy.is_stale());
     for broken in ["a: role:z role:z\n", "a: [\n"] {
         std::fs::write(&path, broken).unwrap();
         assert!(matches!(policy.reread(), Reread::Kept(_)), "{broken}");
-        // Told once.
+        // The failure is reported only once.
         assert_eq!(policy.reread(), Reread::Unchanged);
         assert!(allows(&policy, "a", &["y"]));
         assert!(policy.is_stale());
@@ -265,14 +265,14 @@ fn a_changed_file_is_read_again_and_a_broken_one_leaves_the_rules_as_they_were()
     }
     std::fs::remove_file(&path).unwrap();
     assert!(matches!(policy.reread(), Reread::Kept(_)));
-    // As editors do: another file in its place.
+    // Replace the file by renaming another over it, as editors do.
     let other = dir.path().join("other");
     std::fs::write(&other, "a: role:w\n").unwrap();
     std::fs::rename(&other, &path).unwrap();
     assert_eq!(policy.reread(), Reread::Replaced);
     assert!(allows(&policy, "a", &["w"]));
     assert!(!policy.is_stale() && policy.warnings().len() == 1);
-    // Other sources, if they can be used.
+    // Switching to other sources takes effect only if they load.
     std::fs::write(&other, "a: 1:1:\nb: rule:c\n").unwrap();
     assert!(policy.replace(of_file(&other)).is_err());
     assert!(allows(&policy, "a", &["w"]));

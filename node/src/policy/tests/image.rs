@@ -1,5 +1,5 @@
-//! Every image rule for every persona and visibility, against a table worked out by hand from
-//! image-api 4.2 and 4.3.
+//! Checks every image rule for every persona and visibility against a table of expected results, derived independently
+//! from Glance's default rules and visibility semantics.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,7 +51,7 @@ pub(super) fn image(owner: Option<&str>, visibility: Visibility) -> Image {
     }
 }
 
-/// Name, context, whether its project is a member.
+/// Returns the test callers: each one's name, its context, and whether its project is a member of the image.
 fn personas() -> [(&'static str, Context, bool); 9] {
     let system = Context {
         foreign_scope: true,
@@ -91,8 +91,8 @@ fn letter(outcome: Result<(), Denied>) -> char {
     }
 }
 
-/// One word per persona, in the order above; one letter per visibility: private, shared,
-/// community, public. y: allowed, f: 403, n: 404.
+/// The expected results for each group of rules. There is one word per persona, in their order, and one letter per
+/// visibility: private, shared, community, public. `y` means allowed, `f` 403 and `n` 404.
 const TABLE: [(&str, &str); 9] = [
     ("get_image", "yyyy yyyy yyyy nyyy nnyy nnyy nnyy nnnn ffff"),
     (
@@ -172,7 +172,7 @@ fn a_rule_that_holds_needs_no_other() {
 fn an_ownerless_image_is_nobodys() {
     let policy = Policy::defaults();
     for (rule, expected) in [
-        // By the query all see it, by `get_image` only where its visibility says so.
+        // An ownerless image is visible to everyone, but `get_image` allows it only if its visibility does.
         ("get_image", "yyyy nyyy nyyy nyyy nyyy nyyy nyyy nnnn ffff"),
         (
             "modify_image",
@@ -208,7 +208,7 @@ fn a_list_shows_what_get_image_allows() {
 #[test]
 fn creation_asks_for_the_owner_and_the_visibility() {
     let policy = Policy::defaults();
-    // Own project; another; none. Letters as above.
+    // One word per owner: the caller's project, another project, and none. The letters are as in `TABLE`.
     for (persona, expected) in [
         ("admin", "yyyy yyyy yyyy"),
         ("owner member", "yyyf ffff ffff"),
@@ -260,7 +260,7 @@ fn making_an_image_public_is_the_admins() {
 fn members_see_and_answer_for_themselves_only() {
     let policy = Policy::defaults();
     let image = image(Some("own"), Visibility::Shared);
-    // The row asked about: friend's own, another member's.
+    // One letter per member record: that of project `friend`, and that of another member.
     for (rule, persona, expected) in [
         ("get_member", "admin", "yy"),
         ("get_member", "owner member", "yy"),

@@ -7,7 +7,7 @@ fn parse(text: &str) -> Result<Check, SyntaxError> {
     language::parse(text, &mut |_| 0)
 }
 
-/// Outcome of a rule of roles a, b, c for all eight callers; bit 0 of the caller is role a.
+/// Evaluates a rule for all eight combinations of the roles a, b and c. Bit 0 of the index stands for role a.
 fn outcomes(rule: &str) -> [bool; 8] {
     let policy = policy(&format!("rule: \"{rule}\"")).unwrap();
     std::array::from_fn(|caller_bits| {
@@ -79,7 +79,7 @@ fn a_rule_that_cannot_be_read_is_an_error() {
         ("admin", "`admin` is not a check"),
         ("'admin'", "not a check"),
         ("role:a or 'public':'%(visibility)s'", "not a check"),
-        // Parentheses part words at their ends only.
+        // Parentheses are separate tokens only at the ends of a word.
         ("not(role:a)", "no attribute `not(role`"),
         (":x", "not a check"),
         ("rule:", "not a check"),
@@ -255,7 +255,7 @@ fn nesting_is_bounded() {
     assert_eq!(parse(&"not ".repeat(1_000_000)), Err(SyntaxError::TooDeep));
 }
 
-/// A random rule with what it means for each of the eight callers.
+/// Generates a random rule with its expected result for each of the eight role combinations.
 fn rules() -> impl Strategy<Value = (String, [bool; 8])> {
     let leaf = prop_oneof![
         (0..3usize).prop_map(|bit| {

@@ -7,12 +7,12 @@ mod protection;
 use super::{Policy, PolicyError};
 use crate::auth::Context;
 
-/// The policy of a file with this text.
+/// Loads a policy from the text of a file.
 fn policy(text: &str) -> Result<Policy, PolicyError> {
     Policy::parse(text, std::path::Path::new("policy.yaml"))
 }
 
-/// What [`policy`] says is wrong.
+/// Returns the error chain that [`policy`] reports for `text`.
 fn error(text: &str) -> String {
     match policy(text) {
         Ok(_) => panic!("accepted: {text}"),

@@ -4,7 +4,7 @@ use crate::policy::{
     protection::{Action, RuleFormat},
 };
 
-/// The rules with a file of this text, and a policy with two rules of its own.
+/// Loads a policy with two custom rules and a protection file with the given text.
 fn protected(text: &str, format: RuleFormat) -> (tempfile::TempDir, Result<Policy, PolicyError>) {
     let dir = tempfile::tempdir().unwrap();
     let (file, policy) = (dir.path().join("protections"), dir.path().join("policy"));
@@ -44,9 +44,9 @@ fn the_first_section_found_in_the_name_decides_and_no_section_refuses() {
         (Update, "x_a", "billing", true),
         (Update, "x_a", "member", false),
         (Delete, "x_a", "admin", false),
-        // The first one, not the one that fits better.
+        // The first matching section wins, not the most specific one.
         (Delete, "x_secret", "admin", false),
-        // Searched, not matched from the beginning.
+        // A pattern may match anywhere in the name.
         (Update, "my_colour_x", "service", true),
         (Update, "my_colour_x", "admin", false),
         (Delete, "the_x_secret", "anybody", true),

@@ -1,4 +1,5 @@
-//! The file format of oslo.config. `tests/libraries/compare_glance_conf.py` checks the same rules against the library.
+//! Tests of the oslo.config file format. `tests/libraries/compare_glance_conf.py` checks the same rules against the
+//! library.
 
 use crate::cli::from_glance::{ini::DEFAULT, options::Options, substitute::Error, types};
 
@@ -26,7 +27,8 @@ fn values_go_on_in_indented_lines_and_comments_stand_at_the_beginning_of_a_line(
     assert_eq!(options.get("g", "absent"), None);
 }
 
-/// Returns the value of `[keystone_authtoken] password` among a few other options, and the error in its references.
+/// Sets `[keystone_authtoken] password` alongside a few other options, and returns its expanded value and any expansion
+/// error.
 fn password(value: &str) -> (String, Option<Error>) {
     let group = "keystone_authtoken";
     let options = read(&format!(

@@ -1,4 +1,4 @@
-//! Stores of the types `rbd`, `s3` and `swift`.
+//! Tests of converting `rbd`, `s3` and `swift` stores.
 
 use toml::{Table, Value, toml};
 
@@ -7,7 +7,8 @@ use super::converted;
 const ACCOUNT: &str = "swift_store_auth_address = keystone/v3\nswift_store_user = service:glance\n\
                        swift_store_key = hunter2\n";
 
-/// The store that these options of a single backend come to, less what every store has, and what is said up to the reason.
+/// Converts the options of a single store. Returns the store without `name`, `type` and `default`, and the report lines
+/// without their reasons.
 fn single(kind: &str, options: &str) -> (Table, Vec<String>) {
     let (table, said, _) = converted(&format!(
         "bind_host = 127.0.0.1\n[glance_store]\nstores = {kind}\ndefault_store = {kind}\n{options}"
@@ -20,7 +21,7 @@ fn single(kind: &str, options: &str) -> (Table, Vec<String>) {
     (store, said.iter().map(head).collect())
 }
 
-/// The same of Swift, with a file of references.
+/// Converts a single Swift store that uses a references file with the given content.
 fn referred(references: &str, options: &str) -> (Table, Vec<String>) {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, references).unwrap();
