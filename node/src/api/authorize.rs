@@ -69,12 +69,13 @@ pub(super) fn check(
 ///
 /// Glance shows both to every project that sees the image, and Nova needs them to clone another
 /// project's image on Ceph. So `get_image_location` decides only if a policy file overrides it, or
-/// if the caller has no project.
+/// if the caller has no project. An anonymous caller has the empty project.
 pub(super) fn sees_locations(policy: &Policy, context: &Context, image: &Image) -> bool {
     const RULE: &str = "get_image_location";
     let rules = policy.rules();
     let is_default = rules.named(RULE).is_some_and(Rule::is_default);
-    (is_default && context.project_id.is_some()) || allows(policy, RULE, context, image)
+    let has_project = context.project_id.as_ref().is_some_and(|id| !id.is_empty());
+    (is_default && has_project) || allows(policy, RULE, context, image)
 }
 
 /// A rule about the row of one member.

@@ -1,8 +1,6 @@
 //! The default policy rules, which are Glance's word for word, with their descriptions. All of them require a
 //! project-scoped token, except the base rules that other rules refer to.
 
-use super::Rule;
-
 /// A default policy rule.
 #[derive(Debug, Clone, Copy)]
 pub struct DefaultRule {
@@ -67,13 +65,6 @@ pub(super) fn beside_old(rule: &str) -> Option<&'static str> {
         | "delete_member" => Some("is_admin:True or project_id:%(project_id)s"),
         "modify_member" => Some("is_admin:True or not project_id:%(project_id)s"),
         _ => None,
-    }
-}
-
-impl Rule {
-    /// Whether the rule is built in, that is, no policy file overrides it.
-    pub(crate) fn is_default(&self) -> bool {
-        self.place.starts_with("the default rules")
     }
 }
 

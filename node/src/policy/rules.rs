@@ -12,6 +12,10 @@ use super::{
 };
 use crate::auth::Context;
 
+/// The values of [`Rule::place`] for built-in rules.
+const DEFAULTS: &str = "the default rules";
+const DEFAULTS_WITH_OLD: &str = "the default rules, old ones included";
+
 /// One compiled rule.
 #[derive(Debug)]
 pub struct Rule {
@@ -26,6 +30,13 @@ pub struct Rule {
     pub(super) check: Check,
     /// An extra condition that applies when this rule is enforced directly, but not when another rule refers to it.
     pub(super) besides: Option<Check>,
+}
+
+impl Rule {
+    /// Whether the rule is built in, that is, no policy file overrides it.
+    pub(crate) fn is_default(&self) -> bool {
+        matches!(&*self.place, DEFAULTS | DEFAULTS_WITH_OLD)
+    }
 }
 
 /// The compiled rules.
@@ -62,9 +73,9 @@ impl Rules {
                 // An empty rule already allows everything, so it needs no legacy alternative.
                 Some(old) if !sources.enforce_new_defaults && !default.check.is_empty() => {
                     let text = format!("({}) or ({old})", default.check);
-                    (text, "the default rules, old ones included")
+                    (text, DEFAULTS_WITH_OLD)
                 }
-                _ => (default.check.to_owned(), "the default rules"),
+                _ => (default.check.to_owned(), DEFAULTS),
             };
             draft.define(default.name, &text, place.to_owned(), |intern| {
                 language::parse(&text, intern)

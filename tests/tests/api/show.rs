@@ -76,6 +76,21 @@ async fn every_project_that_sees_an_image_sees_its_locations() {
 }
 
 #[tokio::test]
+async fn an_anonymous_caller_sees_no_locations() {
+    let setup = showing_locations().set("auth.allow_anonymous", true);
+    let node = setup.start().await;
+    let admin = node.client_of(&Persona::admin());
+    let id = admin.active(json!({"visibility": "public"}), "data").await;
+    let anonymous = node.client();
+    let shown = anonymous.show(&id).await.expect(200).json();
+    let listed = anonymous.list("").await.expect(200).json();
+    for image in [&shown, &listed["images"][0]] {
+        assert_eq!(image["locations"], json!([]));
+        assert_eq!(image.get("direct_url"), None);
+    }
+}
+
+#[tokio::test]
 async fn an_override_of_get_image_location_decides_who_sees_locations() {
     let setup = showing_locations();
     let policy = setup.folder().join("policy.yaml");
