@@ -80,7 +80,7 @@ fn read(cert: &Path, key: &Path) -> (blake3::Hash, Result<Arc<ServerConfig>, Tls
 
 /// Reads a PEM file, which may have a byte-order mark or CRLF line ends.
 pub(crate) fn read_pem(path: &Path) -> std::io::Result<Vec<u8>> {
-    glimpse_text::read(path).map(String::into_bytes)
+    glimpse_text::read_pem(path).map(String::into_bytes)
 }
 
 /// Reads a certificate chain and a private key from PEM files.

@@ -57,7 +57,7 @@ impl Address {
             .pool_idle_timeout(Duration::from_secs(5))
             .connect_timeout(Duration::from_secs(5));
         Ok(if let Some(path) = &self.ca_cert {
-            let text = glimpse_text::read(path).with_context(|| path.display().to_string())?;
+            let text = glimpse_text::read_pem(path).with_context(|| path.display().to_string())?;
             builder.tls_certs_only(reqwest::Certificate::from_pem_bundle(text.as_bytes())?)
         } else if urls.iter().all(|url| url.starts_with("http:")) {
             // The system's are neither needed nor read.

@@ -1,6 +1,6 @@
 //! Where a database is, from a URL as Glance's `[database] connection` has it.
 
-use std::{fmt, path::PathBuf};
+use std::{fmt, fs::File, io::Read as _, path::PathBuf};
 
 use percent_encoding::percent_decode_str;
 use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
@@ -74,15 +74,15 @@ fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnec
     for (key, value) in url.query_pairs() {
         names_tls |= key.starts_with("ssl");
         options = match &*key.replace('-', "_") {
-            "ssl_ca" => match read_pem(&value)? {
+            "ssl_ca" => match cleaned_pem(&value)? {
                 Some(pem) => options.ssl_ca_from_pem(pem),
                 None => options.ssl_ca(&*value),
             },
-            "ssl_cert" => match read_pem(&value)? {
+            "ssl_cert" => match cleaned_pem(&value)? {
                 Some(pem) => options.ssl_client_cert_from_pem(pem),
                 None => options.ssl_client_cert(&*value),
             },
-            "ssl_key" => match read_pem(&value)? {
+            "ssl_key" => match cleaned_pem(&value)? {
                 Some(pem) => options.ssl_client_key_from_pem(pem),
                 None => options.ssl_client_key(&*value),
             },
@@ -113,13 +113,18 @@ fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnec
     })))
 }
 
-/// Reads a PEM file. Returns `None` if the system refuses: the file may be meant for another machine, and connecting reports it.
-fn read_pem(path: &str) -> Result<Option<Vec<u8>>, String> {
-    match glimpse_text::read(path) {
-        Ok(text) => Ok(Some(text.into_bytes())),
-        Err(cause) if cause.raw_os_error().is_some() => Ok(None),
-        Err(cause) => Err(format!("names {path}: {cause}")),
-    }
+/// Returns the text of a PEM file that has a byte-order mark, which sqlx cannot read. Any other file is passed by its path,
+/// so that each new connection sees a renewed certificate. Connecting reports a file that cannot be opened.
+fn cleaned_pem(path: &str) -> Result<Option<Vec<u8>>, String> {
+    let text = match glimpse_text::read_pem(path) {
+        Ok(text) => text,
+        Err(cause) if cause.raw_os_error().is_some() => return Ok(None),
+        Err(cause) => return Err(format!("names {path}: {cause}")),
+    };
+    let mut start = [0; 2];
+    let read = File::open(path).and_then(|mut file| file.read_exact(&mut start));
+    let has_mark = read.is_ok() && matches!(start, [0xef, 0xbb] | [0xff, 0xfe] | [0xfe, 0xff]);
+    Ok(has_mark.then(|| text.into_bytes()))
 }
 
 impl fmt::Display for Target {
@@ -170,5 +175,15 @@ mod tests {
         for query in ["ssl=true", "ssl_mode=yes", "read_default_file=/etc/my.cnf"] {
             assert!(!mode(query).unwrap_err().contains("secret"));
         }
+    }
+
+    #[test]
+    fn a_pem_file_is_passed_by_its_path_unless_it_has_a_byte_order_mark() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let path = file.path().to_str().unwrap();
+        std::fs::write(path, b"M\xfcller\r\npem\r\n").unwrap();
+        assert_eq!(cleaned_pem(path), Ok(None));
+        std::fs::write(path, "\u{feff}pem\r\n").unwrap();
+        assert_eq!(cleaned_pem(path), Ok(Some(b"pem\n".to_vec())));
     }
 }

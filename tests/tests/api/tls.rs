@@ -42,6 +42,22 @@ async fn tls_1_2_and_1_3_are_spoken_and_links_say_so() {
 }
 
 #[tokio::test]
+async fn text_around_a_pem_block_may_be_in_any_encoding() {
+    let certificate = TestCertificate::generate();
+    let setup = secured(Setup::new(), &certificate);
+    let (cert, key) = certificate.write(setup.folder());
+    for (path, pem) in [(cert, &certificate.cert), (key, &certificate.key)] {
+        let comment: &[u8] = b"Bag Attributes\n    friendlyName: M\xfcller\n";
+        std::fs::write(path, [comment, pem.as_bytes()].concat()).unwrap();
+    }
+    let node = setup.start().await;
+    client(&node, &certificate)
+        .get("/versions")
+        .await
+        .expect(200);
+}
+
+#[tokio::test]
 async fn who_does_not_speak_tls_or_does_not_trust_the_node_gets_nothing() {
     let certificate = TestCertificate::generate();
     let node = secured(Setup::new(), &certificate).start().await;

@@ -141,7 +141,7 @@ fn read_key(path: &Path) -> Result<KeyPair, String> {
 }
 
 fn read(path: &Path) -> Result<String, String> {
-    glimpse_text::read(path).map_err(|cause| of(path, cause))
+    glimpse_text::read_pem(path).map_err(|cause| of(path, cause))
 }
 
 /// Writes a file atomically, unless it already exists.
