@@ -6,6 +6,7 @@
 mod archive;
 mod codec;
 mod content;
+mod selector;
 
 use std::{
     fs::File,
@@ -20,7 +21,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{
-    StreamExt, future,
+    StreamExt, TryStreamExt, future,
     stream::{self, BoxStream},
 };
 use tokio::sync::mpsc;
@@ -59,16 +60,29 @@ pub(super) fn expand(path: PathBuf, size: u64, max_ratio: u64) -> Pieces {
     })
 }
 
-/// Removes one content coding from a body. `size` is the size of the whole response body, if that is known.
-pub(super) fn decode(
+/// Removes content codings from a body. The output of each is limited to `max_ratio` times the bytes received so far.
+pub(super) fn decode<'a>(body: Body<'a>, codecs: &[Codec], max_ratio: u64) -> Body<'a> {
+    let received = Arc::new(AtomicU64::new(0));
+    let counter = Arc::clone(&received);
+    let mut body: Body<'a> = body
+        .inspect_ok(move |piece| {
+            counter.fetch_add(piece.len() as u64, Ordering::Relaxed);
+        })
+        .boxed();
+    for codec in codecs {
+        body = decode_one(body, *codec, Arc::clone(&received), max_ratio);
+    }
+    body
+}
+
+fn decode_one(
     mut body: Body<'_>,
     codec: Codec,
-    size: Option<u64>,
+    received: Arc<AtomicU64>,
     max_ratio: u64,
 ) -> Body<'_> {
     let (sender, receiver) = mpsc::channel(MAX_QUEUED_PIECES);
-    let input_bytes = Arc::new(AtomicU64::new(size.unwrap_or(0)));
-    let mut output = spawn(Arc::clone(&input_bytes), max_ratio, move |worker| {
+    let mut output = spawn(received, max_ratio, move |worker| {
         let input = ChannelReader {
             receiver,
             piece: Bytes::new(),
@@ -77,14 +91,11 @@ pub(super) fn decode(
     });
     // Feeds the body to the decoder thread. Resolves to the body's error, if there is one.
     let feed = async move {
-        let mut received = 0u64;
         loop {
             let piece = match body.next().await? {
                 Ok(piece) => piece,
                 Err(error) => return Some(Err::<Bytes, String>(error)),
             };
-            received = received.saturating_add(piece.len() as u64);
-            input_bytes.fetch_max(received, Ordering::Relaxed);
             sender.send(piece).await.ok()?;
         }
     };
@@ -118,7 +129,7 @@ fn spawn(
 /// The state of the thread that produces [`Pieces`].
 struct Worker {
     sender: mpsc::Sender<Result<Bytes, String>>,
-    /// The size of the compressed input, as far as it is known.
+    /// The size of the compressed file, or the number of bytes received so far.
     input_bytes: Arc<AtomicU64>,
     max_ratio: u64,
 }

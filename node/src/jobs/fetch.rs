@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use futures_util::{StreamExt, stream};
 use glimpse_registry::{
     command::UploadedData,
+    image::Image,
     outcome::{CountedThing, Rejection},
     task::{ImageChange, Staged, Step, Task},
 };
@@ -271,12 +272,7 @@ impl Job {
 
     /// Returns the fetched data without its content codings, and its size if that is known.
     fn body<'a>(&'a self, fetch: &'a mut Fetch) -> Result<(Body<'a>, Option<u64>), Failure> {
-        // Servers label `.gz` files with a content coding, and such an image is meant to stay compressed.
-        let codecs = if self.image()?.attributes.container_format.as_deref() == Some("compressed") {
-            Vec::new()
-        } else {
-            Codec::from_content_encoding(fetch.content_encoding()).map_err(Failure::Failed)?
-        };
+        let codecs = codecs_to_remove(&*self.image()?, fetch.content_encoding())?;
         let size = fetch.head().size;
         let pieces = stream::try_unfold(fetch, move |fetch| async move {
             let next = Fetch::next(&mut *fetch)
@@ -288,11 +284,24 @@ impl Job {
                 (bytes, fetch)
             }))
         });
-        let mut body: Body<'a> = pieces.boxed();
         let max_ratio = self.app.config.import.decompression.max_ratio;
-        for codec in &codecs {
-            body = decompress::decode(body, *codec, size, max_ratio);
-        }
+        let body = decompress::decode(pieces.boxed(), &codecs, max_ratio);
         Ok((body, size.filter(|_| codecs.is_empty())))
     }
+}
+
+/// Returns the content codings to remove from a response. Servers label `.gz` files with a content coding, so gzip stays
+/// on the kinds of image that are published and used in that form: ramdisks, container images and appliances.
+fn codecs_to_remove(image: &Image, content_encoding: &str) -> Result<Vec<Codec>, Failure> {
+    let container = image.attributes.container_format.as_deref();
+    if container == Some("compressed") {
+        return Ok(Vec::new());
+    }
+    let mut codecs = Codec::from_content_encoding(content_encoding).map_err(Failure::Failed)?;
+    let keeps_gzip = matches!(container, Some("ari" | "docker" | "ova"))
+        || image.attributes.disk_format.as_deref() == Some("ari");
+    if keeps_gzip && codecs == [Codec::Gzip] {
+        codecs.clear();
+    }
+    Ok(codecs)
 }

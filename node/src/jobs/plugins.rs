@@ -19,7 +19,10 @@ use super::{
     put::{Incoming, not_staged},
     work::staged_key,
 };
-use crate::{data::objects, format::Inspector};
+use crate::{
+    data::objects,
+    format::{GPT_CHECKS, Inspector, Rules},
+};
 
 /// The output of a plugin.
 #[derive(Default)]
@@ -193,32 +196,29 @@ impl Job {
     }
 
     /// Returns the format to convert from, which must be the declared one, or `None` for data that is not converted: an
-    /// ISO, a kernel, a ramdisk, a container, a bare file system (`ami`), or no data at all.
+    /// ISO, a kernel, a ramdisk, a container, a bare file system (`ami`), or no data at all. Whatever its container, data
+    /// that is not declared as an ISO must pass the safety checks.
     async fn source_format(
         &self,
         image: &Image,
         staged: &Staged,
     ) -> Result<Option<String>, Failure> {
         let declared = image.attributes.disk_format.clone().unwrap_or_default();
-        if !is_disk(image)
-            || matches!(declared.as_str(), "iso" | "ami")
-            || staged.manifest.length == 0
-        {
+        if declared == "iso" || staged.manifest.length == 0 {
+            return Ok(None);
+        }
+        let mut rules = crate::data::upload::rules(image, &self.app.config);
+        "bare".clone_into(&mut rules.container_format);
+        rules.require_match = is_disk(image) && declared != "ami";
+        if !rules.require_match {
+            // Kernels and file systems can start with something that looks like a broken partition table.
+            rules.gpt_nonfatal = GPT_CHECKS.map(str::to_owned).to_vec();
+            self.inspect(staged, rules).await?;
             return Ok(None);
         }
         let content = self.content(staged).await?;
         refuse_archive(content)?;
-        let mut rules = crate::data::upload::rules(image, &self.app.config);
-        "bare".clone_into(&mut rules.container_format);
-        rules.require_match = true;
-        let mut inspector = Inspector::new(rules);
-        let refused = |error: crate::format::Refused| Failure::Failed(error.to_string());
-        let mut pieces = decompress::read(self.path(staged));
-        while let Some(piece) = pieces.recv().await {
-            let piece = piece.map_err(Failure::Failed)?;
-            inspector.update(&piece).map_err(refused)?;
-        }
-        let found = inspector.finish().map_err(refused)?.format;
+        let found = self.inspect(staged, rules).await?;
         match (declared.as_str(), found) {
             ("raw", "iso") => Ok(None),
             ("raw", "raw" | "gpt") if content == Content::BootFile => Ok(None),
@@ -228,6 +228,18 @@ impl Job {
                 "The image is {found}, not {declared} as declared, and is not converted."
             ))),
         }
+    }
+
+    /// Runs the format inspector on the staged data and returns the format that it detects.
+    async fn inspect(&self, staged: &Staged, rules: Rules) -> Result<&'static str, Failure> {
+        let mut inspector = Inspector::new(rules);
+        let refused = |error: crate::format::Refused| Failure::Failed(error.to_string());
+        let mut pieces = decompress::read(self.path(staged));
+        while let Some(piece) = pieces.recv().await {
+            let piece = piece.map_err(Failure::Failed)?;
+            inspector.update(&piece).map_err(refused)?;
+        }
+        Ok(inspector.finish().map_err(refused)?.format)
     }
 
     /// Writes `pieces` to staging, under the key for data that has passed the first `plugins` plugins.

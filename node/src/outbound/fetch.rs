@@ -17,6 +17,8 @@ use crate::pace::Pace;
 
 /// Delay before the first attempt to resume. It doubles with each further attempt.
 const RESUME_PAUSE: Duration = Duration::from_millis(200);
+/// The minimum number of new bytes that resets an import's count of resumes.
+const MIN_PROGRESS_BYTES: u64 = 16 << 10;
 
 /// The URL that a fetch reads, and the options for its requests.
 pub(super) struct Source {
@@ -56,11 +58,7 @@ impl Source {
     /// not an import.
     fn requested_wait(&self, response: &Response) -> Option<Duration> {
         let asked = retry_after(response).filter(|_| self.is_import)?;
-        Some(if asked <= self.outbound.max_import_wait() {
-            asked
-        } else {
-            asked.min(self.outbound.bounds().max_retry_after)
-        })
+        Some(asked.min(self.outbound.max_import_wait()))
     }
 }
 
@@ -254,13 +252,13 @@ impl Fetch {
         };
         let bounds = self.source.outbound.bounds();
         let max_resumes = bounds.resumes;
-        // Progress slower than `min_rate` does not reset the resume count. Otherwise a source could keep a job busy by
-        // sending a few bytes at a time.
+        // Progress that is small, or slower than `min_rate`, does not reset the resume count. Otherwise a source could
+        // keep a job busy by sending a few bytes at a time.
         let least = bounds.min_rate.saturating_mul(self.progress.time.as_secs());
-        if self.source.is_import && self.progress.bytes >= least.max(1) {
+        if self.source.is_import && self.progress.bytes >= least.max(MIN_PROGRESS_BYTES) {
             (self.resumes, self.progress) = (0, Pace::default());
         }
-        let mut wait = Duration::ZERO;
+        let (began, mut wait) = (Instant::now(), Duration::ZERO);
         while self.resumes < max_resumes {
             pause(
                 std::mem::take(&mut wait).max(backoff(self.resumes)),
@@ -303,6 +301,7 @@ impl Fetch {
                 return Err(FetchError::Cut("its data changed meanwhile".to_owned()));
             }
             (self.response, self.skip) = (response, skip);
+            self.progress.time = self.progress.time.saturating_add(began.elapsed());
             return Ok(());
         }
         Err(FetchError::Cut(cut))

@@ -6,7 +6,7 @@ use std::io::Write;
 
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
-use glimpse_tests::{Client, Node, Persona, Setup, eventually};
+use glimpse_tests::{Client, Node, Persona, Setup, eventually, samples};
 use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
@@ -154,5 +154,28 @@ async fn plugins_leave_alone_what_is_not_a_disk() {
             (&image["disk_format"], &image["size"]),
             (&json!(format), &json!(data.len()))
         );
+    }
+}
+
+#[tokio::test]
+async fn conversion_refuses_a_backing_file_even_in_data_that_it_does_not_convert() {
+    let node = with(&["image_conversion"])
+        .set("import.conversion.program", "/bin/true")
+        .start()
+        .await;
+    let client = node.client_of(&Persona::member("alpha"));
+    for (format, container) in [
+        ("qcow2", "ova"),
+        ("qcow2", "docker"),
+        ("qcow2", "aki"),
+        ("qcow2", "compressed"),
+        ("ami", "ami"),
+        ("raw", "ari"),
+    ] {
+        let attributes = json!({"disk_format": format, "container_format": container});
+        let (task, image) = imported(&client, attributes, samples::qcow2_with_backing_file()).await;
+        assert_eq!(image["status"], "queued", "{format} {container}: {task}");
+        let message = task["message"].as_str().unwrap();
+        assert!(message.contains("safety checks"), "{message}");
     }
 }

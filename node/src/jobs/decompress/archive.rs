@@ -10,30 +10,15 @@ use std::{
 
 use zip::{ZipReadOptions, read::Config, unstable::read::ZipIterable};
 
-use super::refusal;
+use super::{
+    refusal,
+    selector::{DiskHandler, Selector, at_most_one, is_large, quoted},
+};
 
 const MAX_ENTRIES: usize = 1000;
 /// Maximum total size of the long names, extended attributes and sparse map of one tar entry, which are held in memory.
 const MAX_TAR_HEADER_BYTES: u64 = 1 << 20;
 const TAR_BLOCK_BYTES: u64 = 512;
-/// Maximum size of a companion file, such as a README. A larger file counts as a disk, whatever its name.
-const MAX_COMPANION_BYTES: u64 = 1 << 20;
-/// Names of the documents, checksums and signatures that are published with a disk.
-const COMPANION_PREFIXES: [&str; 6] = [
-    "readme",
-    "license",
-    "copying",
-    "vagrantfile",
-    "._",
-    ".ds_store",
-];
-const COMPANION_SUFFIXES: [&str; 15] = [
-    ".txt", ".md", ".json", ".xml", ".yaml", ".ovf", ".mf", ".vmx", ".asc", ".sig", ".md5",
-    ".sha256", ".sha512", "sum", "sums",
-];
-
-/// Receives the content of the disk and reads it to its end.
-type DiskHandler<'a> = &'a mut dyn FnMut(&mut dyn Read) -> io::Result<()>;
 
 pub(super) fn read_zip(file: &File, handle: DiskHandler<'_>) -> io::Result<()> {
     // Unlike `ZipArchive`, this does not allocate in proportion to the number of entries that the archive claims.
@@ -41,21 +26,30 @@ pub(super) fn read_zip(file: &File, handle: DiskHandler<'_>) -> io::Result<()> {
     if directory.len() > MAX_ENTRIES {
         return Err(too_many_entries());
     }
-    let mut disk = None;
+    let (mut entries, mut large) = (Vec::new(), Vec::new());
     for entry in directory.files()? {
         let entry = entry?;
-        let is_disk = entry.is_file() && !is_companion(entry.name_raw(), entry.size());
-        if is_disk && disk.replace(entry).is_some() {
-            return Err(several_disks());
+        if !entry.is_file() {
+            continue;
         }
+        if entry.encrypted() {
+            return Err(refusal("The zip archive is encrypted."));
+        }
+        if is_large(entry.size()) {
+            large.push(quoted(entry.name_raw()));
+        }
+        entries.push(entry);
     }
-    let disk = disk.ok_or_else(no_disk)?;
-    if disk.encrypted() {
-        return Err(refusal("The zip archive is encrypted."));
+    // Fail before the first of several disks is expanded.
+    at_most_one(&large)?;
+    let mut selector = Selector::new(handle);
+    for entry in entries {
+        let (name, size) = (quoted(entry.name_raw()), entry.size());
+        let mut reader = BufReader::new(file);
+        let mut content = entry.with_reader(&mut reader, ZipReadOptions::new())?;
+        selector.add(name, size, &mut content)?;
     }
-    let mut reader = BufReader::new(file);
-    let mut content = disk.with_reader(&mut reader, ZipReadOptions::new())?;
-    handle(&mut content)
+    selector.finish()
 }
 
 pub(super) fn read_tar(input: &mut dyn Read, handle: DiskHandler<'_>) -> io::Result<()> {
@@ -64,7 +58,7 @@ pub(super) fn read_tar(input: &mut dyn Read, handle: DiskHandler<'_>) -> io::Res
         inner: input,
         budget: &budget,
     });
-    let mut has_disk = false;
+    let mut selector = Selector::new(handle);
     for (index, entry) in archive.entries()?.enumerate() {
         if index >= MAX_ENTRIES {
             return Err(too_many_entries());
@@ -73,14 +67,14 @@ pub(super) fn read_tar(input: &mut dyn Read, handle: DiskHandler<'_>) -> io::Res
         budget.set(u64::MAX);
         let kind = entry.header().entry_type();
         let is_file = kind.is_file() || kind.is_contiguous() || kind.is_gnu_sparse();
-        if is_file && !is_companion(&entry.path_bytes(), entry.size()) {
-            if has_disk {
-                return Err(several_disks());
-            }
-            has_disk = true;
+        if is_file {
+            let name = quoted(&entry.path_bytes());
             match pax_sparse_size(&mut entry)? {
-                Some(size) => handle(&mut SparseReader::new(BufReader::new(&mut entry), size)?)?,
-                None => handle(&mut entry)?,
+                Some(size) => {
+                    let mut content = SparseReader::new(BufReader::new(&mut entry), size)?;
+                    selector.add(name, size, &mut content)?;
+                }
+                None => selector.add(name, entry.size(), &mut entry)?,
             }
         }
         // Drain this entry now, so that its remainder does not count against the next header's budget.
@@ -89,27 +83,7 @@ pub(super) fn read_tar(input: &mut dyn Read, handle: DiskHandler<'_>) -> io::Res
     }
     // Read to the end, because an outer compression layer only verifies its checksum there.
     io::copy(&mut archive.into_inner().inner, &mut io::sink())?;
-    has_disk.then_some(()).ok_or_else(no_disk)
-}
-
-fn is_companion(path: &[u8], size: u64) -> bool {
-    let path = String::from_utf8_lossy(path).to_lowercase();
-    let name = path.rsplit('/').next().unwrap_or_default();
-    let is_named = COMPANION_PREFIXES
-        .iter()
-        .any(|prefix| name.starts_with(*prefix))
-        || COMPANION_SUFFIXES
-            .iter()
-            .any(|suffix| name.ends_with(*suffix));
-    is_named && size <= MAX_COMPANION_BYTES
-}
-
-fn no_disk() -> io::Error {
-    refusal("The archive holds no disk.")
-}
-
-fn several_disks() -> io::Error {
-    refusal("The archive must hold exactly one disk, but has several files.")
+    selector.finish()
 }
 
 fn too_many_entries() -> io::Error {

@@ -4,13 +4,16 @@
 use std::io::{self, BufRead, BufReader, Chain, Cursor, Read};
 
 use bzip2::bufread::BzDecoder;
-use flate2::bufread::{GzDecoder, ZlibDecoder};
+use flate2::bufread::{DeflateDecoder, GzDecoder, ZlibDecoder};
 use lzma_rust2::XzReader;
+use zstd::zstd_safe::zstd_sys::ZSTD_ErrorCode::ZSTD_error_frameParameter_windowTooLarge;
 
-use super::read_at_most;
+use super::{read_at_most, refusal};
 
-/// Memory limit of an xz decoder. `xz -9` needs 65 MiB. The zstd library limits its own window to 128 MiB.
-const MAX_XZ_MEMORY_KIB: u32 = 256 << 10;
+/// Memory limit of an xz or lzma decoder. `xz -9` needs 65 MiB.
+pub(super) const MAX_XZ_MEMORY_KIB: u32 = 256 << 10;
+/// The largest zstd window, as a power of two: 256 MiB.
+const MAX_ZSTD_WINDOW_LOG: u32 = 28;
 /// Maximum number of content codings in a response. Each one needs its own thread.
 const MAX_CONTENT_CODINGS: usize = 2;
 const LONGEST_MAGIC_BYTES: u64 = 6;
@@ -23,7 +26,7 @@ pub(in crate::jobs) enum Codec {
     Xz,
     Zstd,
     Bzip2,
-    /// HTTP's `deflate`. It has no magic number.
+    /// HTTP's `deflate`. It has no magic number, and some servers omit its zlib header.
     Zlib,
 }
 
@@ -104,6 +107,7 @@ enum Member<R: Read> {
     Zstd(Box<zstd::stream::read::Decoder<'static, Input<R>>>),
     Bzip2(Box<BzDecoder<Input<R>>>),
     Zlib(Box<ZlibDecoder<Input<R>>>),
+    RawDeflate(Box<DeflateDecoder<Input<R>>>),
 }
 
 impl<R: Read> Member<R> {
@@ -116,11 +120,15 @@ impl<R: Read> Member<R> {
                 MAX_XZ_MEMORY_KIB,
             ))),
             Codec::Zstd => {
-                let decoder = zstd::stream::read::Decoder::with_buffer(input)?;
+                let mut decoder = zstd::stream::read::Decoder::with_buffer(input)?;
+                decoder.window_log_max(MAX_ZSTD_WINDOW_LOG)?;
                 Self::Zstd(Box::new(decoder.single_frame()))
             }
             Codec::Bzip2 => Self::Bzip2(Box::new(BzDecoder::new(input))),
-            Codec::Zlib => Self::Zlib(Box::new(ZlibDecoder::new(input))),
+            Codec::Zlib if has_zlib_header(input.get_ref().0.get_ref()) => {
+                Self::Zlib(Box::new(ZlibDecoder::new(input)))
+            }
+            Codec::Zlib => Self::RawDeflate(Box::new(DeflateDecoder::new(input))),
         })
     }
 
@@ -128,9 +136,10 @@ impl<R: Read> Member<R> {
         match self {
             Self::Gzip(decoder) => decoder.read(into),
             Self::Xz(decoder) => decoder.read(into),
-            Self::Zstd(decoder) => decoder.read(into),
+            Self::Zstd(decoder) => decoder.read(into).map_err(explain_zstd_error),
             Self::Bzip2(decoder) => decoder.read(into),
             Self::Zlib(decoder) => decoder.read(into),
+            Self::RawDeflate(decoder) => decoder.read(into),
         }
     }
 
@@ -141,8 +150,28 @@ impl<R: Read> Member<R> {
             Self::Zstd(decoder) => decoder.into_inner(),
             Self::Bzip2(decoder) => decoder.into_inner(),
             Self::Zlib(decoder) => decoder.into_inner(),
+            Self::RawDeflate(decoder) => decoder.into_inner(),
         }
     }
+}
+
+/// Checks the compression method, the window size and the check bits of a zlib header (RFC 1950 2.2).
+fn has_zlib_header(head: &[u8]) -> bool {
+    head.first_chunk::<2>()
+        .is_some_and(|bytes| bytes[0] & 0x8f == 8 && u16::from_be_bytes(*bytes).is_multiple_of(31))
+}
+
+/// Turns the error for a window above the limit into a message for the user, because such data is not damaged.
+fn explain_zstd_error(error: io::Error) -> io::Error {
+    let cause = error
+        .get_ref()
+        .and_then(|cause| cause.downcast_ref::<zstd::Error>());
+    if !cause.is_some_and(|cause| cause.is(ZSTD_error_frameParameter_windowTooLarge)) {
+        return error;
+    }
+    refusal(format!(
+        "The zstd window of the data is too large. Compress it with at most --long={MAX_ZSTD_WINDOW_LOG}."
+    ))
 }
 
 /// Reads the decoded data of all members of a stream.
@@ -154,7 +183,9 @@ pub(super) struct Decoder<R: Read> {
 
 impl<R: Read> Decoder<R> {
     pub(super) fn new(codec: Codec, input: R) -> io::Result<Self> {
-        let input = Cursor::new(Vec::new()).chain(BufReader::with_capacity(BUFFER_BYTES, input));
+        let mut input = BufReader::with_capacity(BUFFER_BYTES, input);
+        let head = read_at_most(&mut input, LONGEST_MAGIC_BYTES)?;
+        let input = Cursor::new(head).chain(input);
         let member = Some(Member::new(codec, input)?);
         Ok(Self { codec, member })
     }

@@ -2,12 +2,27 @@
 
 use std::io::Write;
 
-use flate2::{Compression, read::GzEncoder};
+use flate2::{
+    Compression,
+    read::{DeflateEncoder, GzEncoder, ZlibEncoder},
+};
 
 use super::*;
 
 fn disk() -> Vec<u8> {
     (0..200_000u32).flat_map(u32::to_le_bytes).collect()
+}
+
+fn large_disk() -> Vec<u8> {
+    disk().repeat(2)
+}
+
+/// A zstd frame that holds `disk` and asks for a window of `2^log` bytes.
+fn zstd_with_window(log: u8) -> Vec<u8> {
+    let mut frame = b"\x28\xb5\x2f\xfd\0".to_vec();
+    frame.push((log - 10) << 3);
+    frame.extend_from_slice(b"\x21\0\0disk");
+    frame
 }
 
 fn gzip(data: &[u8]) -> Vec<u8> {
@@ -44,6 +59,12 @@ async fn expanded(data: &[u8]) -> Result<Vec<u8>, String> {
         all.extend_from_slice(&piece?);
     }
     Ok(all)
+}
+
+async fn decoded(data: &[u8], codecs: &[Codec]) -> Result<Vec<u8>, String> {
+    let body = stream::iter([Ok::<_, String>(Bytes::copy_from_slice(data))]).boxed();
+    let pieces: Vec<Bytes> = decode(body, codecs, 1100).try_collect().await?;
+    Ok(pieces.concat())
 }
 
 #[tokio::test]
@@ -105,7 +126,27 @@ async fn bad_archives_fail_with_their_reason() {
             tar_of(&[("a.raw", disk()), ("b.raw", disk())]),
             "exactly one disk",
         ),
-        (tar_of(&[("README", b"text".to_vec())]), "no disk"),
+        (
+            tar_of(&[("README", b"text".to_vec()), ("NEWS", b"text".to_vec())]),
+            r#"no disk. Its files: "README", "NEWS""#,
+        ),
+        (
+            tar_of(&[("a", large_disk()), ("b", large_disk())]),
+            r#""a", "b""#,
+        ),
+        (
+            tar_of(&[("a", large_disk()), ("b", b"QFI\xfb".to_vec())]),
+            r#""a", "b""#,
+        ),
+        (
+            tar_of(&[("a", b"QFI\xfb".to_vec()), ("b", disk())]),
+            r#""a", "b""#,
+        ),
+        (
+            tar_of(&[("a", gzip(b"one")), ("b", gzip(b"two"))]),
+            r#""a", "b""#,
+        ),
+        (zstd_with_window(29), "window of the data is too large"),
         (tar_of(&vec![("README", Vec::new()); 1001]), "1000 entries"),
         (tar_of(&[(long_name.as_str(), disk())]), "larger than 1 MiB"),
         (one[..10_240].to_vec(), "damaged"),
@@ -117,4 +158,84 @@ async fn bad_archives_fail_with_their_reason() {
         let error = expanded(&data).await.unwrap_err();
         assert!(error.contains(reason), "{reason}: {error}");
     }
+}
+
+#[tokio::test]
+async fn side_files_are_skipped_whatever_their_names() {
+    for disk in [disk(), large_disk()] {
+        let archive = tar_of(&[
+            ("CHANGELOG", b"a line\n".repeat(1000)),
+            ("SHA256SUMS.gpg", vec![0x89; 566]),
+            ("disk", disk.clone()),
+            ("meta.yml", b"a: b".to_vec()),
+        ]);
+        assert!(expanded(&archive).await.unwrap() == disk);
+    }
+    let alone = tar_of(&[("disk", b"text".to_vec())]);
+    assert_eq!(expanded(&alone).await.unwrap(), b"text");
+}
+
+#[tokio::test]
+async fn a_tar_archive_without_a_magic_number_is_expanded() {
+    let mut builder = tar::Builder::new(Vec::new());
+    let mut header = tar::Header::new_old();
+    header.set_size(4);
+    builder
+        .append_data(&mut header, "disk.raw", b"disk".as_slice())
+        .unwrap();
+    let archive = builder.into_inner().unwrap();
+    assert_eq!(expanded(&archive).await.unwrap(), b"disk");
+}
+
+#[tokio::test]
+async fn lzma_and_legacy_lz4_are_recognized_and_may_hold_a_ramdisk() {
+    let lzma = |dictionary: u32, size: u64| {
+        let mut data = vec![0x5d];
+        data.extend(dictionary.to_le_bytes());
+        data.extend(size.to_le_bytes());
+        data.extend([0; 10]);
+        data
+    };
+    // The output of `xz --format=lzma` for the start of a cpio archive.
+    let mut ramdisk = lzma(8 << 20, u64::MAX)[..13].to_vec();
+    ramdisk.extend(b"\x00\x18\x0d\xdd\x04\x63\x9d\xff\xed\xf1\x0b\xb3\x6c\x3f\xff\x78\x44\x00\x00");
+    let lz4 = |literals: &[u8]| [b"\x02\x21\x4c\x18\x07\0\0\0\x60".as_slice(), literals].concat();
+    for (data, expected) in [
+        (lzma(1 << 20, u64::MAX), Content::Unsupported("lzma")),
+        (lzma(3 << 24, 1 << 30), Content::Unsupported("lzma")),
+        (lzma(12_345, u64::MAX), Content::Plain),
+        (ramdisk, Content::BootFile),
+        (lz4(b"a disk"), Content::Unsupported("lz4")),
+        (lz4(b"070701"), Content::BootFile),
+        (vec![0; 2048], Content::Plain),
+        (vec![0xff; 2048], Content::Plain),
+    ] {
+        let body = stream::iter([Ok::<_, String>(Bytes::from(data))]).boxed();
+        assert_eq!(Content::from_body(body).await.unwrap().0, expected);
+    }
+}
+
+#[tokio::test]
+async fn a_zstd_window_of_256_mib_is_allowed() {
+    assert_eq!(expanded(&zstd_with_window(28)).await.unwrap(), b"disk");
+}
+
+#[tokio::test]
+async fn deflate_is_decoded_with_and_without_its_zlib_header() {
+    let (disk, level) = (disk(), Compression::fast());
+    let zlib = read_at_most(&mut ZlibEncoder::new(disk.as_slice(), level), 1 << 24);
+    let raw = read_at_most(&mut DeflateEncoder::new(disk.as_slice(), level), 1 << 24);
+    for data in [zlib.unwrap(), raw.unwrap()] {
+        assert!(decoded(&data, &[Codec::Zlib]).await.unwrap() == disk);
+        let cut = decoded(&data[..1000], &[Codec::Zlib]).await;
+        assert!(cut.unwrap_err().contains("damaged"));
+    }
+}
+
+#[tokio::test]
+async fn the_ratios_of_two_content_codings_do_not_multiply() {
+    // Each coding alone stays below the limit.
+    let once = gzip(&vec![0; 1 << 20]).repeat(65);
+    let twice = decoded(&gzip(&once), &[Codec::Gzip, Codec::Gzip]).await;
+    assert!(twice.is_err_and(|error| error.contains("max_ratio")));
 }

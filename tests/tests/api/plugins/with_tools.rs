@@ -44,7 +44,7 @@ async fn gzip_and_zip_of_one_file_are_expanded_and_all_else_is_left() {
     let folder = node.folder().join("zips");
     std::fs::create_dir(&folder).unwrap();
     std::fs::write(folder.join("disk.img"), &data).unwrap();
-    std::fs::write(folder.join("more.img"), "more").unwrap();
+    std::fs::write(folder.join("more.img"), &data).unwrap();
     let zip = |files: &[&str], args: &[&str]| {
         let name = format!("{}{}.zip", files.len(), args.join(""));
         let made = Command::new("zip")
@@ -194,6 +194,7 @@ async fn disks_are_expanded_as_distributions_publish_them() {
     let folder = node.folder().join("published");
     std::fs::create_dir_all(folder.join("dist")).unwrap();
     std::fs::write(folder.join("dist/README"), "text").unwrap();
+    std::fs::write(folder.join("dist/SHA256SUMS.gpg"), [0x89; 566]).unwrap();
     let mut sparse = std::fs::File::create(folder.join("dist/disk.raw")).unwrap();
     sparse.write_all(&data[..MIB]).unwrap();
     sparse.set_len(data.len() as u64).unwrap();
@@ -205,6 +206,8 @@ async fn disks_are_expanded_as_distributions_publish_them() {
         "pzstd -c dist/disk.raw",
         "bzip2 -c dist/disk.raw",
         "gzip -c dist/disk.raw; echo signature",
+        "zstd -c --long=28 < dist/disk.raw",
+        "tar -c --format=v7 dist",
         "tar -cSz dist",
         "tar -cSJ --format=posix dist",
         "zip -qr - dist",

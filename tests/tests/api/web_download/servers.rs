@@ -80,12 +80,39 @@ async fn a_content_coding_is_removed_unless_the_image_is_declared_compressed() {
     let client = node.client_of(&Persona::member("alpha"));
     let disk = random_bytes(3 << 20, 1).to_vec();
     let packed = gzip(&disk);
-    for (container, expected) in [("bare", &disk), ("compressed", &packed)] {
+    for (container, expected) in [
+        ("bare", &disk),
+        ("aki", &disk),
+        ("compressed", &packed),
+        ("ari", &packed),
+        ("docker", &packed),
+        ("ova", &packed),
+    ] {
         let server = Server::start(vec![whole("Content-Encoding: GZIP\r\n", &packed)]).await;
         let attributes = json!({"container_format": container});
         let (task, data) = fetched(&client, attributes, &server.url()).await;
         assert!(data == *expected, "{container}: {task}");
     }
+}
+
+#[tokio::test]
+async fn the_ratio_limit_counts_the_bytes_that_were_received() {
+    // The attempts to resume outlast the decoding.
+    let node = open()
+        .set("import.decompression.max_ratio", 100)
+        .set("outbound.resumes", 8)
+        .start()
+        .await;
+    let client = node.client_of(&Persona::member("alpha"));
+    let member = gzip(&vec![0; 1 << 20]);
+    // The source announces enough bytes for 80 MiB to be within the limit.
+    let announced = member.repeat(2000);
+    let headers = "Content-Encoding: gzip\r\nETag: \"a\"\r\n";
+    let cut = response(200, headers, &announced, 80 * member.len());
+    let server = Server::start(vec![cut]).await;
+    let (task, _) = fetched(&client, json!({}), &server.url()).await;
+    let message = task["message"].as_str().unwrap();
+    assert!(message.contains("max_ratio"), "{task}");
 }
 
 #[tokio::test]
@@ -125,6 +152,22 @@ async fn a_fetch_resumes_for_as_long_as_it_makes_progress() {
     let server = Server::start(responses).await;
     let (task, data) = fetched(&client, json!({}), &server.url()).await;
     assert!(data == disk, "{task}");
+}
+
+#[tokio::test]
+async fn a_few_bytes_are_no_progress() {
+    let node = open().set("outbound.resumes", 2).start().await;
+    let client = node.client_of(&Persona::member("alpha"));
+    let disk = [1; 10];
+    let mut responses = vec![response(200, "ETag: \"a\"\r\n", &disk, 1)];
+    for at in 1..disk.len() {
+        let headers = format!("ETag: \"a\"\r\nContent-Range: bytes {at}-9/10\r\n");
+        responses.push(response(206, &headers, &disk[at..], 1));
+    }
+    let server = Server::start(responses).await;
+    let (task, _) = fetched(&client, json!({}), &server.url()).await;
+    assert_eq!(task["status"], "failure", "{task}");
+    assert_eq!(server.requests.lock().len(), 3);
 }
 
 #[tokio::test]
@@ -168,6 +211,22 @@ async fn retry_after_is_waited_for_in_seconds_and_by_date() {
     let (task, data) = fetched(&client, json!({}), &server.url()).await;
     assert_eq!(data, b"disk", "{task}");
     assert!(began.elapsed() >= Duration::from_secs(2));
+}
+
+#[tokio::test]
+async fn a_long_retry_after_is_cut_to_the_limit_for_imports() {
+    let node = open()
+        .set("outbound.max_retry_after", "100ms")
+        .set("import.max_retry_after", "1s")
+        .start()
+        .await;
+    let client = node.client_of(&Persona::member("alpha"));
+    let busy = response(429, "Retry-After: 3600\r\n", b"", 0);
+    let server = Server::start(vec![busy, whole("", b"disk")]).await;
+    let began = Instant::now();
+    let (task, data) = fetched(&client, json!({}), &server.url()).await;
+    assert_eq!(data, b"disk", "{task}");
+    assert!(began.elapsed() >= Duration::from_secs(1));
 }
 
 #[tokio::test]

@@ -1,0 +1,145 @@
+//! Decides which file of an archive is the disk, by size and content. File names appear only in error messages.
+//!
+//! A large file is the disk, provided that no other file is large or has a disk's magic number. An archive without a
+//! large file must have only one file, or only one that could be a disk.
+
+use std::io::{self, Read};
+
+use super::{Content, read_at_most, refusal};
+
+/// Maximum size of a file that may accompany a disk, such as a README or a signature.
+const MAX_SMALL_BYTES: u64 = 1 << 20;
+/// The length of the prefix that classifies a small file. Shorter files, such as signatures, need a magic number to count
+/// as a disk.
+const HEAD_BYTES: u64 = 4096;
+const MAX_NAMES_SHOWN: usize = 5;
+const MAX_NAME_CHARS: usize = 100;
+
+/// Offset and magic number of qcow, QED, VMDK, VHDX, VHD, VDI, LUKS and a partition table.
+const DISK_FORMATS: [(usize, &[u8]); 8] = [
+    (0, b"QFI\xfb"),
+    (0, b"QED\0"),
+    (0, b"KDMV"),
+    (0, b"vhdxfile"),
+    (0, b"conectix"),
+    (64, b"\x7f\x10\xda\xbe"),
+    (0, b"LUKS\xba\xbe"),
+    (510, b"\x55\xaa"),
+];
+
+/// Receives the content of the disk and reads it to its end.
+pub(super) type DiskHandler<'a> = &'a mut dyn FnMut(&mut dyn Read) -> io::Result<()>;
+
+/// Examines the files of an archive in one pass, and passes the disk to a handler.
+pub(super) struct Selector<'a> {
+    handle: DiskHandler<'a>,
+    /// The names of all files.
+    files: Vec<String>,
+    /// The names of the files that are large or have a disk's magic number.
+    disks: Vec<String>,
+    /// The names of the small files that could be a disk.
+    candidates: Vec<String>,
+    /// The content of the first candidate, or of the first file while there is no candidate.
+    kept: Vec<u8>,
+    has_large_file: bool,
+}
+
+impl<'a> Selector<'a> {
+    pub(super) fn new(handle: DiskHandler<'a>) -> Self {
+        Self {
+            handle,
+            files: Vec::new(),
+            disks: Vec::new(),
+            candidates: Vec::new(),
+            kept: Vec::new(),
+            has_large_file: false,
+        }
+    }
+
+    /// Examines the next file. A large file goes to the handler at once, because it cannot be kept in memory.
+    pub(super) fn add(&mut self, name: String, size: u64, data: &mut dyn Read) -> io::Result<()> {
+        self.files.push(name.clone());
+        if is_large(size) {
+            self.has_large_file = true;
+            self.disks.push(name);
+            at_most_one(&self.disks)?;
+            return (self.handle)(data);
+        }
+        let mut head = read_at_most(data, HEAD_BYTES)?;
+        let has_magic = DISK_FORMATS
+            .iter()
+            .any(|&(at, magic)| head.get(at..).is_some_and(|rest| rest.starts_with(magic)));
+        if has_magic {
+            self.disks.push(name.clone());
+            at_most_one(&self.disks)?;
+        }
+        let is_candidate = has_magic
+            || Content::from_magic(&head) != Content::Plain
+            || (size >= HEAD_BYTES && !is_text(&head));
+        if self.candidates.is_empty() && (is_candidate || self.files.len() == 1) {
+            head.extend(read_at_most(data, MAX_SMALL_BYTES)?);
+            if head.len() as u64 != size {
+                return Err(io::Error::other("a file does not have its stated size"));
+            }
+            self.kept = head;
+        }
+        if is_candidate {
+            self.candidates.push(name);
+        }
+        Ok(())
+    }
+
+    /// Passes a small disk to the handler if there was no large file.
+    pub(super) fn finish(self) -> io::Result<()> {
+        if self.has_large_file {
+            return Ok(());
+        }
+        at_most_one(&self.candidates)?;
+        if self.candidates.is_empty() && self.files.len() != 1 {
+            return Err(refusal(format!(
+                "The archive holds no disk. Its files: {}.",
+                list(&self.files)
+            )));
+        }
+        (self.handle)(&mut self.kept.as_slice())
+    }
+}
+
+pub(super) fn is_large(size: u64) -> bool {
+    size > MAX_SMALL_BYTES
+}
+
+/// Shortens and quotes a file name for a message.
+pub(super) fn quoted(name: &[u8]) -> String {
+    let name = String::from_utf8_lossy(name);
+    let name: String = name.chars().take(MAX_NAME_CHARS).collect();
+    format!("{name:?}")
+}
+
+/// Fails if there are several names of possible disks.
+pub(super) fn at_most_one(disks: &[String]) -> io::Result<()> {
+    if disks.len() <= 1 {
+        return Ok(());
+    }
+    Err(refusal(format!(
+        "The archive must hold exactly one disk, but several files could be one: {}.",
+        list(disks)
+    )))
+}
+
+fn list(names: &[String]) -> String {
+    match names.split_at_checked(MAX_NAMES_SHOWN) {
+        Some((shown, rest)) if !rest.is_empty() => {
+            format!("{} and {} more", shown.join(", "), rest.len())
+        }
+        _ if names.is_empty() => "none".to_owned(),
+        _ => names.join(", "),
+    }
+}
+
+/// Returns true for UTF-8 without control characters other than white space. The last character may be cut off.
+fn is_text(head: &[u8]) -> bool {
+    let is_invalid = str::from_utf8(head).is_err_and(|error| error.error_len().is_some());
+    let is_control = |byte: &u8| byte.is_ascii_control() && !byte.is_ascii_whitespace();
+    !is_invalid && !head.iter().any(is_control)
+}
