@@ -6,7 +6,11 @@
 //! them: it seeks to the lowest spelling that could match, reads the name that is there, and
 //! computes the next spelling to seek to. Each seek skips all names in between.
 
-use std::{collections::HashMap, ops::Bound, sync::LazyLock};
+use std::{
+    collections::{BTreeSet, HashMap},
+    ops::Bound,
+    sync::LazyLock,
+};
 
 use crate::{
     Result,
@@ -39,6 +43,18 @@ pub fn names_equal(a: &str, b: &str) -> bool {
     let weight = |character: char| equivalents(character).next();
     let a = a.trim_end_matches(' ').chars().map(weight);
     a.eq(b.trim_end_matches(' ').chars().map(weight))
+}
+
+/// Returns one spelling for each group of equal names.
+pub(crate) fn distinct(names: &[String]) -> BTreeSet<String> {
+    let lowest = |character: char| equivalents(character).next().unwrap_or(character);
+    let keys = names.iter().map(|name| {
+        name.trim_end_matches(' ')
+            .chars()
+            .map(lowest)
+            .collect::<String>()
+    });
+    keys.collect()
 }
 
 /// The postings of all names in the index that equal `wanted`.

@@ -123,11 +123,9 @@ fn filtered(view: &View, filter: &Filter) -> Result<Expr> {
         Filter::Nothing => Expr::Nothing,
         Filter::CollatedName(names) => {
             let mut postings = Vec::new();
-            for name in names {
-                postings.extend(collation::postings(view, name)?);
+            for name in collation::distinct(names) {
+                postings.extend(collation::postings(view, &name)?);
             }
-            postings.sort_unstable();
-            postings.dedup();
             any(postings.into_iter())
         }
     })

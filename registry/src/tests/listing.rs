@@ -166,6 +166,13 @@ fn pages_from_marker_to_marker_give_every_image_once_in_every_order() {
 }
 
 #[test]
+fn equal_names_are_searched_for_once() {
+    let names = ["café", "CAFE  ", "café", "tea"].map(str::to_owned);
+    let distinct = Vec::from_iter(crate::collation::distinct(&names));
+    assert_eq!(distinct, ["CAFE", "TEA"]);
+}
+
+#[test]
 fn the_collation_ignores_case_accents_and_trailing_spaces() {
     for (a, b) in [
         ("Ubuntu", "uBUNTU  "),
