@@ -159,6 +159,8 @@ fn refusal(status: StatusCode, body: &[u8]) -> Option<StoreError> {
         "QuotaExceeded" | "EntityTooLarge" | "XMinioAdminBucketQuotaExceeded" => StoreError::Full,
         "BucketAlreadyOwnedByYou" => StoreError::Exists,
         "ExpiredToken" => web::refusal(StatusCode::FORBIDDEN, told),
+        // CompleteMultipartUpload sends its status before it knows the result.
+        "SlowDown" if status.is_success() => web::refusal(StatusCode::SERVICE_UNAVAILABLE, told),
         _ => web::refusal(status, told),
     })
 }

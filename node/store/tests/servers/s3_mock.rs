@@ -172,6 +172,18 @@ async fn each_request_of_an_upload_has_twice_the_retries_while_the_server_thrott
 }
 
 #[tokio::test]
+async fn slow_down_in_a_successful_response_counts_as_throttling() {
+    let mock = Mock::start(|request, before| {
+        let is_join = request.method() == "POST" && request.uri().query() == Some("uploadId=u");
+        let earlier = count(before, "POST /images/image?uploadId=u");
+        (is_join && earlier < 2).then(|| refusal(200, "SlowDown"))
+    });
+    let mock = mock.await;
+    mock.upload(&mock.origin, settings(MIB)).await.unwrap();
+    assert_eq!(count(&mock.requests(), "POST /images/image?uploadId=u"), 3);
+}
+
+#[tokio::test]
 async fn an_aborted_upload_does_not_create_the_bucket() {
     let quirks: [Quirk; 2] = [
         |request, _| {
