@@ -471,7 +471,7 @@ metrics! {
 const VALIDATIONS: &[&str] = &["valid", "invalid", "failed"];
 const TASK_ENDS: &[&str] = &["success", "failure", "cancelled"];
 const UPLOAD_REASONS: &[&str] = &["slots"];
-const DOWNLOAD_REASONS: &[&str] = &["slots", "unreadable", "cache", "manifest"];
+const DOWNLOAD_REASONS: &[&str] = &["slots", "overload", "unreadable", "cache", "manifest"];
 
 impl Metrics {
     /// Creates the metrics for a starting node. Series with a reason or outcome label are created up front, so that a

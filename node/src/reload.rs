@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::{
     app::App,
     config::{Config, ConfigError, Problem, changed_keys, is_live},
-    policy::{PolicyError, Sources},
+    policy::{PolicyError, Rules, Sources},
     serve::open_files,
     telemetry,
 };
@@ -84,13 +84,18 @@ fn attempt(app: &App) -> Result<Reloaded, ReloadError> {
     }
     telemetry::parse_level(&next.log.level).map_err(ReloadError::Log)?;
     let (applied, restart): (Vec<_>, Vec<_>) = changed.into_iter().partition(|key| is_live(key));
-    // This is the last step that validates input. The policy is reloaded even if no key has changed.
-    app.policy.replace(Sources::of(&next.auth))?;
-    app.metrics.policy_reloads.inc();
-    telemetry::change(&next.log);
-    if !applied.is_empty() && !app.config.replace(next) {
-        return Err(ReloadError::TooOften);
+    let sources = Sources::of(&next.auth);
+    if !applied.is_empty() {
+        // The configuration is replaced first because that can fail, so the policy has to be checked before.
+        Rules::load(&sources)?;
+        if !app.config.replace(next) {
+            return Err(ReloadError::TooOften);
+        }
     }
+    // The policy is reloaded even if no key has changed.
+    app.policy.replace(sources)?;
+    app.metrics.policy_reloads.inc();
+    telemetry::change(&app.config.log);
     // An unusable certificate or key was already rejected by the validation above.
     if let Some(certificate) = &app.certificate {
         certificate.reload_and_say();

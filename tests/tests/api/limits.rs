@@ -236,6 +236,7 @@ async fn a_node_that_gets_no_time_refuses_new_downloads_until_it_does() {
     .await;
     let text = node.admin().get("/metrics").await.expect(200).text();
     assert!(text.contains("download_refused_total{reason=\"overload\"}"));
+    assert!(!text.contains("download_refused_total{reason=\"overload\"} 0"));
     node.logs("limits.max_lateness").await;
 }
 

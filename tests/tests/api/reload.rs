@@ -151,3 +151,23 @@ async fn a_hangup_reloads_policy_and_log_level_and_the_node_goes_on() {
     assert!(!node.log().contains("req-quiet"), "{}", node.log());
     assert!(node.is_running() && node.stop().await.success());
 }
+
+#[tokio::test]
+async fn a_reload_beyond_the_limit_leaves_the_policy_as_it_was() {
+    let mut node = Setup::trusted().start().await;
+    let admin = node.admin();
+    for round in 0..1100 {
+        node.configure("limits.limit_param_default", 1 + round % 2);
+        node.rewrite();
+        if admin.call("POST", "/reload").send().await.status != 200 {
+            break;
+        }
+    }
+    let policy = node.folder().join("policy.yaml");
+    std::fs::write(&policy, "get_images: '!'\n").unwrap();
+    node.configure("auth.policy_file", policy.to_string_lossy().into_owned());
+    let output = reload(&node).await;
+    assert!(output.stdout.contains("too often"), "{output:?}");
+    let member = node.client_of(&Persona::member("alpha"));
+    member.list("").await.expect(200);
+}
