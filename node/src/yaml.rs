@@ -12,6 +12,10 @@ const MAX_DEPTH: usize = 32;
 /// The maximum memory for the copies that anchors and aliases create.
 const MAX_COPIED_BYTES: usize = 16 << 20;
 
+/// The error message for a value of [`Kind::Tagged`].
+pub(crate) const UNSUPPORTED_TAG: &str =
+    "this YAML tag is not supported; quote text that begins with `!`";
+
 /// A value and the line where it begins.
 #[derive(Debug, Clone)]
 pub(crate) struct Node {
@@ -28,6 +32,8 @@ pub(crate) enum Kind {
     List(Vec<Node>),
     /// A mapping. If a key is repeated, its last entry applies.
     Map(Vec<Member>),
+    /// A value with a tag that changes its meaning, such as Ansible's `!vault`. It is an error only where it is used.
+    Tagged,
 }
 
 /// An entry of a mapping, with the line number of its key.
@@ -53,7 +59,7 @@ impl Error {
     }
 }
 
-/// Parses a single YAML document. Empty input yields null.
+/// Parses a single YAML document. Empty input yields null, and empty documents may follow the first.
 pub(crate) fn read(text: &str) -> Result<Node, Error> {
     let mut reader = Reader {
         events: Parser::new_from_str(text.strip_prefix('\u{feff}').unwrap_or(text)),
@@ -69,11 +75,13 @@ pub(crate) fn read(text: &str) -> Result<Node, Error> {
             return Ok(document.unwrap_or(Node { line, kind }));
         }
         if matches!(event, Event::DocumentStart(_)) {
-            if document.is_some() {
-                return Err(reader.error("a second document is not allowed"));
-            }
             let first = reader.next()?;
-            document = Some(reader.node(first, 0)?);
+            let node = reader.node(first, 0)?;
+            if document.is_none() {
+                document = Some(node);
+            } else if !matches!(node.kind, Kind::Null) {
+                return Err(Error::new(node.line, "a second document is not allowed"));
+            }
         }
     }
 }
@@ -112,8 +120,10 @@ impl<'t> Reader<'t> {
                 self.count_copy(&node, depth)?;
                 return Ok(Node { line, ..node });
             }
+            Event::Scalar(_, _, anchor, ref tag) if !is_supported(tag.as_deref()) => {
+                (anchor, Kind::Tagged)
+            }
             Event::Scalar(text, style, anchor, tag) => {
-                self.check_tag(tag.as_deref())?;
                 let is_text =
                     style != ScalarStyle::Plain || tag.is_some_and(|tag| tag.suffix == "str");
                 match is_text {
@@ -122,12 +132,18 @@ impl<'t> Reader<'t> {
                 }
             }
             Event::SequenceStart(anchor, tag) => {
-                self.check_tag(tag.as_deref())?;
-                (anchor, Kind::List(self.items(depth + 1)?))
+                let items = self.items(depth + 1)?;
+                match is_supported(tag.as_deref()) {
+                    true => (anchor, Kind::List(items)),
+                    false => (anchor, Kind::Tagged),
+                }
             }
             Event::MappingStart(anchor, tag) => {
-                self.check_tag(tag.as_deref())?;
-                (anchor, Kind::Map(self.members(depth + 1)?))
+                let members = self.members(depth + 1)?;
+                match is_supported(tag.as_deref()) {
+                    true => (anchor, Kind::Map(members)),
+                    false => (anchor, Kind::Tagged),
+                }
             }
             Event::Nothing
             | Event::StreamStart
@@ -207,27 +223,12 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// Rejects tags that change the meaning of a value, such as Ansible's `!vault`.
-    fn check_tag(&self, tag: Option<&Tag>) -> Result<(), Error> {
-        const KNOWN: [&str; 7] = ["str", "int", "float", "bool", "null", "seq", "map"];
-        let is_known = |tag: &Tag| match tag.is_yaml_core_schema() {
-            true => KNOWN.contains(&tag.suffix.as_str()),
-            false => tag.suffix == "!",
-        };
-        match tag.is_none_or(is_known) {
-            true => Ok(()),
-            false => {
-                Err(self.error("this YAML tag is not supported; quote text that begins with `!`"))
-            }
-        }
-    }
-
     /// Checks a copy of `node` at `depth` against the limits.
     fn count_copy(&mut self, node: &Node, depth: usize) -> Result<(), Error> {
         self.check_depth(depth)?;
         self.copied_bytes += size_of::<Member>();
         match &node.kind {
-            Kind::Null => {}
+            Kind::Null | Kind::Tagged => {}
             Kind::Bool(_, text) | Kind::Text(text) => self.copied_bytes += text.len(),
             Kind::List(items) => {
                 for item in items {
@@ -248,6 +249,28 @@ impl<'t> Reader<'t> {
     }
 }
 
+fn is_supported(tag: Option<&Tag>) -> bool {
+    const KNOWN: [&str; 7] = ["str", "int", "float", "bool", "null", "seq", "map"];
+    tag.is_none_or(|tag| match tag.is_yaml_core_schema() {
+        true => KNOWN.contains(&tag.suffix.as_str()),
+        false => tag.suffix == "!",
+    })
+}
+
+/// Fails if `value`, a part of the result of [`Node::into_json`], had an unsupported tag.
+pub(crate) fn reject_tags(value: &serde_json::Value) -> Result<(), Error> {
+    if let Some(line) = value.as_u64() {
+        let line = usize::try_from(line).unwrap_or_default();
+        return Err(Error::new(line, UNSUPPORTED_TAG));
+    }
+    let items = value.as_array().into_iter().flatten();
+    let members = value
+        .as_object()
+        .into_iter()
+        .flat_map(serde_json::Map::values);
+    items.chain(members).try_for_each(reject_tags)
+}
+
 fn resolve_unquoted(text: String) -> Kind {
     match text.as_str() {
         "" | "~" | "null" | "Null" | "NULL" => Kind::Null,
@@ -263,7 +286,8 @@ fn resolve_unquoted(text: String) -> Kind {
 
 impl Node {
     /// Converts the node to JSON, with every non-null scalar as a string. A boolean under one of the keys in `switches`
-    /// becomes `"true"` or `"false"`; other booleans keep their spelling.
+    /// becomes `"true"` or `"false"`; other booleans keep their spelling. A value with an unsupported tag becomes its line
+    /// number, which [`reject_tags`] finds.
     pub(crate) fn into_json(self, switches: &[&str]) -> serde_json::Value {
         let member = |Member { key, value, .. }: Member| {
             if let Kind::Bool(is_on, _) = value.kind
@@ -275,6 +299,7 @@ impl Node {
         };
         match self.kind {
             Kind::Null => serde_json::Value::Null,
+            Kind::Tagged => serde_json::Value::from(self.line),
             Kind::Bool(_, text) | Kind::Text(text) => serde_json::Value::String(text),
             Kind::List(items) => items
                 .into_iter()
@@ -293,7 +318,9 @@ mod tests {
 
     fn read(text: &str) -> Result<Value, String> {
         let node = super::read(text).map_err(|error| error.to_string())?;
-        Ok(node.into_json(&["insecure"]))
+        let value = node.into_json(&["insecure"]);
+        super::reject_tags(&value).map_err(|error| error.to_string())?;
+        Ok(value)
     }
 
     #[test]
@@ -318,7 +345,7 @@ mod tests {
             read(r#"{"clouds": {"a": {"x": 1}}}"#).unwrap()["clouds"]["a"]["x"],
             "1"
         );
-        for empty in ["", "# nothing\n", "---\n...\n"] {
+        for empty in ["", "# nothing\n", "---\n...\n", "---\n---\n"] {
             assert!(read(empty).unwrap().is_null(), "{empty:?}");
         }
     }

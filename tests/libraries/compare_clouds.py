@@ -2,27 +2,37 @@
 
 Each case is a folder of generated files and a set of variables. Both clients log in to a mock Keystone on loopback and
 list images. They must send the same login and choose the same endpoint. Where openstacksdk refuses a case, Glimpse may
-accept it, but must not crash.
+accept it, but must not crash. Where openstacksdk does not trust the mock's certificate, Glimpse must not either.
 """
 
 import argparse
+import contextlib
+import datetime
 import http.server
+import ipaddress
 import json
 import logging
 import os
 import random
+import ssl
 import subprocess
 import sys
 import tempfile
 import threading
+import urllib.parse
 import warnings
 from pathlib import Path
 
 import yaml
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from keystoneauth1 import exceptions
 from openstack.config import loader
 
 REGIONS = ["North", "South", "East"]
 INTERFACES = ["public", "internal", "admin"]
+UNTRUSTED = "the certificate is not trusted"
 
 
 class Keystone(http.server.BaseHTTPRequestHandler):
@@ -67,10 +77,38 @@ class Keystone(http.server.BaseHTTPRequestHandler):
         self.answer(201, {"token": {"methods": [], "expires_at": "2999-01-01T00:00:00Z", "catalog": catalog}})
 
 
+def make_certificate(name):
+    """Returns a self-signed certificate for 127.0.0.1 and its key, both in PEM format."""
+    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.datetime.now(datetime.UTC)
+    subject, day = x509.Name.from_rfc4514_string(f"CN={name}"), datetime.timedelta(days=1)
+    builder = x509.CertificateBuilder(subject, subject, key.public_key(), 1, now - day, now + day)
+    names = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))])
+    certificate = builder.add_extension(names, critical=False).sign(key, hashes.SHA256())
+    pem = serialization.Encoding.PEM
+    private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    return certificate.public_bytes(pem).decode(), private.decode()
+
+
+def serve(port, pem=None):
+    """Starts a mock Keystone and returns its URL. It uses TLS if `pem` has a certificate and its key."""
+    server = http.server.HTTPServer(("127.0.0.1", port), Keystone)
+    server.url = f"{'https' if pem else 'http'}://127.0.0.1:{server.server_port}"
+    if pem:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        with tempfile.NamedTemporaryFile("w") as file:
+            print(pem, file=file, flush=True)
+            context.load_cert_chain(file.name)
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    return server.url
+
+
 class Generator:
-    def __init__(self, seed, url):
+    def __init__(self, seed, url, tls_url, certificates):
         self.random = random.Random(seed)
         self.url = url
+        self.tls_url = tls_url
+        self.certificates = certificates
 
     def word(self):
         return self.random.choice(["a", "b c", "é", "#1", "x: y", "12", "no", "*z"]) + str(self.random.randrange(99))
@@ -129,9 +167,28 @@ class Generator:
         lists = [names, [{"name": names[0], "values": values}, {"name": names[1]}]]
         return self.random.choice([{"region_name": form} for form in forms] + [{"regions": form} for form in lists])
 
+    def tls_case(self):
+        """Returns a case that varies verify, insecure and cacert, in a file or in variables."""
+        pick = self.random.choice
+        auth = {"auth_url": self.tls_url + "/v3", "user_id": "u", "password": "w", "project_id": "p"}
+        paths = [f"~/{name}" for name in self.certificates]
+        # Glimpse also takes "1", "yes" and "on" for true. openstacksdk takes those strings for false.
+        choices = {"insecure": [True, False, "True", "false", "no"], "cacert": paths}
+        is_file = self.random.random() < 0.7
+        choices |= {"verify": [True, False, 0, 1, *self.certificates]} if is_file else {}
+        top = {name: pick(values) for name, values in choices.items() if self.random.random() < 0.5}
+        top["auth_type"] = "v3password"
+        if not is_file:
+            variables = {f"OS_{name.upper()}": str(value) for name, value in (auth | top).items()}
+            return self.certificates, variables, None, None
+        text = yaml.safe_dump({"clouds": {"c": top | {"auth": auth}}})
+        return self.certificates | {"clouds.yaml": text}, {}, "c", None
+
     def case(self):
         """Returns files by name, variables, and the arguments --os-cloud and --os-region-name."""
         pick = self.random.choice
+        if self.random.random() < 0.15:
+            return self.tls_case()
         auth, top = self.settings()
         if self.random.random() < 0.2:
             settings = auth | top | {"region_name": pick(REGIONS)}
@@ -167,6 +224,8 @@ class Generator:
             variables |= {"OS_TOKEN": "other"} | ({"OS_PROJECT_ID": "other"} if "project_name" in auth else {})
         if name and self.random.random() < 0.3:
             variables["OS_CLOUD"], name = name, None
+        if self.random.random() < 0.2:
+            variables["OS_REGION_NAME"] = pick(REGIONS)
         texts = {}
         for stem, content in files.items():
             extension = pick(["yaml", "yml", "json"])
@@ -176,12 +235,14 @@ class Generator:
         return texts, variables, name, pick([None, None, None, *REGIONS])
 
 
-def ask_sdk(folder, environment, name, region, url):
+def ask_sdk(folder, environment, name, region):
     """Returns what openstacksdk sends and chooses, or None if it refuses the case."""
     os.environ.clear()
     os.environ.update(environment)
     Keystone.seen.clear()
     paths = {stem: [str(path) for path in folder.glob(f"{stem}.*")] for stem in ["clouds", "secure", "clouds-public"]}
+    # The `openstack` client passes this variable on as an argument; openstacksdk does not apply it to a named cloud.
+    region = region or environment.get("OS_REGION_NAME")
     try:
         config = loader.OpenStackConfig(
             config_files=paths["clouds"], secure_files=paths["secure"], vendor_files=paths["clouds-public"]
@@ -195,9 +256,11 @@ def ask_sdk(folder, environment, name, region, url):
             interface=cloud.get_interface("image"),
             region_name=cloud.get_region_name("image"),
         )
+    except exceptions.SSLError:
+        return UNTRUSTED
     except Exception:
         return None
-    return Keystone.seen | {"endpoint": endpoint.removeprefix(url)}
+    return Keystone.seen | {"endpoint": urllib.parse.urlsplit(endpoint).path}
 
 
 def ask_glimpse(binary, folder, environment, name, region, url):
@@ -209,6 +272,8 @@ def ask_glimpse(binary, folder, environment, name, region, url):
     environment = environment | {"GLIMPSE_API__LISTEN": url.removeprefix("http://")}
     done = subprocess.run(words, cwd=folder, env=environment, capture_output=True, text=True, timeout=60)
     assert done.returncode in (0, 1, 2), done.stderr
+    if done.returncode == 1 and "certificate" in done.stderr and not Keystone.seen:
+        return UNTRUSTED
     return dict(Keystone.seen) if done.returncode == 0 else done.stderr
 
 
@@ -218,13 +283,14 @@ def main():
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--cases", type=int, default=400)
     parser.add_argument("--port", type=int, default=0, help="port of the mock Keystone")
+    parser.add_argument("--tls-port", type=int, default=0, help="port of the mock Keystone with TLS")
     options = parser.parse_args()
     warnings.simplefilter("ignore")
     logging.disable()
-    server = http.server.HTTPServer(("127.0.0.1", options.port), Keystone)
-    url = server.url = f"http://127.0.0.1:{server.server_port}"
-    threading.Thread(target=server.serve_forever, daemon=True).start()
-    generator = Generator(options.seed, url)
+    certificate, key = make_certificate("right")
+    certificates = {"right.pem": certificate, "wrong.pem": make_certificate("wrong")[0]}
+    url = serve(options.port)
+    generator = Generator(options.seed, url, serve(options.tls_port, certificate + key), certificates)
     compared = different = 0
     for number in range(options.cases):
         files, variables, name, region = generator.case()
@@ -233,7 +299,8 @@ def main():
             for file, text in files.items():
                 (folder / file).write_bytes(text.encode())
             environment = variables | {"HOME": home, "XDG_CONFIG_DIRS": home}
-            expected = ask_sdk(folder, environment, name, region, url)
+            with contextlib.chdir(folder):
+                expected = ask_sdk(folder, environment, name, region)
             found = ask_glimpse(options.node, folder, environment, name, region, url)
         compared += expected is not None
         if expected is not None and found != expected:

@@ -1,4 +1,4 @@
-//! Selects the Image API endpoint and credentials for client commands. As with the `openstack` client, they come from
+//! Selects the Image API endpoint and credentials for client commands. They come from
 //! `clouds.yaml` and the `OS_*` environment variables.
 
 use std::{path::PathBuf, process::ExitCode};
@@ -93,7 +93,14 @@ impl Server {
         let endpoint = match (endpoint, login.endpoint(&cloud), &login) {
             (Some(endpoint), ..) => Some(endpoint.to_owned()),
             (None, ..) if is_local => Some(self.local()?),
-            (None, None, Login::Ready(_)) => Some(self.local()?),
+            (None, None, Login::Ready(_)) => match &cloud.name {
+                Some(name) => {
+                    return Err(format!(
+                        "cloud {name} has no Image API address: set auth_url for a login, or endpoint"
+                    ));
+                }
+                None => Some(self.local()?),
+            },
             (None, known, _) => known.map(str::to_owned),
         };
         Ok((cloud, login, endpoint))

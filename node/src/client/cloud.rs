@@ -1,14 +1,14 @@
 //! Selects a cloud and its settings from `clouds.yaml`, `secure.yaml`, profiles and the `OS_*` variables, as openstacksdk
-//! does. As with the `openstack` client, the variables also supply what a named cloud leaves out.
+//! does. In addition, the variables supply what a named cloud leaves out, and `OS_REGION_NAME` selects its region.
+//! Unlike in the `openstack` client, no other variable overrides a setting of a named cloud.
 
 mod files;
 mod settings;
+mod variables;
 
 use std::{collections::BTreeMap, path::Path};
 
 use serde_json::{Map, Value};
-
-use self::settings::Region;
 
 /// Settings that contain the address of an API.
 const ADDRESSES: [&str; 5] = [
@@ -19,54 +19,6 @@ const ADDRESSES: [&str; 5] = [
     "image_endpoint",
 ];
 
-const SECRETS: &[&str] = &["password", "token", "application_credential_secret"];
-
-/// Groups of settings that environment variables may supply, each paired with other settings that rule the group out.
-/// If a cloud has any setting of a group, it takes none of that group from the environment, so `OS_PROJECT_ID` cannot
-/// override its `project_name`.
-const VARIABLE_GROUPS: [(&[&str], &[&str]); 12] = [
-    (&["auth_type"], SECRETS),
-    (SECRETS, &[]),
-    (&["auth_url"], &["endpoint", "url"]),
-    (&["user_id", "username"], &["user_name"]),
-    (
-        &["application_credential_id", "application_credential_name"],
-        &[],
-    ),
-    (&["user_domain_id", "user_domain_name"], SHARED_DOMAINS),
-    (
-        &["project_domain_id", "project_domain_name"],
-        SHARED_DOMAINS,
-    ),
-    (
-        SHARED_DOMAINS,
-        &[
-            "user_domain_id",
-            "user_domain_name",
-            "project_domain_id",
-            "project_domain_name",
-            "trust_id",
-            "system_scope",
-        ],
-    ),
-    (
-        &["project_id", "project_name", "trust_id", "system_scope"],
-        &["domain_id", "domain_name"],
-    ),
-    (&["interface"], &[]),
-    (&["cacert"], &[]),
-    (&["cert", "key"], &[]),
-];
-
-/// Domains that apply to both the user and the project.
-const SHARED_DOMAINS: &[&str] = &[
-    "domain_id",
-    "domain_name",
-    "default_domain_id",
-    "default_domain_name",
-    "default_domain",
-];
-
 /// Environment variables by name.
 pub(crate) type Environment = BTreeMap<String, String>;
 
@@ -75,6 +27,8 @@ pub(crate) type Environment = BTreeMap<String, String>;
 #[derive(Default)]
 pub(crate) struct Cloud {
     settings: BTreeMap<String, String>,
+    /// The name that the user selected the cloud by, if any.
+    pub(crate) name: Option<String>,
     /// Warnings about ignored settings, to be shown to the user.
     pub(crate) warnings: Vec<String>,
 }
@@ -88,25 +42,12 @@ impl Cloud {
 
     /// Returns true if the boolean setting `name` is set to `value`.
     pub(crate) fn says(&self, name: &str, value: bool) -> bool {
-        self.text(&[name])
-            .is_some_and(|text| text.eq_ignore_ascii_case(&value.to_string()))
+        self.text(&[name]).and_then(settings::boolean) == Some(value)
     }
 
     /// Overrides a setting.
     pub(crate) fn set(&mut self, name: &str, value: &str) {
         self.settings.insert(name.to_owned(), value.to_owned());
-    }
-
-    /// Copies from `variables` each group of settings that this cloud does not set.
-    fn fill_from(&mut self, variables: &Self) {
-        let is_missing =
-            |(group, others): &(&[&str], &[&str])| self.text(group).or(self.text(others)).is_none();
-        let missing = Vec::from_iter(VARIABLE_GROUPS.into_iter().filter(is_missing));
-        for &name in missing.into_iter().flat_map(|(group, _)| group) {
-            if let Some(value) = variables.text(&[name]) {
-                self.set(name, value);
-            }
-        }
     }
 }
 
@@ -127,8 +68,7 @@ pub(crate) fn in_file(path: &Path, name: &str) -> Result<Cloud, String> {
     let file = files::read(path).map_err(|cause| format!("{}: {cause}", path.display()))?;
     let none = || format!("{} has no cloud {name}", path.display());
     let entry = file["clouds"].get(name).ok_or_else(none)?;
-    resolve(entry, None, Region::First)
-        .map_err(|cause| format!("{}: cloud {name}: {cause}", path.display()))
+    resolve(entry, None, None).map_err(|cause| format!("{}: cloud {name}: {cause}", path.display()))
 }
 
 /// Selects a cloud, in this order:
@@ -143,20 +83,48 @@ pub(crate) fn find(
     has_endpoint: bool,
     environment: &Environment,
 ) -> Result<Cloud, String> {
-    let flag = region.filter(|name| !name.is_empty()).map(Region::Flag);
-    let own_entry = entry_of_variables(environment);
-    let own = settings::resolve(&own_entry, &Value::Null, flag.unwrap_or(Region::First));
+    let name = name.or(variable(environment, "OS_CLOUD"));
+    let region = region.filter(|region| !region.is_empty());
+    let mut warnings = Vec::new();
+    if variable(environment, "OS_PROFILE").is_some() {
+        warnings.push("OS_PROFILE is not supported and has no effect".to_owned());
+    }
+    let own = settings::resolve(&entry_of_variables(environment), &Value::Null, region);
     let own = own.map_err(|cause| format!("the variables OS_*: {cause}"))?;
     let own_name = variable(environment, "OS_CLOUD_NAME").unwrap_or("envvars");
-    let name = name.or(variable(environment, "OS_CLOUD"));
     let is_own = own
         .text(&ADDRESSES)
         .or(own.text(&["auth_type", "token"]))
         .is_some();
-    if name.map_or(is_own || has_endpoint, |name| name == own_name) {
-        return Ok(own);
+    let found = match name.map_or(is_own || has_endpoint, |name| name == own_name) {
+        true => Ok(None),
+        false => find_in_files(name, region, &own, environment, &mut warnings),
+    };
+    match found {
+        Ok(cloud) => {
+            let mut cloud = cloud.unwrap_or(own);
+            cloud.name = name.map(str::to_owned);
+            cloud.warnings.append(&mut warnings);
+            Ok(cloud)
+        }
+        Err(cause) => {
+            warnings.insert(0, cause);
+            Err(warnings.join("; "))
+        }
     }
-    let (sources, clouds) = read_clouds(environment)?;
+}
+
+/// Loads the cloud `name`, or else the only cloud of the files, and fills its gaps from `own`, the settings of the
+/// variables. Returns `None` if no cloud is named and the files have none.
+fn find_in_files(
+    name: Option<&str>,
+    region: Option<&str>,
+    own: &Cloud,
+    environment: &Environment,
+    warnings: &mut Vec<String>,
+) -> Result<Option<Cloud>, String> {
+    let is_named = name.is_some();
+    let (sources, clouds) = read_clouds(is_named, environment, warnings)?;
     let names = Vec::from_iter(clouds.keys().map(String::as_str)).join(", ");
     let (name, entry) = match name {
         Some(name) if sources.is_empty() => {
@@ -173,18 +141,36 @@ pub(crate) fn find(
         }
         None => match clouds.iter().next() {
             Some(only) => only,
-            None => return Ok(own),
+            None => return Ok(None),
         },
     };
     let public = match settings::profile_name(entry) {
         Some(_) => files::search("clouds-public", None, environment)?.map(|(_, file)| file),
         None => None,
     };
-    let region = flag.or(variable(environment, "OS_REGION_NAME").map(Region::Variable));
-    let cloud = resolve(entry, public.as_ref(), region.unwrap_or(Region::First));
+    let wanted = variable(environment, "OS_REGION_NAME").filter(|_| region.is_none());
+    let cloud = resolve(entry, public.as_ref(), region.or(wanted));
     let mut cloud = cloud.map_err(|cause| format!("cloud {name}: {cause}"))?;
-    cloud.fill_from(&own);
-    Ok(cloud)
+    if let (Some(wanted), Some(regions)) = (wanted, entry["region_name"].as_str())
+        && !regions.split(',').any(|region| region == wanted)
+    {
+        warnings.push(format!(
+            "OS_REGION_NAME={wanted} overrides region_name {regions} of cloud {name}"
+        ));
+    }
+    variables::fill(&mut cloud, own);
+    let ignored = variables::ignored(&cloud, own, environment).join(", ");
+    if !ignored.is_empty() {
+        warnings.push(format!(
+            "these variables differ from cloud {name} and are ignored: {ignored}"
+        ));
+    }
+    if !is_named && cloud.text(&ADDRESSES).is_none() {
+        warnings.push(format!(
+            "cloud {name} has no auth_url or endpoint, so the local node is used"
+        ));
+    }
+    Ok(Some(cloud))
 }
 
 /// Loads the cloud `name` without filling it in from the `OS_*` variables. A command that works with two clouds uses
@@ -215,30 +201,59 @@ fn entry_of_variables(environment: &Environment) -> Value {
 }
 
 /// Returns the paths of `clouds.yaml` and `secure.yaml`, for use in messages, and the merged clouds of both files.
-fn read_clouds(environment: &Environment) -> Result<(String, Map<String, Value>), String> {
+/// Unless a cloud is named, an entry that only `secure.yaml` has does not count beside other clouds.
+fn read_clouds(
+    is_named: bool,
+    environment: &Environment,
+    warnings: &mut Vec<String>,
+) -> Result<(String, Map<String, Value>), String> {
     let mut paths: Vec<String> = Vec::new();
-    let mut clouds = Value::Null;
-    for (stem, first) in [
-        ("clouds", "OS_CLIENT_CONFIG_FILE"),
-        ("secure", "OS_CLIENT_SECURE_FILE"),
-    ] {
-        if let Some((path, file)) = files::search(stem, variable(environment, first), environment)?
+    let mut read = |stem: &str, key: &str| -> Result<Value, String> {
+        let first = variable(environment, key);
+        let found = files::search(stem, first, environment)?;
+        if let Some(first) = first
+            && found
+                .as_ref()
+                .is_none_or(|(path, _)| path != Path::new(first))
         {
-            paths.push(path.display().to_string());
-            if file["clouds"].is_object() {
-                settings::merge(&mut clouds, file["clouds"].clone());
-            }
+            warnings.push(format!(
+                "{key} is ignored: {first} does not exist or cannot be read"
+            ));
         }
+        let Some((path, file)) = found else {
+            return Ok(Value::Null);
+        };
+        let (path, clouds) = (path.display().to_string(), &file["clouds"]);
+        if !clouds.is_object() && !clouds.is_null() {
+            warnings.push(format!("{path} is ignored: `clouds` is not a mapping"));
+        }
+        paths.push(path);
+        Ok(clouds
+            .as_object()
+            .cloned()
+            .map_or(Value::Null, Value::Object))
+    };
+    let listed = read("clouds", "OS_CLIENT_CONFIG_FILE")?;
+    let mut merged = listed.clone();
+    settings::merge(&mut merged, read("secure", "OS_CLIENT_SECURE_FILE")?);
+    let mut clouds = merged.as_object().cloned().unwrap_or_default();
+    if !is_named && clouds.len() > 1 {
+        clouds.retain(|name, _| {
+            let is_listed = listed.get(name.as_str()).is_some();
+            if !is_listed {
+                warnings.push(format!(
+                    "cloud {name} is only in secure.yaml, so it is used only if it is named"
+                ));
+            }
+            is_listed
+        });
     }
-    Ok((
-        paths.join(" with "),
-        clouds.as_object().cloned().unwrap_or_default(),
-    ))
+    Ok((paths.join(" with "), clouds))
 }
 
 /// Resolves an entry with its profile from `public`, the content of `clouds-public.yaml`. A missing profile is an error
 /// only if the entry has no address of its own.
-fn resolve(entry: &Value, public: Option<&Value>, region: Region<'_>) -> Result<Cloud, String> {
+fn resolve(entry: &Value, public: Option<&Value>, region: Option<&str>) -> Result<Cloud, String> {
     let name = settings::profile_name(entry);
     let profile = name.and_then(|name| public?["public-clouds"].get(name));
     let mut cloud = settings::resolve(entry, profile.unwrap_or(&Value::Null), region)?;
@@ -247,7 +262,10 @@ fn resolve(entry: &Value, public: Option<&Value>, region: Region<'_>) -> Result<
             "no clouds-public.yaml has the profile {name}; openstacksdk's built-in and remote profiles are not supported"
         );
         if cloud.text(&ADDRESSES).is_none() {
-            return Err(format!("{message}: set auth_url"));
+            // OS_AUTH_URL may belong to another provider, which must not receive this cloud's password.
+            return Err(format!(
+                "{message}: add auth_url to the cloud's entry, because OS_AUTH_URL does not replace a profile"
+            ));
         }
         cloud.warnings.push(message);
     }
@@ -379,7 +397,7 @@ clouds:
         assert_eq!(cloud.text(&["password"]), Some("words"));
         assert_eq!(cloud.text(&["interface"]), Some("internal"));
         assert_eq!(cloud.text(&["project_id"]), None);
-        assert_eq!(cloud.text(&["region_name"]), Some("A"));
+        assert_eq!(cloud.text(&["region_name"]), Some("Other"));
         let cloud = find_entry("{auth: {password: own}}", &[("OS_TOKEN", "t")]).unwrap();
         assert_eq!(cloud.text(&["token"]), None);
         let folder = folder(&[("secure.yaml", "clouds: {c: {auth: {username: u}}}")]);
@@ -419,7 +437,7 @@ clouds:
             );
         }
         assert!(
-            !find_entry("{insecure: 'yes'}", &[])
+            find_entry("{insecure: 'yes'}", &[])
                 .unwrap()
                 .says("insecure", true)
         );
@@ -443,6 +461,8 @@ clouds:
                 "a region must be",
             ),
             ("text", "not a mapping"),
+            ("{auth: {password: !vault x}}", "line 2: this YAML tag"),
+            ("{profile: ours}", "OS_AUTH_URL does not replace a profile"),
             (long.as_str(), "expands to more than"),
         ] {
             let error = find_entry(entry, &[]).err().unwrap();
@@ -457,5 +477,90 @@ clouds:
             warnings.contains("profile ours") && warnings.contains("api_timeout"),
             "{warnings}"
         );
+    }
+
+    #[test]
+    fn null_in_secure_yaml_leaves_a_mapping_alone() {
+        let clouds = "clouds: {c: {auth: {auth_url: http://a}}}";
+        for secure in ["clouds:", "clouds: {c: ~}", "clouds: {c: {auth: ~}}"] {
+            let folder = folder(&[("clouds.yaml", clouds), ("secure.yaml", secure)]);
+            let cloud = find(Some("c"), None, false, &environment(folder.path(), &[])).unwrap();
+            assert_eq!(cloud.text(&["auth_url"]), Some("http://a"), "{secure}");
+        }
+    }
+
+    #[test]
+    fn variables_supply_only_the_secret_that_the_cloud_needs() {
+        let names = ["password", "token", "application_credential_secret"];
+        let variables = [
+            ("OS_AUTH_TYPE", "token"),
+            ("OS_AUTH_URL", "http://other"),
+            ("OS_PASSWORD", "w"),
+            ("OS_TOKEN", "t"),
+            ("OS_APPLICATION_CREDENTIAL_SECRET", "s"),
+        ];
+        for (entry, expected) in [
+            ("{auth: {endpoint: http://a}}", ""),
+            ("{url: http://a}", ""),
+            ("{image_endpoint_override: http://a}", ""),
+            ("{auth: {username: u}}", "w"),
+            ("{auth: {application_credential_id: i}}", "s"),
+        ] {
+            let cloud = find_entry(entry, &variables).unwrap();
+            let secrets = names.map(|name| cloud.text(&[name]).unwrap_or_default());
+            assert_eq!(secrets.concat(), expected, "{entry}");
+            assert_eq!(cloud.text(&["auth_type"]), None, "{entry}");
+        }
+    }
+
+    #[test]
+    fn booleans_may_be_numbers_or_words() {
+        for (yes, no) in [("1", "0"), ("'yes'", "'no'"), ("'On'", "'OFF'")] {
+            let cloud = find_entry(&format!("{{insecure: {yes}, verify: {no}}}"), &[]).unwrap();
+            assert!(cloud.says("insecure", true) && cloud.says("verify", false));
+            assert_eq!(cloud.text(&["cacert"]), None);
+        }
+    }
+
+    #[test]
+    fn ignored_settings_and_variables_cause_warnings_without_secrets() {
+        let entry = "{auth: {password: hunter1, project_name: p}, password: hunter2, insecure: maybe, \
+                     region_name: North, image_region_name: East}";
+        let variables = [
+            ("OS_PASSWORD", "hunter3"),
+            ("OS_TENANT_NAME", "q"),
+            ("OS_AUTH_TYPE", "password"),
+            ("OS_REGION_NAME", "South"),
+            ("OS_PROFILE", "ours"),
+            ("OS_CLIENT_CONFIG_FILE", "/none/clouds.yaml"),
+        ];
+        let cloud = find_entry(entry, &variables).unwrap();
+        assert_eq!(cloud.text(&["password"]), Some("hunter1"));
+        let warnings = cloud.warnings.join("\n");
+        for expected in [
+            "are ignored: OS_PASSWORD, OS_TENANT_NAME",
+            "the value inside auth is used",
+            "insecure is neither true nor false",
+            "OS_REGION_NAME=South overrides region_name North",
+            "image_region_name East overrides the requested region South",
+            "OS_PROFILE is not supported",
+            "OS_CLIENT_CONFIG_FILE is ignored",
+        ] {
+            assert!(warnings.contains(expected), "{warnings}");
+        }
+        assert!(!warnings.contains("hunter"), "{warnings}");
+    }
+
+    #[test]
+    fn unused_parts_of_the_files_do_not_matter() {
+        let clouds = "clouds: {c: {auth: {auth_url: http://a}}}\nother: !vault x\n---\n";
+        let secure = "clouds: {old: {auth: {password: !vault x}}}";
+        let folder = folder(&[("clouds.yaml", clouds), ("secure.yaml", secure)]);
+        let set = environment(folder.path(), &[("OS_CACERT", "/x/{a}.pem")]);
+        for name in [Some("c"), None] {
+            let cloud = find(name, None, false, &set).unwrap();
+            assert_eq!(cloud.text(&["auth_url"]), Some("http://a"));
+            assert_eq!(cloud.text(&["cacert"]), Some("/x/{a}.pem"));
+        }
     }
 }

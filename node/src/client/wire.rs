@@ -53,7 +53,16 @@ impl Wire {
         // If `key` is not set, the certificate file also contains the key.
         let identity = certificate.as_deref();
         let identity = identity.map(|path| (path, key.as_deref().unwrap_or(path)));
-        let tls = glimpse_tls::client_config(trust, identity).map_err(|cause| cause.to_string())?;
+        let tls = glimpse_tls::client_config(trust, identity).map_err(|cause| {
+            let setting = match cause {
+                glimpse_tls::Error::Trust(_) if ca_file.is_none() => return cause.to_string(),
+                glimpse_tls::Error::Trust(_) if ca_file == file("verify") => "verify",
+                glimpse_tls::Error::Trust(_) => "cacert",
+                glimpse_tls::Error::Key(_) if key.is_some() => "key",
+                glimpse_tls::Error::Certificate(_) | glimpse_tls::Error::Key(_) => "cert",
+            };
+            format!("{setting}: {cause}")
+        })?;
         let builder = reqwest::Client::builder()
             .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
             // Following a redirect could send the token to another server.

@@ -728,3 +728,20 @@ fn keystone_needs_an_account_and_may_be_served_beyond_loopback() {
     let unread = load("[auth.keystone]\ninsecure = true\n").unwrap();
     assert!(warned(&unread).contains(&"auth.keystone".to_owned()));
 }
+
+#[test]
+fn warnings_name_ignored_credentials_and_why_a_key_has_no_effect() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let clouds = "clouds: {far: {endpoint: 'http://127.0.0.1:1', api_timeout: 5}}";
+    std::fs::write(&file, clouds).unwrap();
+    let path = file.path().display();
+    let mut config = load(&format!("[[sites]]\nname = 'far'\ncredentials = '{path}'")).unwrap();
+    config.registry.password_file = Some(file.path().to_owned());
+    let warnings = Vec::from_iter(config.warnings().iter().map(Problem::to_string)).join("\n");
+    for expected in [
+        "sites[0].credentials: the cloud setting api_timeout",
+        "registry.password_file: has no effect: registry.type is",
+    ] {
+        assert!(warnings.contains(expected), "{warnings}");
+    }
+}

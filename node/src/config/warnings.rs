@@ -6,7 +6,7 @@ use super::{
     AuthMode, Config, ImageFormatConfig, KeystoneConfig, Placement, Problem, StoreCache,
     values::strings,
 };
-use crate::{cluster::doubt_tls, telemetry};
+use crate::{cluster::doubt_tls, telemetry, workers::site_replicator::cloud_of};
 
 /// The known log targets. Each one also covers its submodules.
 const LOG_TARGETS: [&str; 8] = [
@@ -114,7 +114,22 @@ impl Config {
         self.warn_of_no_effect(&mut found);
         self.warn_of_slips(&mut found);
         self.warn_of_pinned_sets(&mut found);
+        self.warn_of_credentials(&mut found);
         found
+    }
+
+    /// Warns about ignored settings in the credentials files of sites and NBD listeners. Validation reports files that
+    /// cannot be used.
+    fn warn_of_credentials(&self, found: &mut Vec<Problem>) {
+        let sites = self.sites.iter().enumerate();
+        let sites = sites.map(|(index, site)| (format!("sites[{index}]"), cloud_of(site)));
+        let listeners = self.edge.nbd.iter().enumerate();
+        let listeners = listeners.map(|(index, nbd)| (format!("edge.nbd[{index}]"), nbd.cloud()));
+        for (table, cloud) in sites.chain(listeners) {
+            for warning in cloud.unwrap_or_default().warnings {
+                found.push(Problem::new(format!("{table}.credentials"), warning));
+            }
+        }
     }
 
     /// Warns if a cluster keeps some images on the disk of one node only.
@@ -152,24 +167,13 @@ impl Config {
     }
 
     fn warn_of_no_effect(&self, found: &mut Vec<Problem>) {
-        let alone = self.cluster.listen.is_empty();
-        let set = [
-            (
-                "cluster.bootstrap",
-                alone && !self.cluster.bootstrap.is_empty(),
-            ),
-            (
-                "registry.password_file",
-                self.registry.password_file.is_some() && !self.registry.is_database(),
-            ),
-        ];
-        for (key, set) in set {
-            if set {
-                found.push(Problem::new(
-                    key,
-                    "has no effect: what reads it is not built yet",
-                ));
-            }
+        if self.cluster.listen.is_empty() && !self.cluster.bootstrap.is_empty() {
+            let message = "has no effect: cluster.listen is empty";
+            found.push(Problem::new("cluster.bootstrap", message));
+        }
+        if self.registry.password_file.is_some() && !self.registry.is_database() {
+            let message = "has no effect: registry.type is \"replicated\"";
+            found.push(Problem::new("registry.password_file", message));
         }
         // These two keys are used for 401 responses in every auth mode.
         let keystone = KeystoneConfig {

@@ -44,7 +44,7 @@ pub(super) fn read(text: &str) -> Result<Vec<Entry>, Error> {
     match kind {
         Kind::Null => Ok(Vec::new()),
         Kind::Map(members) => members.into_iter().map(read_entry).collect(),
-        Kind::Bool(..) | Kind::Text(_) | Kind::List(_) => Err(Error::new(
+        Kind::Bool(..) | Kind::Text(_) | Kind::List(_) | Kind::Tagged => Err(Error::new(
             line,
             "expected a mapping from rule names to rules",
         )),
@@ -90,6 +90,7 @@ fn read_alternative(node: Node) -> Result<Vec<String>, Error> {
 fn read_text(node: Node, what: &str) -> Result<String, Error> {
     let problem = match node.kind {
         Kind::Bool(_, text) | Kind::Text(text) => return Ok(text),
+        Kind::Tagged => return Err(Error::new(node.line, yaml::UNSUPPORTED_TAG)),
         Kind::Null => "has no value; write \"\" for always, \"!\" for never",
         Kind::List(_) | Kind::Map(_) => "must be text or a list of lists of text",
     };

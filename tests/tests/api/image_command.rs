@@ -570,6 +570,8 @@ async fn what_is_asked_is_found_as_openstack_clients_find_it() {
         "here": {"auth_type": "none", "auth": {"endpoint": url}},
         "away": {"auth_type": "none", "image_endpoint_override": "http://127.0.0.1:1"},
         "odd": {"auth_type": "v3kerberos"},
+        "unplaced": {"auth_type": "none"},
+        "untrusting": {"endpoint": "https://127.0.0.1:1", "verify": "absent.pem"},
         "short": {"auth": {"auth_url": "http://127.0.0.1:1", "username": "me"}},
     }});
     fs::write(folder.join("clouds.yaml"), clouds.to_string()).unwrap();
@@ -591,6 +593,8 @@ async fn what_is_asked_is_found_as_openstack_clients_find_it() {
         (&[][..], 2, "away, here, odd, short"),
         (&["--os-cloud", "none"], 2, "no cloud none"),
         (&["--os-cloud", "odd"], 2, "v3kerberos"),
+        (&["--os-cloud", "unplaced"], 2, "has no Image API address"),
+        (&["--os-cloud", "untrusting"], 2, "verify: "),
         (&["--os-cloud", "short"], 2, "password is not set"),
         (&["--os-cloud", "away"], 1, "http://127.0.0.1:1: "),
         (

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value};
 
 use super::Cloud;
+use crate::yaml;
 
 /// Settings that have aliases. Each entry has the current name, then all names from lowest to highest precedence. For
 /// these settings, a top-level value overrides a value inside `auth`.
@@ -44,18 +45,23 @@ const MAX_EXPANDED_BYTES: usize = 64 << 10;
 /// Settings that change how openstacksdk connects and have no effect here.
 const UNSUPPORTED: [&str; 3] = ["api_timeout", "timeout", "vendor_hook"];
 
-/// The region that the user asks for.
-#[derive(Clone, Copy)]
-pub(super) enum Region<'a> {
-    /// The cloud's first region.
-    First,
-    /// A region given on the command line.
-    Flag(&'a str),
-    /// A region given in `OS_REGION_NAME`. It does not override a cloud's single `region_name`.
-    Variable(&'a str),
+/// Returns the current name of a setting that may be an alias.
+pub(super) fn current_name(name: &str) -> &str {
+    let found = NAMES.into_iter().find(|(_, names)| names.contains(&name));
+    found.map_or(name, |(current, _)| current)
 }
 
-/// Merges `secure.yaml` into `clouds.yaml`: mappings key by key, anything else by replacing it.
+/// Parses the value of a boolean setting.
+pub(super) fn boolean(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "yes" | "on" | "1" => Some(true),
+        "false" | "no" | "off" | "0" => Some(false),
+        _ => None,
+    }
+}
+
+/// Merges `secure.yaml` into `clouds.yaml`: mappings key by key, anything else by replacing it. Null does not replace
+/// a mapping.
 pub(super) fn merge(base: &mut Value, other: Value) {
     match (base, other) {
         (Value::Object(base), Value::Object(other)) => {
@@ -63,6 +69,7 @@ pub(super) fn merge(base: &mut Value, other: Value) {
                 merge(base.entry(key).or_insert(Value::Null), value);
             }
         }
+        (Value::Object(_), Value::Null) => {}
         (base, other) => *base = other,
     }
 }
@@ -73,8 +80,16 @@ pub(super) fn profile_name(entry: &Value) -> Option<&str> {
     name.as_str().filter(|name| !name.is_empty())
 }
 
-/// Returns the settings of `entry` on top of those of `profile`, which may be null.
-pub(super) fn resolve(entry: &Value, profile: &Value, wanted: Region<'_>) -> Result<Cloud, String> {
+/// Returns the settings of `entry` on top of those of `profile`, which may be null. Without `wanted`, the cloud's first
+/// region applies.
+pub(super) fn resolve(
+    entry: &Value,
+    profile: &Value,
+    wanted: Option<&str>,
+) -> Result<Cloud, String> {
+    for layer in [entry, profile] {
+        yaml::reject_tags(layer).map_err(|cause| cause.to_string())?;
+    }
     if !entry.is_object() {
         return Err("it is not a mapping of settings".to_owned());
     }
@@ -108,19 +123,61 @@ pub(super) fn resolve(entry: &Value, profile: &Value, wanted: Region<'_>) -> Res
     }
     for name in TEMPLATES {
         if let Some(template) = cloud.text(&[name]) {
-            let text =
-                expand(template, &cloud.settings).map_err(|cause| format!("{name}: {cause}"))?;
+            let is_path = matches!(name, "cacert" | "cert" | "key");
+            let text = expand(template, &cloud.settings, is_path);
+            let text = text.map_err(|cause| format!("{name}: {cause}"))?;
             cloud.set(name, &text);
         }
     }
+    cloud.warnings = warnings(&cloud, &top, &auth, wanted);
+    Ok(cloud)
+}
+
+/// Returns warnings about settings that have no effect. `top` and `auth` are the settings beside and inside `auth`.
+fn warnings(
+    cloud: &Cloud,
+    top: &BTreeMap<String, String>,
+    auth: &BTreeMap<String, String>,
+    wanted: Option<&str>,
+) -> Vec<String> {
+    let mut found = Vec::new();
     for name in UNSUPPORTED {
         if cloud.text(&[name]).is_some() {
-            cloud.warnings.push(format!(
+            found.push(format!(
                 "the cloud setting {name} is not supported and has no effect"
             ));
         }
     }
-    Ok(cloud)
+    for (name, inside) in auth.iter().filter(|(_, value)| !value.is_empty()) {
+        if let Some(beside) = top.get(name)
+            && !beside.is_empty()
+            && beside != inside
+        {
+            let place = match cloud.settings.get(name) == Some(beside) {
+                true => "beside",
+                false => "inside",
+            };
+            found.push(format!(
+                "the cloud sets {name} twice, and the value {place} auth is used"
+            ));
+        }
+    }
+    if cloud
+        .text(&["insecure"])
+        .is_some_and(|text| boolean(text).is_none())
+    {
+        found.push(
+            "the cloud setting insecure is neither true nor false and has no effect".to_owned(),
+        );
+    }
+    if let (Some(wanted), Some(used)) = (wanted, cloud.text(&["image_region_name"]))
+        && wanted != used
+    {
+        found.push(format!(
+            "the cloud's image_region_name {used} overrides the requested region {wanted}"
+        ));
+    }
+    found
 }
 
 /// Copies the members of `layer` into `settings`. Null clears a setting, and a list is joined with commas.
@@ -140,7 +197,7 @@ fn overlay(settings: &mut BTreeMap<String, String>, layer: &Value) {
 fn choose_region(
     entry: &Value,
     profile: &Value,
-    wanted: Region<'_>,
+    wanted: Option<&str>,
 ) -> Result<(String, Value), String> {
     let keys = ["regions", "region_name", "region-name"];
     let mut places = [entry, profile]
@@ -152,10 +209,7 @@ fn choose_region(
             names.split(',').map(Value::from).collect()
         }
         Some(Value::String(name)) if !name.is_empty() => {
-            let name = match wanted {
-                Region::Flag(wanted) => wanted,
-                Region::First | Region::Variable(_) => name.as_str(),
-            };
+            let name = wanted.unwrap_or(name.as_str());
             return Ok((name.to_owned(), Value::Null));
         }
         Some(Value::Object(_)) => return Err("regions must be a list".to_owned()),
@@ -165,7 +219,7 @@ fn choose_region(
         .iter()
         .map(split_region)
         .collect::<Result<Vec<_>, _>>()?;
-    let (Region::Flag(wanted) | Region::Variable(wanted)) = wanted else {
+    let Some(wanted) = wanted else {
         return Ok(regions.into_iter().next().unwrap_or_default());
     };
     if regions.is_empty() {
@@ -191,8 +245,17 @@ fn split_region(region: &Value) -> Result<(String, Value), String> {
     Ok((name.to_owned(), Value::Object(values)))
 }
 
-/// Replaces each `{name}` with that setting, in one pass. `{{` and `}}` stand for braces.
-fn expand(template: &str, settings: &BTreeMap<String, String>) -> Result<String, String> {
+/// Replaces each `{name}` with that setting, in one pass. `{{` and `}}` stand for braces. A path whose braces do not name a
+/// setting stays as it is.
+fn expand(
+    template: &str,
+    settings: &BTreeMap<String, String>,
+    is_path: bool,
+) -> Result<String, String> {
+    let invalid = |cause: String| match is_path {
+        true => Ok(template.to_owned()),
+        false => Err(cause),
+    };
     let mut text = String::new();
     let mut rest = template;
     while let Some((before, after)) = rest.split_once('{') {
@@ -202,9 +265,13 @@ fn expand(template: &str, settings: &BTreeMap<String, String>) -> Result<String,
             rest = after;
             continue;
         }
-        let (name, after) = after.split_once('}').ok_or("a { is not closed")?;
-        let value = settings.get(name);
-        text.push_str(value.ok_or_else(|| format!("{{{name}}} is not a setting of the cloud"))?);
+        let Some((name, after)) = after.split_once('}') else {
+            return invalid("a { is not closed".to_owned());
+        };
+        let Some(value) = settings.get(name) else {
+            return invalid(format!("{{{name}}} is not a setting of the cloud"));
+        };
+        text.push_str(value);
         if text.len() > MAX_EXPANDED_BYTES {
             return Err(format!(
                 "it expands to more than {MAX_EXPANDED_BYTES} bytes"

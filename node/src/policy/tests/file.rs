@@ -115,6 +115,7 @@ fn errors_name_the_file_the_line_and_the_rule() {
         ("just text\n", "policy.yaml:1: expected a mapping"),
         ("a: '@'\n---\nb: '@'\n", "a second document"),
         ("'': '@'\n", "policy.yaml:1: a rule name is empty"),
+        ("a: !vault x\n", "policy.yaml:1: this YAML tag"),
         ("a: [\n", "policy.yaml:"),
         ("a: \"unclosed\n", "policy.yaml:"),
         ("a: @\n", "policy.yaml:1:"),

@@ -1,0 +1,118 @@
+//! Fills the gaps of a cloud from the `OS_*` variables. Variables never override a setting of the cloud.
+
+use super::{ADDRESSES, Cloud, Environment, settings};
+
+const SECRETS: &[&str] = &["password", "token", "application_credential_secret"];
+
+const USERS: &[&str] = &["user_id", "username", "user_name"];
+
+const CREDENTIALS: &[&str] = &["application_credential_id", "application_credential_name"];
+
+/// Domains that apply to both the user and the project.
+const SHARED_DOMAINS: &[&str] = &[
+    "domain_id",
+    "domain_name",
+    "default_domain_id",
+    "default_domain_name",
+    "default_domain",
+];
+
+/// Groups of settings that variables may supply, each paired with other settings that rule the group out. If a cloud
+/// has any setting of a group, it takes none of that group from the environment, so `OS_PROJECT_ID` cannot override
+/// its `project_name`.
+const GROUPS: [(&[&str], &[&str]); 12] = [
+    (&["auth_type"], SECRETS),
+    (SECRETS, &[]),
+    (&["auth_url"], &[]),
+    (USERS, &[]),
+    (CREDENTIALS, &[]),
+    (&["user_domain_id", "user_domain_name"], SHARED_DOMAINS),
+    (
+        &["project_domain_id", "project_domain_name"],
+        SHARED_DOMAINS,
+    ),
+    (
+        SHARED_DOMAINS,
+        &[
+            "user_domain_id",
+            "user_domain_name",
+            "project_domain_id",
+            "project_domain_name",
+            "trust_id",
+            "system_scope",
+        ],
+    ),
+    (
+        &["project_id", "project_name", "trust_id", "system_scope"],
+        &["domain_id", "domain_name"],
+    ),
+    (&["interface"], &[]),
+    (&["cacert"], &[]),
+    (&["cert", "key"], &[]),
+];
+
+/// Settings besides [`ADDRESSES`] that variables set only in the cloud that they describe themselves.
+const NEVER_SUPPLIED: [&str; 6] = [
+    "insecure",
+    "verify",
+    "image_interface",
+    "image_region_name",
+    "image_service_name",
+    "image_service_type",
+];
+
+/// Copies from `variables` each group of settings that `cloud` does not set.
+pub(super) fn fill(cloud: &mut Cloud, variables: &Cloud) {
+    let mut names = Vec::new();
+    for (group, others) in GROUPS {
+        if cloud.text(group).or(cloud.text(others)).is_none() {
+            names.extend(group.iter().copied().filter(|name| fits_login(cloud, name)));
+        }
+    }
+    for name in names {
+        if let Some(value) = variables.text(&[name]) {
+            cloud.set(name, value);
+        }
+    }
+}
+
+/// Returns false if the setting `name` would change the way that the cloud logs in.
+fn fits_login(cloud: &Cloud, name: &str) -> bool {
+    if !matches!(name, "auth_url" | "auth_type") && !SECRETS.contains(&name) {
+        return true;
+    }
+    let has = |names: &[&str]| cloud.text(names).is_some();
+    // A cloud that only gives the address of an Image API must not receive the secrets of another cloud.
+    let has_login = has(&["auth_url"]) || has(USERS) || has(CREDENTIALS);
+    if has(&["endpoint", "url"]) || has(&ADDRESSES) && !has_login {
+        return false;
+    }
+    let secret = match cloud.text(&["auth_type"]) {
+        Some("token" | "v3token" | "admin_token" | "token_endpoint") => "token",
+        Some("v3applicationcredential") => "application_credential_secret",
+        Some(_) => "password",
+        None if has(CREDENTIALS) => "application_credential_secret",
+        None if has(USERS) => "password",
+        None => return true,
+    };
+    name == secret || name == "auth_url"
+}
+
+/// Returns the names of the variables whose values differ from the settings of `cloud`.
+pub(super) fn ignored(cloud: &Cloud, variables: &Cloud, environment: &Environment) -> Vec<String> {
+    let is_ignored = |variable: &&String| {
+        let name = variable.strip_prefix("OS_").unwrap_or_default();
+        let name = name.to_ascii_lowercase();
+        let name = settings::current_name(&name);
+        let is_known = GROUPS.iter().any(|(group, _)| group.contains(&name))
+            || ADDRESSES.contains(&name)
+            || NEVER_SUPPLIED.contains(&name);
+        match (variables.text(&[name]), cloud.text(&[name])) {
+            (Some("password" | "v3password"), None) if name == "auth_type" => {
+                cloud.text(&["password"]).is_none()
+            }
+            (given, used) => is_known && given.is_some() && given != used,
+        }
+    };
+    environment.keys().filter(is_ignored).cloned().collect()
+}
