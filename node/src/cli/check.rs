@@ -12,6 +12,7 @@ use super::{
 use crate::{
     config::{Config, ConfigError, Override, Problem},
     policy::{Policy, Sources},
+    terminal::plain,
 };
 
 /// The output of `-o json`.
@@ -40,7 +41,7 @@ pub(super) fn run(loaded: Result<Config, ConfigError>, output: Output) -> ExitCo
         // Policy problems show up only when the policy file is loaded.
         match Policy::load(Sources::of(&config.auth)) {
             Ok(policy) => warnings.extend(policy.warnings()),
-            Err(error) => problems.push(Problem::new(error.key(), error.to_string())),
+            Err(error) => problems.push(Problem::new(error.key(), plain(&error.to_string()))),
         }
         warnings.extend(surroundings::warnings(config));
     }
@@ -71,7 +72,7 @@ fn table(report: &Report<'_>) -> String {
         let _ = writeln!(text, "error    {problem}");
     }
     for warning in &report.warnings {
-        let _ = writeln!(text, "warning  {warning}");
+        let _ = writeln!(text, "warning  {}", plain(&warning.to_string()));
     }
     if report.ok {
         text.push_str("ok\n");

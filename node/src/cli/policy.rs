@@ -13,6 +13,7 @@ use super::{
 use crate::{
     auth::Context,
     policy::{Rules, Sources, Target, explain::Explained},
+    terminal::plain,
 };
 
 #[derive(Debug, Subcommand)]
@@ -139,8 +140,8 @@ fn rules(config: &ConfigFile, file: Option<&PathBuf>) -> Result<Rules, String> {
         };
     }
     Rules::load(&sources).map_err(|error| match file {
-        Some(_) => error.to_string(),
-        None => format!("{}: {error}", error.key()),
+        Some(_) => plain(&error.to_string()),
+        None => plain(&format!("{}: {error}", error.key())),
     })
 }
 
@@ -159,7 +160,7 @@ fn list(rules: &Rules, output: Output) -> ExitCode {
     let mut text = String::new();
     for Listed { name, rule, from } in rows {
         // Writing to a String cannot fail.
-        let _ = writeln!(text, "{name}: {rule:?}\n    # {from}");
+        let _ = writeln!(text, "{}: {rule:?}\n    # {}", plain(name), plain(from));
     }
     print(text.as_bytes(), 0)
 }
@@ -185,7 +186,7 @@ fn check(rules: Result<Rules, String>, output: Output) -> ExitCode {
     let mut text = String::new();
     for (kind, lines) in [("error  ", &report.problems), ("warning", &report.warnings)] {
         for line in lines {
-            let _ = writeln!(text, "{kind}  {line}");
+            let _ = writeln!(text, "{kind}  {}", plain(line));
         }
     }
     if report.ok {
@@ -241,6 +242,6 @@ fn explain(rules: &Rules, name: &str, asked: &Asked, output: Output) -> ExitCode
         Some(false) => "refused",
         None => "a server decides, which is not asked",
     };
-    let text = format!("{verdict}, by {}\n{checks}", rule.place);
+    let text = format!("{verdict}, by {}\n{checks}", plain(&rule.place));
     print(text.as_bytes(), code)
 }

@@ -267,10 +267,21 @@ impl DraftRule {
                 self.name
             )
         });
+        let quoted = self.defined.as_ref();
+        let quoted = quoted.filter(|defined| matches!(defined.check, Check::Never));
+        let quoted = quoted.and_then(|defined| language::find_quoted_check(&defined.text));
+        let quoted = quoted.map(|check| {
+            format!(
+                "{}: rule `{}` always denies, as in Glance: remove the quotes after the colon in `{check}`",
+                self.place(),
+                self.name
+            )
+        });
         self.unused()
             .into_iter()
             .chain(property)
             .chain(service)
+            .chain(quoted)
             .collect()
     }
 

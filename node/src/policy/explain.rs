@@ -80,7 +80,7 @@ impl Explained {
             Some(false) => "no ",
             None => "?  ",
         };
-        let Self { check, below, .. } = self;
+        let (check, below) = (crate::terminal::plain(&self.check), &self.below);
         writeln!(f, "{outcome} {:indent$}{check}", "", indent = depth * 2)?;
         below.iter().try_for_each(|below| below.write(f, depth + 1))
     }

@@ -8,7 +8,8 @@
 //! attribute of the target: `project_id` (or `owner`), `visibility`, `member_id`, `id`, or any other attribute or
 //! custom property of an image. A missing attribute matches nothing, and a null attribute matches the literal `None`.
 //!
-//! Glance logs an unparsable rule and then always denies it. Glimpse treats it as an error at load time.
+//! Glance logs an unparsable rule and then always denies it. Glimpse treats it as an error at load time, except for the
+//! mistake that [`find_quoted_check`] finds.
 
 use super::check::{Attribute, Caller, Check, Part, Subject, Template};
 
@@ -58,6 +59,9 @@ pub(super) fn parse(text: &str, intern: &mut Intern<'_>) -> Result<Check, Syntax
     if text.is_empty() {
         return Ok(Check::Always);
     }
+    if find_quoted_check(text).is_some() {
+        return Ok(Check::Never);
+    }
     let tokens = tokens(text)?;
     if tokens.is_empty() {
         return Err(SyntaxError::Blank);
@@ -73,6 +77,16 @@ pub(super) fn parse(text: &str, intern: &mut Intern<'_>) -> Result<Check, Syntax
         Some(Token::Close) => Err(SyntaxError::Parentheses),
         Some(token) => Err(SyntaxError::MissingOperator(token.to_string())),
     }
+}
+
+/// Returns the first check with quotes on both sides of the colon, such as `'public':'%(visibility)s'`. oslo.policy
+/// takes that word for a string and makes the whole rule `!`.
+pub(super) fn find_quoted_check(text: &str) -> Option<&str> {
+    let words = text.split_whitespace();
+    words.map(|word| word.trim_start_matches('(')).find(|word| {
+        let kind = word.split_once(':').and_then(|(kind, _)| unquote(kind));
+        kind.is_some() && unquote(word).is_some()
+    })
 }
 
 /// Parses a rule in list form. The outer list is joined by `or` and each inner list by `and`; each string is a single
@@ -135,7 +149,7 @@ fn tokens(text: &str) -> Result<Vec<Token<'_>>, SyntaxError> {
     for word in text.split_whitespace() {
         let rest = word.trim_start_matches('(');
         tokens.extend(std::iter::repeat_n(Token::Open, word.len() - rest.len()));
-        // oslo.policy treats a word enclosed in quotes, such as `'a':'b'`, as a string and then rejects the whole
+        // oslo.policy treats a word enclosed in quotes, such as `'admin'`, as a string and then rejects the whole
         // rule.
         if unquote(rest).is_some() {
             return Err(SyntaxError::NotACheck(rest.into()));

@@ -65,3 +65,15 @@ async fn names_keys_and_values_cannot_control_the_terminal() {
         assert!(statuses.count() <= 1, "{shown:?}");
     }
 }
+
+#[tokio::test]
+async fn a_rule_name_cannot_forge_a_line() {
+    let folder = tempfile::tempdir().unwrap();
+    for (rule, code) in [("@", 1), ("not", 2)] {
+        let text = json!({"a\nforged": rule}).to_string();
+        fs::write(folder.path().join("policy.yaml"), text).unwrap();
+        let output = glimpse(folder.path(), &["policy", "check", "policy.yaml"], &[]).await;
+        assert_eq!(output.code, Some(code), "{}", output.stdout);
+        assert_eq!(output.stdout.lines().count(), 1, "{}", output.stdout);
+    }
+}

@@ -78,7 +78,6 @@ fn a_rule_that_cannot_be_read_is_an_error() {
         ("(role:a role:b)", "before `role:b`"),
         ("admin", "`admin` is not a check"),
         ("'admin'", "not a check"),
-        ("role:a or 'public':'%(visibility)s'", "not a check"),
         // Parentheses are separate tokens only at the ends of a word.
         ("not(role:a)", "no attribute `not(role`"),
         (":x", "not a check"),
@@ -96,6 +95,15 @@ fn a_rule_that_cannot_be_read_is_an_error() {
         let error = parse(rule).unwrap_err().to_string();
         assert!(error.contains(part), "{rule}: {error}");
     }
+}
+
+#[test]
+fn quotes_after_the_colon_make_the_rule_deny_with_a_warning() {
+    let rule = "role:a or 'public':'%(visibility)s'";
+    assert_eq!(outcomes(rule), [false; 8]);
+    let warnings = policy(&format!("get_image: {rule:?}")).unwrap().warnings();
+    let expected = "remove the quotes after the colon";
+    assert!(warnings[0].message.contains(expected), "{warnings:?}");
 }
 
 #[test]
