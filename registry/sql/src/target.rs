@@ -2,9 +2,11 @@
 
 use std::{fmt, fs::File, io::Read as _, path::PathBuf};
 
-use percent_encoding::percent_decode_str;
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
 use url::Url;
+
+const UNENCODED_AT: &str = "cannot be parsed: write an @ in the password as %40";
 
 /// Whose SQL it speaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,9 +41,19 @@ impl Target {
                 path => Ok(Self(Place::File(path.into()))),
             };
         }
-        let url = Url::parse(url).map_err(|cause| format!("is no URL: {cause}"))?;
+        let url =
+            Url::parse(&Self::encode_login(url)).map_err(|cause| format!("is no URL: {cause}"))?;
         if !matches!(url.scheme().split('+').next(), Some("mysql" | "mariadb")) {
             return Err("must begin with sqlite:/// or mysql://".to_owned());
+        }
+        // In `user:a@b/c@host/name`, parts of the password would be shown as the host and the name.
+        let has_host = |part: &str| {
+            part.split_once('@')
+                .is_some_and(|(_, rest)| rest.contains('/'))
+        };
+        let mut parts = url.fragment().into_iter().chain([url.path()]);
+        if parts.any(has_host) {
+            return Err(UNENCODED_AT.to_owned());
         }
         let text = |part: &str| percent_decode_str(part).decode_utf8_lossy().into_owned();
         let name = text(url.path().trim_start_matches('/'));
@@ -60,6 +72,18 @@ impl Target {
         Ok(Self(Place::Server(Box::new(parameters(options, &url)?))))
     }
 
+    /// Percent-encodes `/`, `?`, `#` and `@` in the user and password of a URL. SQLAlchemy accepts the first three
+    /// unencoded, because it reads the password up to the next `@`.
+    pub fn encode_login(url: &str) -> String {
+        const RESERVED: &AsciiSet = &CONTROLS.add(b'/').add(b'?').add(b'#').add(b'@');
+        match split_login(url) {
+            Some((scheme, login, rest)) => {
+                format!("{scheme}://{}{rest}", utf8_percent_encode(login, RESERVED))
+            }
+            None => url.to_owned(),
+        }
+    }
+
     /// Whose SQL it speaks.
     pub const fn dialect(&self) -> Dialect {
         match self.0 {
@@ -67,6 +91,23 @@ impl Target {
             Place::Server(_) => Dialect::MySql,
         }
     }
+}
+
+/// Splits a URL into its scheme, its `user:password`, and the rest from `@` on. Returns `None` if it has no password.
+fn split_login(url: &str) -> Option<(&str, &str, &str)> {
+    let (scheme, rest) = url.split_once("://")?;
+    let (user, after_user) = rest.split_once(':')?;
+    let (password, after) = after_user.split_once('@')?;
+    // `user@host:port/name?unix_socket=a@b` has no password.
+    let is_parameter = user.contains('@') && password.contains('?') && password.contains('=');
+    if user.contains('/') || is_parameter {
+        return None;
+    }
+    // A host name has no `@`, so any before it belongs to the password.
+    let host = after.split(['/', '?', '#']).next()?;
+    let more = host.rfind('@').map_or(0, |index| index + 1);
+    let (login, rest) = rest.split_at_checked(user.len() + 1 + password.len() + more)?;
+    Some((scheme, login, rest))
 }
 
 fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnectOptions, String> {
@@ -101,6 +142,10 @@ fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnec
             "unix_socket" => options.socket(&*value),
             // Python's own business.
             "charset" | "plugin" => options,
+            // The key may be part of a password.
+            _ if url.query().is_some_and(|query| query.contains('@')) => {
+                return Err(format!("has an unknown parameter, or {UNENCODED_AT}"));
+            }
             _ => {
                 let known = "ssl_ca, ssl_cert, ssl_key, ssl_mode, unix_socket";
                 return Err(format!("has the parameter {key:?}; known are {known}"));
@@ -185,5 +230,33 @@ mod tests {
         assert_eq!(cleaned_pem(path), Ok(None));
         std::fs::write(path, "\u{feff}pem\r\n").unwrap();
         assert_eq!(cleaned_pem(path), Ok(Some(b"pem\n".to_vec())));
+    }
+
+    #[test]
+    fn passwords_end_where_sqlalchemy_ends_them_and_are_never_shown() {
+        for (password, encoded) in [
+            ("p#a/ss?x", "p%23a%2Fss%3Fx"),
+            ("12/Secret?a=b", "12%2FSecret%3Fa=b"),
+            ("a@b:%40", "a%40b:%40"),
+        ] {
+            let url = format!("mysql://u:{password}@db/g");
+            assert_eq!(
+                Target::encode_login(&url),
+                format!("mysql://u:{encoded}@db/g")
+            );
+            let shown = Target::parse(&url, None).unwrap().to_string();
+            assert_eq!(shown, "mysql://u@db:3306/g");
+        }
+        for password in ["a@b/Secret", "a@b/c?Secret", "a@Secret/c#d"] {
+            let url = format!("mysql://u:{password}@db/g");
+            let error = Target::parse(&url, None).err().unwrap();
+            assert!(
+                error.contains("%40") && !error.contains("Secret"),
+                "{error}"
+            );
+        }
+        for url in ["mysql://u@db:1/g?unix_socket=/a@b", "sqlite:///a:b@c"] {
+            assert_eq!(Target::encode_login(url), url);
+        }
     }
 }

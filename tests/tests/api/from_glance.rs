@@ -239,6 +239,8 @@ async fn drop_in_files_override_the_main_file_in_the_order_of_their_names() {
         ("glance-api.conf glance-api.conf.d", 9),
         ("glance-api.conf site/site.conf", 5),
         ("glance-api.conf site", 5),
+        ("glance-api.conf site/site.conf glance-api.conf.d", 9),
+        ("glance-api.conf glance-api.conf.d site/site.conf", 5),
     ] {
         let words: Vec<&str> = arguments.split(' ').collect();
         let (table, output) = convert_with(folder.path(), &files, &words).await;
@@ -395,4 +397,45 @@ async fn a_password_survives_the_escaping_of_output() {
         table["auth"]["keystone"]["password"].as_str(),
         Some(password)
     );
+}
+
+#[tokio::test]
+async fn files_beside_a_drop_in_directory_are_found_or_reported() {
+    let folder = tempfile::tempdir().unwrap();
+    let text = format!("{SMALL}[DEFAULT]\nshow_image_direct_url = true\n");
+    let files = [
+        ("glance.conf.d/00.conf", text.as_str()),
+        ("glance.conf", ""),
+        ("policy.yaml", "get_image_location: role:admin"),
+        ("schema-image.json", "{}"),
+    ];
+    for argument in ["glance.conf.d", "glance.conf.d/00.conf"] {
+        let (table, output) = convert_with(folder.path(), &files, &[argument]).await;
+        assert!(table["auth"].get("policy_file").is_some());
+        assert!(table["image_format"].get("schema_file").is_some());
+        for note in [
+            "/glance.conf: is not read",
+            "/policy.yaml:1: Glimpse applies get_image_location",
+        ] {
+            assert!(output.stderr.contains(note), "{}", output.stderr);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_database_url_is_carried_with_any_password_and_without_an_option_file() {
+    let folder = tempfile::tempdir().unwrap();
+    let text = format!(
+        "{SMALL}[database]\nconnection = mysql+pymysql://glance:12/hunter2?a#@127.0.0.1:1/glance\
+         ?read_default_file=/etc/my.cnf&charset=utf8&read_default_group=g\n"
+    );
+    let files = [("glance-api.conf", text.as_str())];
+    let words = ["--with-database", "glance-api.conf"];
+    let (table, output) = convert_with(folder.path(), &files, &words).await;
+    let url = "mysql+pymysql://glance:12%2Fhunter2%3Fa%23@127.0.0.1:1/glance?charset=utf8";
+    assert_eq!(table["registry"]["url"].as_str(), Some(url));
+    for name in ["read_default_file", "read_default_group"] {
+        assert!(output.stderr.contains(name), "{}", output.stderr);
+    }
+    assert!(!output.stderr.contains("hunter2"), "{}", output.stderr);
 }

@@ -54,7 +54,8 @@ fn add_connection(url: &str, is_wanted: bool, draft: &mut Draft) {
         let why = "the node starts without Glance's images: add --with-database to serve them (ops/DATABASE.md)";
         return draft.say(Said::Lost, source, why);
     }
-    let kind = match Target::parse(url, None).map(|target| target.dialect()) {
+    let url = remove_option_file(&Target::encode_login(url), &source, draft);
+    let kind = match Target::parse(&url, None).map(|target| target.dialect()) {
         Ok(Dialect::MySql) => "mysql",
         Ok(Dialect::Sqlite) => "sqlite",
         Err(why) => return draft.say(Said::Lost, source, why),
@@ -63,6 +64,30 @@ fn add_connection(url: &str, is_wanted: bool, draft: &mut Draft) {
     draft.set("registry.url", url, &source);
     let why = "run `glimpse registry migrate` before the first start (ops/DATABASE.md)";
     draft.say(Said::Note, source, why);
+}
+
+/// Removes and reports the parameters that make PyMySQL read a MySQL option file.
+fn remove_option_file(url: &str, source: &str, draft: &mut Draft) -> String {
+    let Some((base, query)) = url.split_once('?') else {
+        return url.to_owned();
+    };
+    let mut kept = Vec::new();
+    for parameter in query.split('&') {
+        match parameter.split_once('=') {
+            Some((name @ ("read_default_file" | "read_default_group"), _)) => {
+                let why = format!(
+                    "{name} is left out, because the node reads no MySQL option file: add that file's TLS settings to \
+                     registry.url"
+                );
+                draft.say(Said::Lost, source, why);
+            }
+            _ => kept.push(parameter),
+        }
+    }
+    match kept.is_empty() {
+        true => base.to_owned(),
+        false => format!("{base}?{}", kept.join("&")),
+    }
 }
 
 /// Writes the key to a new file that only its owner can read, and returns the absolute path. If the file exists, it

@@ -78,6 +78,7 @@ pub(super) fn read(arguments: &[PathBuf], draft: &mut Draft) -> Result<(Options,
     if paths.len() > MAX_FILES {
         return Err(format!("there are more than {MAX_FILES} files to read"));
     }
+    report_unread(&paths, draft);
     let mut texts = Vec::new();
     let mut referred: Vec<PathBuf> = Vec::new();
     for path in paths {
@@ -104,6 +105,12 @@ pub(super) fn read(arguments: &[PathBuf], draft: &mut Draft) -> Result<(Options,
     // `glance-api.conf`.
     files.folders.dedup();
     files.folders.reverse();
+    let parents = files
+        .folders
+        .iter()
+        .filter_map(|folder| drop_in_parent(folder));
+    let parents = Vec::from_iter(parents.map(Path::to_owned));
+    files.folders.extend(parents);
     let is_drop_in = |folder: &PathBuf| DROP_INS.contains(&file_name(folder));
     files.folders.sort_by_key(is_drop_in);
     Ok((options, files))
@@ -144,6 +151,9 @@ fn order(arguments: &[PathBuf], draft: &mut Draft) -> Result<Vec<PathBuf>, Strin
             draft.say(Said::Note, path.display().to_string(), why);
         }
     }
+    // A drop-in file that is named after the main file keeps its position, as with `--config-dir`.
+    let later = Vec::from_iter(paths.iter().skip_while(|path| **path != main).cloned());
+    drop_ins.retain(|path| !later.contains(path));
     paths.retain(|path| !drop_ins.contains(path));
     let mut ordered = Vec::from_iter(import);
     for path in paths {
@@ -154,6 +164,29 @@ fn order(arguments: &[PathBuf], draft: &mut Draft) -> Result<Vec<PathBuf>, Strin
         }
     }
     Ok(ordered)
+}
+
+/// Returns Glance's configuration directory if `folder` is a drop-in directory inside it.
+fn drop_in_parent(folder: &Path) -> Option<&Path> {
+    let parent = folder.parent();
+    parent.filter(|_| file_name(folder).ends_with(".conf.d"))
+}
+
+/// Reports files in Glance's configuration directory that Glance may read and that are not among `paths`.
+fn report_unread(paths: &[PathBuf], draft: &mut Draft) {
+    let folders = paths.iter().filter_map(|path| match file_name(path) {
+        MAIN => path.parent(),
+        _ => drop_in_parent(path.parent()?),
+    });
+    for folder in BTreeSet::from_iter(folders) {
+        for name in ["glance.conf", MAIN, IMPORT] {
+            let path = folder.join(name);
+            if path.exists() && !paths.contains(&path) {
+                let why = "is not read; add it to the arguments if your Glance reads it";
+                draft.say(Said::Note, path.display().to_string(), why);
+            }
+        }
+    }
 }
 
 /// Lists the `*.conf` files in a directory, sorted by name. Stops early once the file limit is exceeded.

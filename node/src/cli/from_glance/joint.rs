@@ -1,6 +1,9 @@
 //! Converts settings that depend on more than one Glance option.
 
-use std::net::{IpAddr, SocketAddr};
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+};
 
 use super::{
     account,
@@ -11,6 +14,7 @@ use super::{
     paste::Pipeline,
     types,
 };
+use crate::policy::{Rules, Sources};
 
 /// The path of the health check's disable file in Glance's stock paste file.
 const DISABLED: &str = "/etc/glance/healthcheck_disable";
@@ -143,7 +147,8 @@ fn logs(options: &Options, draft: &mut Draft) {
 fn policy(options: &Options, files: &Files, draft: &mut Draft) {
     let group = "oslo_policy";
     let file = options.non_empty(group, "policy_file");
-    match files.find(file.as_deref().unwrap_or("policy.yaml")) {
+    let found = files.find(file.as_deref().unwrap_or("policy.yaml"));
+    match &found {
         Some(path) => {
             let source = option(group, "policy_file");
             draft.set(
@@ -178,6 +183,12 @@ fn policy(options: &Options, files: &Files, draft: &mut Draft) {
         .filter_map(|folder| files.find(folder))
         .map(|folder| folder.to_string_lossy().into_owned())
         .collect();
+    let sources = Sources {
+        file: found,
+        dirs: folders.iter().map(PathBuf::from).collect(),
+        ..Sources::none()
+    };
+    note_location_rule(options, &sources, draft);
     if !folders.is_empty() {
         draft.set("auth.policy_dirs", folders, &option(group, "policy_dirs"));
     }
@@ -190,6 +201,23 @@ fn policy(options: &Options, files: &Files, draft: &mut Draft) {
             path,
             &option(DEFAULT, name),
         );
+    }
+}
+
+/// Adds a note if locations are shown and the policy files define `get_image_location`. `glimpse check` reports policy
+/// files that cannot be loaded.
+fn note_location_rule(options: &Options, sources: &Sources, draft: &mut Draft) {
+    const RULE: &str = "get_image_location";
+    let switches = ["show_image_direct_url", "show_multiple_locations"];
+    if switches.iter().any(|name| options.is_true(DEFAULT, name))
+        && let Ok(rules) = Rules::load(sources)
+        && let Some(rule) = rules.named(RULE).filter(|rule| !rule.is_default())
+    {
+        let why = format!(
+            "Glimpse applies {RULE} when it shows or lists images, and Glance 33 does not; remove the rule if Nova \
+             or Cinder must see the locations of other projects' images (SEMANTICS.md)"
+        );
+        draft.say(Said::Note, rule.place.to_string(), why);
     }
 }
 

@@ -108,13 +108,13 @@ fn kind_of(name: &str) -> &str {
     }
 }
 
-/// Moves store options from `[DEFAULT]`, where old Glance releases had them, to `[glance_store]`. Does nothing if the
-/// configuration selects its stores in a newer way.
+/// Moves store options from `[DEFAULT]`, where old Glance releases had them, to `[glance_store]`. If that group sets
+/// anything, the options are reported instead. Does nothing if `enabled_backends` is set.
 pub(super) fn adopt_old_options(options: &mut Options, draft: &mut Draft) {
-    let has_backends = options.non_empty(DEFAULT, "enabled_backends").is_some();
-    if has_backends || options.has(SHARED, "default_store") {
+    if options.non_empty(DEFAULT, "enabled_backends").is_some() {
         return;
     }
+    let is_modern = !options.names(SHARED).is_empty();
     for old in options.names(DEFAULT) {
         let name = match old.as_str() {
             "known_stores" => "stores",
@@ -122,7 +122,12 @@ pub(super) fn adopt_old_options(options: &mut Options, draft: &mut Draft) {
             name if store_table::find(name).is_some_and(|row| row.group != "store") => name,
             _ => continue,
         };
-        if !options.has(SHARED, name) {
+        if is_modern {
+            options.remove(DEFAULT, &old);
+            let why =
+                "Glance 33 ignores it in this group; move it to [glance_store] if it should apply";
+            draft.say(Said::Lost, option(DEFAULT, &old), why);
+        } else if !options.has(SHARED, name) {
             options.rename((DEFAULT, &old), (SHARED, name));
             let why = "is read as in old releases of Glance; Glance 33 ignores it in this group";
             draft.say(Said::Note, option(DEFAULT, &old), why);

@@ -71,6 +71,16 @@ impl Row {
             Key(key, write) => match write(value) {
                 Ok(value) if write(self.default).is_ok_and(|default| default == value) => {}
                 Ok(value) => return Some((key, value)),
+                // Leaving out such a list would lift the restriction that it is meant to set.
+                Err(why) if why == types::NO_BRACKETS && !value.trim().is_empty() => {
+                    let list = write(&format!("[{}]", value.trim().trim_matches(['[', ']'])));
+                    let why = match list.is_ok() {
+                        true => format!("{why}; it is carried as if it had them"),
+                        false => why,
+                    };
+                    draft.say(Said::Lost, source, why);
+                    return list.ok().map(|list| (key, list));
+                }
                 Err(why) => draft.say(Said::Lost, source, why),
             },
             Dropped(why) => draft.say(Said::Dropped, source, why),

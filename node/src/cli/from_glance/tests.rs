@@ -394,7 +394,7 @@ fn stores_in_the_default_group_of_an_old_file_are_carried() {
     for text in [
         "default_store = rbd\nrbd_store_pool = old",
         "default_store = rbd\nknown_stores = glance.store.rbd.Store\nrbd_store_pool = old",
-        "default_store = rbd\n[glance_store]\nstores = glance_store._drivers.rbd.Store, rbd\nrbd_store_pool = old",
+        "[glance_store]\ndefault_store = rbd\nstores = glance_store._drivers.rbd.Store, rbd\nrbd_store_pool = old",
     ] {
         let (table, said, lost) = converted(text);
         assert!(!lost, "{said:?}");
@@ -465,4 +465,32 @@ fn unsupported_options_and_invalid_values_are_reported_as_lost() {
         assert!(said.contains(&format!("lost     {option}: ")), "{said}");
         assert!(!said.contains("hunter2"), "{said}");
     }
+}
+
+#[test]
+fn stale_store_options_in_the_default_group_are_reported_and_not_used() {
+    let (table, said, _) = converted(
+        "default_store = rbd\nfilesystem_store_datadir = /srv/stale\n[glance_store]\nstores = file",
+    );
+    assert_eq!(table["stores"].as_array().unwrap().len(), 1);
+    assert_eq!(table["stores"][0]["path"].as_str(), Some(stores::DATADIR));
+    for name in ["default_store", "filesystem_store_datadir"] {
+        let line = format!("lost     [DEFAULT] {name}: ");
+        assert!(said.concat().contains(&line), "{said:?}");
+    }
+}
+
+#[test]
+fn lists_without_brackets_are_reported_and_carried() {
+    let (table, said, _) = converted(
+        "enabled_import_methods = web-download\n[import_filtering_opts]\nallowed_hosts = 127.0.0.1\nallowed_ports = 81, 82",
+    );
+    for (key, list) in [
+        ("import.methods", toml::Value::from(vec!["web-download"])),
+        ("import.uri_filter.allowed_hosts", vec!["127.0.0.1"].into()),
+        ("import.uri_filter.allowed_ports", vec![81, 82].into()),
+    ] {
+        assert_eq!(value(&table, key), Some(&list), "{said:?}");
+    }
+    assert_eq!(said.concat().matches("as if it had them").count(), 3);
 }

@@ -2,6 +2,9 @@
 
 use std::collections::BTreeSet;
 
+/// The error of [`bracketed_list`] for a list without its brackets.
+pub(super) const NO_BRACKETS: &str = "its value must be a list in square brackets";
+
 /// Python's `str.isspace`.
 pub(super) fn is_space(c: char) -> bool {
     c.is_whitespace() || ('\x1c'..='\x1f').contains(&c)
@@ -51,7 +54,7 @@ pub(super) fn list(value: &str) -> Vec<String> {
 pub(super) fn bracketed_list(value: &str) -> Result<Vec<String>, &'static str> {
     let inside = strip(value).trim_end_matches(',').strip_prefix('[');
     let inside = inside.and_then(|rest| rest.strip_suffix(']'));
-    let inside = inside.ok_or("its value must be a list in square brackets")?;
+    let inside = inside.ok_or(NO_BRACKETS)?;
     let mut items = Vec::new();
     let mut pending = String::new();
     for part in inside.split(',') {
