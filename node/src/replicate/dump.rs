@@ -40,6 +40,9 @@ pub(crate) enum Proof {
 /// Files are readable by their owner only, because images may be private and a pre-existing directory may not be.
 const FILE_MODE: u32 = 0o600;
 
+/// The maximum size of an `ID.json` file.
+const MAX_RECORD_BYTES: u64 = 256 << 20;
+
 /// Returns a function that adds `path` to an I/O error.
 fn at(path: &Path) -> impl Fn(io::Error) -> Broken + Copy {
     move |cause| Broken::Refused(format!("{}: {cause}", path.display()))
@@ -242,11 +245,14 @@ impl Dump {
 
     async fn record(&self, id: ImageId) -> Result<Option<Record>, Broken> {
         let path = self.path(id, "json");
-        let text = match fs::read(&path).await {
+        let file = path.clone();
+        let read =
+            tokio::task::spawn_blocking(move || glimpse_text::read_at_most(file, MAX_RECORD_BYTES));
+        let text = match read.await.map_err(io::Error::other).map_err(at(&path))? {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read.map_err(at(&path))?,
         };
-        let record: Record = serde_json::from_slice(&text)
+        let record: Record = serde_json::from_str(&text)
             .map_err(io::Error::other)
             .map_err(at(&path))?;
         match record.text("id").and_then(|id| id.parse().ok()) == Some(id) {

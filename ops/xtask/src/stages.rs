@@ -254,6 +254,7 @@ pub(crate) const STAGES: &[Stage] = &[
             "tests/differential/",
             "tests/tests/replicate.rs",
             "node/src/yaml.rs",
+            "node/text/",
             "tests/libraries/",
             "tests/tests/libraries.rs",
             "node/src/cli/from_glance/",
