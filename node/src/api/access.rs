@@ -1,5 +1,5 @@
-//! What a request leaves in the log: one line, when its answer has ended, was broken off, or never
-//! came because the client had left. `ops/LOGS.md` has its fields.
+//! Access logging. Each request produces one log line, written when the response completes, is interrupted, or is
+//! abandoned because the client disconnected. `ops/LOGS.md` lists the fields.
 
 use std::{
     pin::Pin,
@@ -21,29 +21,29 @@ use crate::{
     telemetry::{Access, AccessLog},
 };
 
-/// A body so small leaves with its head: its line is written at once.
+/// Bodies up to this many bytes are sent together with the headers, so they are logged immediately.
 const SMALL: u64 = 64 << 10;
 
-/// A request under way; its line is written when this is dropped.
+/// The access log entry of a request in progress. It is written on drop.
 pub(crate) struct Line {
     log: &'static AccessLog,
-    /// Of the request.
+    /// The request ID.
     pub(crate) id: HeaderValue,
     method: Method,
     started: Instant,
-    /// The route's template.
+    /// The template of the matched route.
     pub(crate) route: &'static str,
-    /// Who is at the other end; none in tests.
+    /// The client's connection. `None` in tests.
     pub(crate) client: Option<Client>,
-    /// Once it is known.
+    /// The caller, once authenticated.
     pub(crate) caller: Option<Arc<Caller>>,
-    /// In the path.
+    /// The image ID in the request path, if any.
     pub(crate) image: Option<ImageId>,
-    /// Of a download.
+    /// Cache hits and misses, if the request is a download.
     pub(crate) chunks: Option<Arc<ChunkUse>>,
     status: u16,
     bytes: u64,
-    /// None: the answer has not come to its end.
+    /// How the response ended, or `None` if it has not ended.
     outcome: Option<&'static str>,
 }
 
@@ -65,12 +65,13 @@ impl Line {
         }
     }
 
-    /// Since the request's head was read.
+    /// Returns the time since the request headers were read.
     pub(crate) fn elapsed(&self) -> Duration {
         self.started.elapsed()
     }
 
-    /// Follows the answer to the end of its body.
+    /// Records the response status and, unless the body is small or absent, wraps the body so that the entry is written
+    /// when it ends.
     pub(crate) fn answered(mut self, response: Response) -> Response {
         self.status = response.status().as_u16();
         let bodiless = self.method == Method::HEAD
@@ -120,7 +121,7 @@ impl Drop for Line {
     }
 }
 
-/// A body whose bytes are counted as the connection takes them.
+/// A response body that counts its bytes for the access log as the connection consumes them.
 struct Followed {
     body: Body,
     line: Line,
@@ -169,7 +170,7 @@ mod tests {
         Line::new(log, method, HeaderValue::from_static("req-1"))
     }
 
-    /// The status, bytes and outcome of the one line.
+    /// Extracts the status, byte count and outcome from a single log line.
     fn said(text: &str) -> (u64, u64, String) {
         let value: serde_json::Value = serde_json::from_str(text).unwrap();
         let number = |key: &str| value[key].as_u64().unwrap();

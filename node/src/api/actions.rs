@@ -1,4 +1,4 @@
-//! `POST /v2/images/{id}/actions/{deactivate, reactivate}` (image-api 1.4), and `restore`.
+//! Handlers for `POST /v2/images/{id}/actions/{deactivate, reactivate, restore}`.
 
 use axum::response::Response;
 use glimpse_registry::{
@@ -12,7 +12,7 @@ use crate::{
     auth::Context,
 };
 
-/// Withholds the data from all but admins; 204 also when it is withheld already.
+/// Deactivates an image, so that only admins can download it. Also returns 204 if it is already deactivated.
 pub(super) async fn deactivate(
     app: &App,
     context: &Context,
@@ -22,7 +22,7 @@ pub(super) async fn deactivate(
     set(app, context, id, headers, "deactivate", Status::Deactivated).await
 }
 
-/// Gives the data back; 204 also when it is active already.
+/// Reactivates an image. Also returns 204 if it is already active.
 pub(super) async fn reactivate(
     app: &App,
     context: &Context,
@@ -32,8 +32,7 @@ pub(super) async fn reactivate(
     set(app, context, id, headers, "reactivate", Status::Active).await
 }
 
-/// Brings a deleted image back whose data is still kept (image-api 2.4: the operator's restore). For others
-/// than admins there is no such image.
+/// Restores a deleted image whose data is still retained. Non-admins get 404.
 pub(super) async fn restore(app: &App, context: &Context, id: &str) -> Result<Response, ApiError> {
     let key = id.parse::<ImageId>().ok().filter(|_| context.is_admin);
     let key = key.ok_or_else(|| ApiError::no_image(id))?;
@@ -54,7 +53,8 @@ async fn set(
 ) -> Result<Response, ApiError> {
     let image = images::find(app, context, id).await?;
     authorize::check(&app.policy, action, context, &image)?;
-    // Looked at here too: `queued` → `active` is lawful for an upload, but no reactivation.
+    // The registry's own check is not enough: it allows `queued` → `active` for uploads, which is not a valid
+    // reactivation.
     if !matches!(image.status, Status::Active | Status::Deactivated) {
         return Err(ApiError::forbidden(format!(
             "Not allowed to {action} image in status '{}'",

@@ -1,5 +1,5 @@
-//! What clients may set on an image, one attribute at a time: the image schema's rules on names and
-//! values (image-api 2.1), shared by create and PATCH.
+//! Validates and sets image attributes one at a time, following the image schema's rules for names and values. Used by
+//! both create and PATCH.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,66 +8,66 @@ use serde_json::Value;
 
 use crate::config::{ImageFormatConfig, Limits};
 
-/// Characters of a name, an owner, a tag, a property's key.
+/// Maximum length in characters of a name, owner, tag or property key.
 const TEXT_LENGTH: usize = 255;
-/// `min_disk` and `min_ram` at most.
+/// Maximum value of `min_disk` and `min_ram`.
 const INTEGER_MAX: u64 = (1 << 31) - 1;
-/// Keys with this beginning belong to the service.
+/// Property keys with this prefix are reserved for the service.
 const RESERVED_NAMESPACE: &str = "os_glance";
 
-/// Shown on an image whose last import failed: why. Clients know by the beginning of its name that it is
-/// the service's, and neither take it away nor copy it to another image.
+/// The property that explains why an image's last import failed. Its reserved prefix tells clients not to remove it or
+/// copy it to another image.
 pub(super) const LAST_IMPORT_ERROR: &str = "os_glance_last_import_error";
 
-/// Why an attribute is refused.
+/// The reason an attribute change is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Invalid {
-    /// Set by the service only.
+    /// Only the service may set the attribute.
     #[error("Attribute '{0}' is read-only.")]
     ReadOnly(String),
-    /// A name that the service keeps for itself.
+    /// The name is reserved for the service.
     #[error("Attribute '{0}' is reserved.")]
     Reserved(String),
-    /// Not of the schema.
+    /// The value does not match the image schema.
     #[error("Provided object does not match schema 'image': {name}: {reason}")]
     Schema {
-        /// Which attribute.
+        /// The attribute's name.
         name: String,
-        /// What is wrong with it.
+        /// What is wrong with the value.
         reason: String,
     },
     /// A custom property's key is empty or too long.
     #[error("Custom property '{0:.32}' must have a name of 1 to 255 characters.")]
     KeyLength(String),
-    /// A character beyond U+FFFF, which the 3-byte tables of existing databases cannot hold.
+    /// The text contains a character above U+FFFF, which existing databases with 3-byte UTF-8 tables cannot store.
     #[error("Invalid input: characters above U+FFFF (4 bytes in UTF-8) are not supported.")]
     WideCharacter,
-    /// Formats stay once data has arrived.
+    /// The disk and container formats cannot be changed once data has arrived.
     #[error("Attribute {0} can be only replaced for a queued image.")]
     FormatsFrozen(String),
-    /// A base attribute is always there.
+    /// Base attributes cannot be removed.
     #[error("Property {0} may not be removed.")]
     NotRemovable(String),
-    /// v2.0 `add` of what is there.
+    /// A v2.0 patch tried to `add` a property that already exists.
     #[error("Property {0} already present.")]
     Present(String),
-    /// `replace` or `remove` of what is not there.
+    /// A patch tried to `replace` or `remove` a property that does not exist.
     #[error("Property {0} does not exist.")]
     Absent(String),
-    /// A custom property, or all of an image together, are too long.
+    /// One custom property, or all of an image's custom properties together, exceed the size limit.
     #[error(
         "The limit has been exceeded on the length of {what}. Attempted: {attempted} bytes, \
          Maximum: {limit} bytes"
     )]
     Length {
-        /// `custom property x`, say.
+        /// What is too long, for example `custom property x`.
         what: String,
-        /// Would be.
+        /// The size in bytes that the change would result in.
         attempted: usize,
-        /// Allowed.
+        /// The maximum size in bytes.
         limit: usize,
     },
-    /// Too many of them.
+    /// The image would have too many properties, tags or locations.
     #[error(
         "The limit has been exceeded on the number of allowed image {what}. \
          Attempted: {attempted}, Maximum: {limit}"
@@ -75,9 +75,9 @@ pub enum Invalid {
     Quota {
         /// `properties`, `tags` or `locations`.
         what: &'static str,
-        /// Would be.
+        /// The count that the change would result in.
         attempted: u64,
-        /// Allowed.
+        /// The maximum count.
         limit: u64,
     },
 }
@@ -91,16 +91,16 @@ impl Invalid {
     }
 }
 
-/// What a name stands for.
+/// Whether a name refers to a base attribute or a custom property.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// An attribute of every image that clients set.
+    /// A client-settable attribute that every image has.
     Base,
-    /// Anything else.
+    /// A custom property.
     Custom,
 }
 
-/// The attributes of an image of which nothing was said.
+/// Returns the attributes of a new image for which the client specified nothing.
 pub(super) fn defaults() -> Attributes {
     Attributes {
         name: None,
@@ -117,10 +117,10 @@ pub(super) fn defaults() -> Attributes {
     }
 }
 
-/// Whether clients may set the name at all, and as what.
+/// Classifies a name that a client wants to set.
 ///
 /// # Errors
-/// 403 for names of the service, 400 for one that is no key.
+/// 403 for read-only and reserved names, 400 for a name that is not a valid property key.
 pub(crate) fn kind(name: &str) -> Result<Kind, Invalid> {
     match name {
         "name" | "visibility" | "protected" | "os_hidden" | "owner" | "disk_format"
@@ -142,10 +142,10 @@ pub(crate) fn kind(name: &str) -> Result<Kind, Invalid> {
     }
 }
 
-/// Sets one attribute or custom property, adding it where it is not there yet.
+/// Sets one attribute or custom property, adding the property if it does not exist.
 ///
 /// # Errors
-/// See [`Invalid`]; `attributes` is then unchanged.
+/// See [`Invalid`]. On error, `attributes` is unchanged.
 pub(super) fn set(
     attributes: &mut Attributes,
     name: &str,
@@ -183,13 +183,13 @@ pub(super) fn set(
     Ok(())
 }
 
-/// A tag, as in `PUT /v2/images/{id}/tags/{tag}`.
+/// Validates a single tag, as given in `PUT /v2/images/{id}/tags/{tag}`.
 pub(super) fn check_tag(tag: &str) -> Result<(), Invalid> {
     length("tags", tag)?;
     narrow(tag)
 }
 
-/// The id that a client chose.
+/// Parses a client-supplied image ID.
 pub(super) fn image_id(value: &Value) -> Result<ImageId, Invalid> {
     value
         .as_str()
@@ -197,8 +197,8 @@ pub(super) fn image_id(value: &Value) -> Result<ImageId, Invalid> {
         .ok_or_else(|| Invalid::schema("id", format!("{value} is not a UUID")))
 }
 
-/// The quotas on counts and lengths, looked at only where something was added or changed
-/// (image-api 2.3).
+/// Enforces the count and size quotas on properties and tags. A quota is checked only if something it covers was added
+/// or changed.
 pub(super) fn check_quotas(
     before: Option<&Attributes>,
     after: &Attributes,
@@ -225,7 +225,7 @@ pub(super) fn check_quotas(
     check_lengths(before, after, limits)
 }
 
-/// What a record may hold is bounded, since pages of a thousand records lie in memory.
+/// Limits the size of custom properties, because a list page holds up to a thousand records in memory.
 fn check_lengths(
     before: Option<&Attributes>,
     after: &Attributes,
@@ -249,7 +249,7 @@ fn check_lengths(
     Ok(())
 }
 
-/// Checks the number of locations, where it grew.
+/// Enforces the location quota if the number of locations increased.
 pub(super) fn check_locations(before: usize, after: usize, limits: &Limits) -> Result<(), Invalid> {
     match after > before {
         true => count("locations", after, limits.image_location_quota),
@@ -279,8 +279,8 @@ fn count(what: &'static str, attempted: usize, limit: Option<u64>) -> Result<(),
     }
 }
 
-/// No character beyond U+FFFF (image-api 1.1): those and only those take 4 bytes in UTF-8, whose
-/// first is 0xF0 or above.
+/// Rejects characters above U+FFFF. They are the only ones that take 4 bytes in UTF-8, so their first byte is 0xF0 or
+/// higher.
 pub(super) fn narrow(text: &str) -> Result<(), Invalid> {
     if text.bytes().any(|byte| byte >= 0xF0) {
         Err(Invalid::WideCharacter)
@@ -290,7 +290,7 @@ pub(super) fn narrow(text: &str) -> Result<(), Invalid> {
 }
 
 fn length(name: &str, text: &str) -> Result<(), Invalid> {
-    // Bytes are never fewer than characters, and counting those is slower.
+    // Check the byte length first: it is cheaper, and never less than the character count.
     if text.len() > TEXT_LENGTH && text.chars().count() > TEXT_LENGTH {
         Err(Invalid::schema(
             name,
@@ -368,7 +368,8 @@ fn tags(value: &Value) -> Result<BTreeSet<String>, Invalid> {
     Ok(tags)
 }
 
-/// The value of a custom property: a string, and what its definition says where it has one.
+/// Validates the value of a custom property. It must be a string, or null where that is allowed, and match the
+/// property's definition if there is one.
 fn property(
     name: &str,
     value: &Value,
@@ -384,7 +385,7 @@ fn property(
     }
 }
 
-/// The value as text for a message, cut where it is long.
+/// Formats a value for an error message, truncated to 64 bytes.
 fn short(value: &Value) -> String {
     let mut text = value.to_string();
     if text.len() > 64 {

@@ -1,6 +1,5 @@
-//! Whether the caller may: first whether the image exists for it (image-api 4.3), asked of the
-//! registry, then the policy. A refusal on an image that the caller may not even see is "not found"
-//! (image-api 4.2).
+//! Authorization for image requests. The registry first decides whether the image is visible to the caller, and then
+//! the policy decides whether the action is allowed. A caller who may not see the image gets 404 rather than 403.
 
 use std::sync::Arc;
 
@@ -19,7 +18,7 @@ use crate::{
     },
 };
 
-/// Whose eyes look into the registry.
+/// Returns the caller's visibility scope for registry queries.
 pub(super) fn scope(context: &Context) -> Scope {
     if context.is_admin {
         Scope::Admin {
@@ -33,7 +32,7 @@ pub(super) fn scope(context: &Context) -> Scope {
     }
 }
 
-/// The image named in the path, if it exists for the caller; else 404.
+/// Looks up the image named in the path. Fails with 404 unless it is visible to the caller.
 pub(super) fn find(view: &View, context: &Context, id: &str) -> Result<Arc<Image>, ApiError> {
     let found = match id.parse::<ImageId>() {
         Ok(id) => view.image(id)?,
@@ -45,7 +44,7 @@ pub(super) fn find(view: &View, context: &Context, id: &str) -> Result<Arc<Image
     }
 }
 
-/// Whether the image exists for the caller whoever its members are.
+/// Returns whether the image is visible to the caller regardless of its member list.
 pub(super) fn sees_without_members(context: &Context, image: &Image) -> bool {
     !image.is_deleted() && image.is_open_to(&scope(context))
 }
@@ -55,7 +54,7 @@ pub(super) fn allows(policy: &Policy, rule: &str, context: &Context, image: &Ima
     image::allows(policy, rule, context, image, is_member(context, image))
 }
 
-/// Like [`allows`], with the refusal to answer with.
+/// Like [`allows`], but returns the denial as an error.
 pub(super) fn check(
     policy: &Policy,
     rule: &str,
@@ -77,7 +76,7 @@ pub(super) fn sees_locations(policy: &Policy, context: &Context, image: &Image) 
     (is_default && context.project_id.is_some()) || allows(policy, RULE, context, image)
 }
 
-/// A rule about the row of one member.
+/// Checks a policy rule that applies to one member of an image.
 pub(super) fn check_member(
     policy: &Policy,
     rule: &str,
@@ -89,7 +88,7 @@ pub(super) fn check_member(
     image::check_member(policy, rule, context, image, is_member, member)
 }
 
-/// A change of visibility.
+/// Checks whether the caller may change the image's visibility to `wanted`.
 pub(super) fn check_visibility(
     policy: &Policy,
     context: &Context,
@@ -100,8 +99,8 @@ pub(super) fn check_visibility(
     image::check_visibility(policy, context, image, is_member, wanted)
 }
 
-/// Who sees a shared image without owning it does so as a member: the registry has said so. Of an
-/// admin, who sees all, it has not.
+/// Returns whether the caller is a member of an image that the registry has already found visible. A project that sees
+/// a shared image without owning it must be a member. This does not follow for admins, who see every image.
 pub(super) fn is_member(context: &Context, image: &Image) -> bool {
     !context.is_admin
         && image.attributes.visibility == Visibility::Shared

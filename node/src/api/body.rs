@@ -1,4 +1,4 @@
-//! Request bodies: whether there is one, and JSON within a bound (image-api 1.1).
+//! Detects request bodies and reads JSON bodies within size, time and memory limits.
 
 use std::{io, sync::Arc};
 
@@ -18,8 +18,7 @@ use crate::{
     config::Limits,
 };
 
-/// Whether the request brings a body: a length above 0, or a transfer coding on a method that
-/// takes one.
+/// Returns whether the request has a body: a nonzero `Content-Length`, or a `Transfer-Encoding` on POST, PUT or PATCH.
 pub(super) fn present(method: &Method, headers: &HeaderMap) -> bool {
     let coded = headers.contains_key(header::TRANSFER_ENCODING)
         && matches!(*method, Method::POST | Method::PUT | Method::PATCH);
@@ -29,17 +28,16 @@ pub(super) fn present(method: &Method, headers: &HeaderMap) -> bool {
             .is_some_and(|length| length.as_bytes() != b"0")
 }
 
-/// A body that is refused is still read up to so many times the limit, and thrown away, so that
-/// the client comes to read why instead of finding a closed connection. Enough for what somebody
-/// sends by mistake; who sends more finds the connection closed.
+/// A rejected body is still read and discarded, up to this multiple of the size limit, so that the client receives the
+/// error instead of a closed connection. This covers honest mistakes. Beyond it, the connection is closed.
 const DRAINED: usize = 8;
 
-/// The body as a JSON object or array within `limits.json_body` and `limits.json_timeout`, and the
-/// room that it takes for as long as the request is about it.
+/// Reads the body as a JSON object or array, within `limits.json_body` and `limits.json_timeout`. Also returns its
+/// memory reservation, which the caller holds while handling the request.
 ///
 /// # Errors
-/// 400 without a body or when it is no JSON, 413 above the limit, 503 without room for it, 408 when
-/// it breaks off or comes too slowly.
+/// 400 if the body is missing or not JSON, 413 if it is too large, 503 if the memory budget is exhausted, 408 if it is
+/// truncated or too slow.
 pub(super) async fn json(request: Request<Body>, app: &App) -> Result<(Value, Room), ApiError> {
     bounded(request, &app.config.limits, &app.memory).await
 }
@@ -85,7 +83,7 @@ async fn read(mut body: Body, limit: usize, room: &mut Room) -> Result<Vec<u8>, 
             refused = append(&mut bytes, &data, announced, limit, room).err();
         }
         if refused.is_some() {
-            // What is thrown away holds nothing.
+            // Release the buffer and its reservation while discarding the rest.
             bytes = Vec::new();
             room.resize(0)?;
             if length > limit.saturating_mul(DRAINED) {
@@ -99,8 +97,8 @@ async fn read(mut body: Body, limit: usize, room: &mut Room) -> Result<Vec<u8>, 
     }
 }
 
-/// Appends a piece. The room is taken before the memory, and that of a large body whose length is
-/// known in one piece: what growing leaves behind is not counted.
+/// Appends `data`, reserving memory from the budget before allocating it. A large body of known length is allocated in
+/// one step, because the budget does not account for buffers left behind by reallocation.
 fn append(
     bytes: &mut Vec<u8>,
     data: &[u8],
@@ -125,12 +123,12 @@ fn append(
     Ok(())
 }
 
-/// 400 for a body that is framed wrongly, 408 for one that ends early. The connection is over.
+/// Maps a body read error to 400 for malformed framing or 408 for a truncated body. Both close the connection.
 fn broken(error: axum::Error) -> ApiError {
     let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(&error);
     while let Some(error) = cause {
         let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
-        // What hyper says of a chunk's head that is none, or too long.
+        // hyper reports these for an invalid or overlong chunk header.
         if let Some(io::ErrorKind::InvalidInput | io::ErrorKind::InvalidData) = kind {
             return ApiError::bad_request("The chunks of the request body are malformed.")
                 .with_header(header::CONNECTION, HeaderValue::from_static("close"));
@@ -140,7 +138,7 @@ fn broken(error: axum::Error) -> ApiError {
     incomplete("The request body ended before it was complete.")
 }
 
-/// 408. What follows of the body, if anything, is not waited for.
+/// Builds a 408 that closes the connection without waiting for the rest of the body.
 fn incomplete(message: &str) -> ApiError {
     ApiError::new(StatusCode::REQUEST_TIMEOUT, message)
         .with_header(header::CONNECTION, HeaderValue::from_static("close"))
@@ -154,7 +152,7 @@ mod tests {
 
     use super::*;
 
-    /// With room for all.
+    /// Reads a JSON body with an ample memory budget.
     async fn json(request: Request<Body>, limits: &Limits) -> Result<Value, ApiError> {
         let read = bounded(request, limits, &Memory::new(64 << 20)).await;
         read.map(|(value, _)| value)
@@ -226,14 +224,14 @@ mod tests {
                 .body(body)
                 .unwrap()
         };
-        // Begins and never ends, and holds what it has brought.
+        // A body that stalls keeps the reservation for what it has sent so far.
         let begun = stream::iter([piece(), piece()]).chain(stream::pending());
         let standing = bounded(request(Body::from_stream(begun)), &limits, &memory);
         let mut standing = Box::pin(standing);
         assert!(futures_util::poll!(&mut standing).is_pending());
         let held = memory.held();
         assert!(held >= 3 * SMALL as u64, "{held}");
-        // A large one comes to its end and is refused; a small one is read.
+        // Another large body is read to its end and rejected, but a small one is accepted.
         let large = stream::iter([piece(), Ok(b"{}".to_vec())]);
         let error = bounded(request(Body::from_stream(large)), &limits, &memory)
             .await
@@ -247,7 +245,7 @@ mod tests {
         assert_eq!(memory.held(), 0);
         let large = stream::iter([piece(), Ok(b"{}".to_vec())]);
         let read = bounded(request(Body::from_stream(large)), &limits, &memory).await;
-        // While the request is about it.
+        // The reservation lasts until the result is dropped.
         assert!(memory.held() > 0);
         drop(read.unwrap());
         assert_eq!(memory.held(), 0);

@@ -1,5 +1,5 @@
-//! `Cache-Status` (RFC 9211) of image data: whether what was asked for was at hand on this node, in its cache or on one of
-//! its disks.
+//! Computes the `Cache-Status` header (RFC 9211) of a download, which says whether the requested data was available on
+//! this node, in the cache or in a local store.
 
 use std::ops::Range;
 
@@ -11,10 +11,10 @@ use crate::{
     data::{locations::Locations, reading::Names},
 };
 
-/// Chunks that are looked up at most. Of a longer download nothing is said.
+/// Maximum number of chunks to look up. Longer downloads get no `Cache-Status` header.
 const MOST: u64 = 4096;
 
-/// How much of these bytes is at hand.
+/// Returns the `Cache-Status` value for a byte range of an image.
 pub(super) fn of(
     app: &App,
     names: &Names,

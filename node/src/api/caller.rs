@@ -1,5 +1,5 @@
-//! Who calls: the request's headers to the one [`Context`] that handlers and rules see, or 401, or 503
-//! where the identity service cannot be call.
+//! Authenticates a request and produces the [`Context`] that handlers and policy rules see. Fails with 401, or with 503
+//! if the identity service is unavailable.
 
 use std::sync::Arc;
 
@@ -11,7 +11,8 @@ use crate::{
     auth::{AuthError, Call, Context},
 };
 
-/// The caller, or 401 naming the identity service. One that is anonymous may only read.
+/// Authenticates the caller, or fails with a 401 that names the identity service. Anonymous callers may only use GET
+/// and HEAD.
 pub(super) async fn identify(app: &App, call: &Call<'_>) -> Result<Arc<Context>, ApiError> {
     let context = match app.auth.caller(call, &app.policy).await {
         Ok(context) => context,
@@ -37,7 +38,7 @@ fn refused(app: &App, cause: &AuthError) -> ApiError {
         cause: cause.to_string(),
         ..error
     };
-    // Where tokens are made (image-api 4.1). Nothing that the caller sent.
+    // Tell the client where to get a token. The URI comes from the configuration, never from the request.
     let uri = app.config.auth.keystone.www_authenticate_uri();
     match HeaderValue::try_from(format!("Keystone uri=\"{uri}\"")) {
         Ok(value) => error.with_header(header::WWW_AUTHENTICATE, value),

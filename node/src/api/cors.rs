@@ -1,6 +1,6 @@
-//! Cross-origin requests of browsers (oslo.middleware's `cors`; image-api 8.3): which pages of other
-//! origins may send requests here and read the answers. A browser sends some POST requests without a preflight, so the node
-//! itself refuses changes from origins that are not allowed.
+//! CORS, modelled on oslo.middleware's `cors`: decides which web origins may send requests and read the responses.
+//! Browsers send some POST requests without a preflight, so the node itself also rejects changes from origins that are
+//! not allowed.
 
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method,
@@ -15,7 +15,7 @@ use http::{
 use super::error::ApiError;
 use crate::config::{ApiConfig, CorsConfig};
 
-/// Headers that pages may always send.
+/// Request headers that are always allowed.
 const SIMPLE: [&str; 8] = [
     "accept",
     "accept-language",
@@ -27,19 +27,19 @@ const SIMPLE: [&str; 8] = [
     "pragma",
 ];
 
-/// The headers that an answer gets besides its own.
+/// The CORS headers to add to a response.
 pub(super) struct Granted(Vec<(HeaderName, HeaderValue)>);
 
 impl Granted {
-    /// Puts them into an answer.
+    /// Adds the CORS headers and `Vary: Origin` to a response's headers.
     pub(super) fn put(self, headers: &mut HeaderMap) {
         headers.append(VARY, HeaderValue::from_static("Origin"));
         headers.extend(self.0);
     }
 }
 
-/// Refuses a request that changes something and has an `Origin` that is not allowed. The origin of `api.public_endpoint` is
-/// allowed. The `Host` header does not count, because a page can have its own name resolve to this node.
+/// Rejects a state-changing request whose `Origin` is not allowed. The origin of `api.public_endpoint` is always
+/// allowed. The `Host` header is not trusted, because a page can make its own host name resolve to this node.
 pub(crate) fn check_origin(
     config: &ApiConfig,
     method: &Method,
@@ -59,7 +59,7 @@ pub(crate) fn check_origin(
     }
 }
 
-/// What a request may, by its `Origin`; `None`: nothing, or it needs nothing.
+/// Returns the CORS headers for a request, or `None` if it has no `Origin` or is not allowed.
 pub(super) fn granted(
     config: &CorsConfig,
     method: &Method,
@@ -89,7 +89,8 @@ pub(super) fn granted(
     Some(Granted(granted))
 }
 
-/// What a browser asks before a request that a form could not send; `None`: it may not send it.
+/// Checks a preflight request and appends its response headers to `granted`. Returns `None` if the requested method or
+/// headers are not allowed.
 fn preflight(
     config: &CorsConfig,
     request: &HeaderMap,

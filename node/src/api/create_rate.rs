@@ -1,7 +1,7 @@
-//! How fast a project may make images (OSSN-0057, OSSN-0076): a flood of records slows everybody's
-//! lists long before any quota on bytes is reached.
+//! Limits the rate at which each project can create images (OSSN-0057, OSSN-0076). A flood of records slows down
+//! listings for everyone long before any storage quota is reached.
 //!
-//! A bucket of tokens for each project, kept as the one time at which it is full again.
+//! Each project has a token bucket, represented by the time at which it will be full again.
 
 use std::{
     collections::HashMap,
@@ -13,16 +13,16 @@ use parking_lot::Mutex;
 
 use crate::{api::error::ApiError, app::App, auth::Context, config::Limits};
 
-/// Buckets at most that are not full. Past it any one is forgotten: its project then has a full one.
+/// Maximum number of partly drained buckets to track. Beyond this an arbitrary bucket is dropped, which refills it.
 const BUCKETS: usize = 16 << 10;
 
-/// See the module.
+/// The per-project token buckets that limit the image creation rate.
 #[derive(Debug, Default)]
 pub struct CreateRate(Mutex<HashMap<String, Instant>>);
 
 impl CreateRate {
-    /// Takes one token of the caller's project; 429 where there is none. Operators and other services
-    /// work for many projects at once, and are not held to it.
+    /// Takes a token from the bucket of the caller's project, or fails with 429. Admins and services are exempt,
+    /// because they act for many projects at once.
     pub(super) fn check(app: &App, context: &Context) -> Result<(), ApiError> {
         if context.is_admin || context.roles.iter().any(|role| role == "service") {
             return Ok(());
@@ -44,7 +44,7 @@ impl CreateRate {
         })
     }
 
-    /// Takes a token, or says how long there will be none.
+    /// Takes a token, or returns the time until one is available.
     fn take(&self, project: &str, limits: &Limits, now: Instant) -> Result<(), Duration> {
         let Some(interval) = Duration::from_secs(60).checked_div(limits.create_rate) else {
             return Ok(());
@@ -52,7 +52,7 @@ impl CreateRate {
         let empty = now + interval.saturating_mul(limits.create_burst);
         let mut buckets = self.0.lock();
         let known = buckets.get(project).copied();
-        // A bucket that a reload made smaller is empty, no more.
+        // If a configuration reload shrank the bucket, treat it as empty rather than overdrawn.
         let full_at = known.unwrap_or(now).clamp(now, empty) + interval;
         if full_at > empty {
             return Err(full_at - empty);

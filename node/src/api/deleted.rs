@@ -1,4 +1,5 @@
-//! `GET /v2/deleted_images`: those that an admin can still restore (`workers.reaper.keep_deleted`), in creation order.
+//! `GET /v2/deleted_images`: lists, in creation order, the deleted images that an admin can still restore
+//! (`workers.reaper.keep_deleted`).
 
 use axum::response::Response;
 use glimpse_registry::image::{Image, Timestamp};
@@ -15,7 +16,8 @@ use crate::{
     auth::Context,
 };
 
-/// A page of them. Its marker is a row: an id would lead nowhere once its image has gone for good.
+/// Returns one page of restorable images. The marker is a row number, because an image ID could not be resolved once
+/// its image is purged.
 pub(super) async fn list(
     app: &App,
     context: &Context,

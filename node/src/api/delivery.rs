@@ -1,5 +1,5 @@
-//! What a download's conditions and range come to, and the fields of its answer (image-api 1.4): the same at a node and
-//! at an edge.
+//! Evaluates a download's conditional and range headers and builds the response headers. Nodes and edges share this
+//! code.
 
 use axum::{
     body::Body,
@@ -13,19 +13,19 @@ use crate::http::{
     range::{self, Wanted},
 };
 
-/// What is known of an image's data before a byte of it is read.
+/// The metadata needed to respond to a download, known before any data is read.
 pub(crate) struct Delivery<'a> {
-    /// Bytes.
+    /// The size of the image data in bytes.
     pub(crate) length: u64,
-    /// None: no manifest vouches for it yet.
+    /// The data's `ETag`, or `None` if the image has no manifest yet.
     pub(crate) etag: Option<HeaderValue>,
-    /// MD5, in hex.
+    /// The MD5 checksum in hex.
     pub(crate) checksum: Option<&'a str>,
 }
 
 impl Delivery<'_> {
-    /// What a request wants of it; none: the client has it, and gets [`Delivery::not_modified`]. Fails with 412, and with 400 or
-    /// 416 for its range.
+    /// Returns the bytes that the request asks for, or `None` if the client's copy is current and the response should
+    /// be [`Delivery::not_modified`]. Fails with 412 if a precondition fails, and with 400 or 416 for a bad range.
     pub(crate) fn wanted(&self, request: &Parts) -> Result<Option<Wanted>, ApiError> {
         let (method, headers) = (&request.method, &request.headers);
         let tag = self.etag.as_ref().and_then(|etag| etag.to_str().ok());
@@ -36,7 +36,7 @@ impl Delivery<'_> {
                 StatusCode::PRECONDITION_FAILED,
                 "the image data is not what If-Match names",
             )),
-            // RFC 9110 14.2: a range means something to GET only.
+            // RFC 9110 14.2: `Range` applies only to GET.
             Condition::Proceed
                 if *method == Method::GET && conditional::if_range_holds(headers, tag) =>
             {
@@ -49,7 +49,7 @@ impl Delivery<'_> {
         }
     }
 
-    /// 304
+    /// Builds a 304 response.
     pub(crate) fn not_modified(self) -> Response {
         let mut response = StatusCode::NOT_MODIFIED.into_response();
         response
@@ -58,10 +58,10 @@ impl Delivery<'_> {
         response
     }
 
-    /// 200 or 206, with the bytes that were wanted.
+    /// Builds a 200 or 206 response around `body`.
     pub(crate) fn answer(self, wanted: &Wanted, body: Body) -> Response {
         let part = wanted.bytes(self.length);
-        // With those that are added later: past its room the map is made anew.
+        // Leave capacity for the headers added later, to avoid reallocating the map.
         let mut out = HeaderMap::with_capacity(12);
         out.insert(
             header::CONTENT_TYPE,
@@ -70,7 +70,7 @@ impl Delivery<'_> {
         out.insert(header::CONTENT_LENGTH, (part.end - part.start).into());
         out.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
         out.extend(self.etag.map(|etag| (header::ETAG, etag)));
-        // Hex of the whole image, as clients expect it, also on 206.
+        // Clients expect the hex MD5 of the whole image here, even in a 206.
         let md5 = self
             .checksum
             .and_then(|md5| HeaderValue::from_str(md5).ok());

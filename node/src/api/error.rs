@@ -1,4 +1,4 @@
-//! The one mapping from errors to status and body.
+//! The single place where errors are mapped to HTTP status codes and response bodies.
 
 use axum::{body::Body, response::Response};
 use glimpse_registry::{Error as RegistryError, outcome::Rejection};
@@ -17,29 +17,29 @@ use crate::{
     signatures,
 };
 
-/// Seconds that a client should wait after any 503 (`Retry-After`). Longer than an election takes, and
-/// than a full queue takes to empty; short enough that a person who waits for it notices nothing.
+/// The `Retry-After` value for 503 responses. It is long enough for an election to finish or a full queue to drain, and
+/// short enough that a waiting user barely notices.
 pub const RETRY_AFTER_SECONDS: u32 = 2;
 
-/// An answer that is an error. `message` is for the client and is escaped when shown as HTML.
+/// An error response. `message` is shown to the client, and is escaped when rendered as HTML.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiError {
-    /// Status code.
+    /// The HTTP status code.
     pub status: StatusCode,
-    /// The cause in words.
+    /// The explanation shown to the client.
     pub message: String,
-    /// What the client is not told, for the log.
+    /// Details that are logged but not shown to the client.
     pub cause: String,
     /// `Retry-After` in seconds (503, 429).
     pub retry_after: Option<u32>,
-    /// Headers that belong to this answer (`Accept-Patch`, `Content-Range`, `Allow`).
+    /// Additional response headers, such as `Accept-Patch`, `Content-Range` or `Allow`.
     pub headers: Vec<(HeaderName, HeaderValue)>,
-    /// Problem details (RFC 9457), which are the body whatever `Accept` asks for.
+    /// Problem details (RFC 9457). If set, they are the response body regardless of `Accept`.
     pub problem: Option<serde_json::Value>,
 }
 
 impl ApiError {
-    /// An error with a status and its cause.
+    /// Creates an error with a status and a message for the client.
     pub fn new(status: StatusCode, message: impl Into<String>) -> Self {
         Self {
             status,
@@ -51,32 +51,32 @@ impl ApiError {
         }
     }
 
-    /// 400
+    /// Creates a 400 error.
     pub fn bad_request(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, message)
     }
 
-    /// 403
+    /// Creates a 403 error.
     pub fn forbidden(message: impl Into<String>) -> Self {
         Self::new(StatusCode::FORBIDDEN, message)
     }
 
-    /// 404
+    /// Creates a 404 error.
     pub fn not_found(message: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_FOUND, message)
     }
 
-    /// 409
+    /// Creates a 409 error.
     pub fn conflict(message: impl Into<String>) -> Self {
         Self::new(StatusCode::CONFLICT, message)
     }
 
-    /// 413
+    /// Creates a 413 error.
     pub fn too_large(message: impl Into<String>) -> Self {
         Self::new(StatusCode::PAYLOAD_TOO_LARGE, message)
     }
 
-    /// 503 with `Retry-After`
+    /// Creates a 503 error with `Retry-After`.
     pub fn unavailable(message: impl Into<String>) -> Self {
         Self {
             retry_after: Some(RETRY_AFTER_SECONDS),
@@ -84,31 +84,31 @@ impl ApiError {
         }
     }
 
-    /// The 503 of a bound on what is in progress.
+    /// Creates the 503 error for a concurrency limit that has been reached.
     pub fn busy(what: &str) -> Self {
         Self::unavailable(format!("too many {what} are in progress; try again later"))
     }
 
-    /// The 404 of an image that does not exist for the caller.
+    /// Creates the 404 error for an image that does not exist or is not visible to the caller.
     pub fn no_image(id: &str) -> Self {
         Self::not_found(format!("No image found with ID {id}"))
     }
 
-    /// 405 with the methods that the resource has.
+    /// Creates a 405 error with an `Allow` header.
     pub fn method_not_allowed(allow: &'static str) -> Self {
         Self::new(StatusCode::METHOD_NOT_ALLOWED, "")
             .with_header(header::ALLOW, HeaderValue::from_static(allow))
     }
 
-    /// The same error with one header more.
+    /// Adds a response header.
     #[must_use]
     pub fn with_header(mut self, name: HeaderName, value: HeaderValue) -> Self {
         self.headers.push((name, value));
         self
     }
 
-    /// What a registry error means to a caller whose status move may be refused: the refusal is
-    /// 409 for an upload, 403 for (re|de)activation, 400 for a delete (image-api 1.4).
+    /// Converts a registry error, using the status code `refused` for a forbidden status transition. That code is 409
+    /// for an upload, 403 for deactivation or reactivation, and 400 for a delete.
     pub fn moving(error: RegistryError, refused: StatusCode) -> Self {
         let moved = matches!(
             error,
@@ -121,7 +121,7 @@ impl ApiError {
         answer
     }
 
-    /// What an upload to the image `id` has come to.
+    /// Converts the error of a failed upload to the image `id`.
     pub fn of_upload(error: UploadError, id: &str) -> Self {
         match error {
             UploadError::Begin(RegistryError::Rejected(Rejection::ImageNotFound)) => {
@@ -136,7 +136,7 @@ impl ApiError {
         }
     }
 
-    /// A range that image data of `length` bytes does not have.
+    /// Converts an invalid range request for image data of `length` bytes.
     pub fn of_range(error: RangeError, length: u64) -> Self {
         match error {
             RangeError::Several => Self::bad_request(error.to_string()),
@@ -147,7 +147,7 @@ impl ApiError {
         }
     }
 
-    /// The answer, its body chosen by the request's `Accept` (image-api 1.1).
+    /// Builds the response, choosing the body format from the request's `Accept` header.
     pub fn render(self, accept: Option<&HeaderValue>) -> Response {
         let (content_type, body) = match (&self.problem, preferred(accept)) {
             (Some(problem), _) => ("application/problem+json", problem.to_string()),
@@ -183,7 +183,7 @@ impl From<crate::edge::Failure> for ApiError {
                 retry_after: Some(u32::try_from(pause.as_secs() + 1).unwrap_or(u32::MAX)),
                 ..Self::new(StatusCode::BAD_GATEWAY, message)
             },
-            // Its cause may name addresses behind the edge.
+            // Only log the cause, because it may contain internal addresses behind the edge.
             Failure::Unreachable(_) => Self {
                 cause: message,
                 ..Self::new(
@@ -252,7 +252,7 @@ impl From<Rejection> for ApiError {
             | Rejection::TaskNotFound
             | Rejection::NamespaceNotFound
             | Rejection::DefinitionNotFound => StatusCode::NOT_FOUND,
-            // Whoever does not try again had a condition.
+            // Unconditional requests retry on a version conflict, so this request had a precondition.
             Rejection::VersionConflict { .. } => return Failed.into(),
             Rejection::IdTaken
             | Rejection::ForbiddenMove { .. }
@@ -291,8 +291,8 @@ impl From<Rejection> for ApiError {
     }
 }
 
-/// Only writers see a store's error: readers try another location, and tell no more than that the
-/// data cannot be read now. So "not found" is a store that has lost its directory (image-api 7.3).
+/// Converts a store's write error. Read errors do not get here: readers try another location and report only that the
+/// data is unavailable. "Not found" therefore means that the store has lost its directory, which is a 500.
 impl From<StoreError> for ApiError {
     fn from(error: StoreError) -> Self {
         let message = error.to_string();
@@ -309,7 +309,7 @@ impl From<StoreError> for ApiError {
     }
 }
 
-/// An upload whose data did not arrive whole, or must not be kept (image-api 1.4).
+/// Converts the error of an upload whose data was incomplete or rejected.
 impl From<Broken> for ApiError {
     fn from(broken: Broken) -> Self {
         let status = match broken {
@@ -339,7 +339,7 @@ impl From<ManifestError> for ApiError {
             | ManifestError::Missing
             | ManifestError::Damaged
             | ManifestError::Mismatch => Self::unavailable(error.to_string()),
-            // What exactly is for the log.
+            // The details belong in the log, not in the response.
             ManifestError::Cache(_) | ManifestError::Task(_) => {
                 Self::unavailable("the manifest of the image cannot be read now")
             }
@@ -423,7 +423,7 @@ impl From<Failed> for ApiError {
     }
 }
 
-/// The forms that an error body takes.
+/// The format of an error body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
     /// `text/plain`
@@ -434,8 +434,8 @@ pub(super) enum Form {
     Json,
 }
 
-/// Which form the client wants most: HTML before JSON at the same weight, plain text when it wants
-/// neither or does not say.
+/// Chooses the error format from `Accept`. HTML wins a tie with JSON. Plain text is used if neither is accepted or the
+/// header is missing.
 pub(super) fn preferred(accept: Option<&HeaderValue>) -> Form {
     let Some(accept) = accept.and_then(|value| value.to_str().ok()) else {
         return Form::Plain;
@@ -451,7 +451,8 @@ pub(super) fn preferred(accept: Option<&HeaderValue>) -> Form {
     }
 }
 
-/// The weight in thousandths of a media type; the most exact range counts (RFC 9110 12.5.1).
+/// Returns the quality that `accept` gives a media type, in thousandths. The most specific matching range applies (RFC
+/// 9110 12.5.1).
 fn quality(accept: &str, kind: &str, subtype: &str) -> u32 {
     let mut best = (0, 0);
     for range in accept.split(',') {
@@ -474,7 +475,7 @@ fn quality(accept: &str, kind: &str, subtype: &str) -> u32 {
     best.1
 }
 
-/// `404 Not Found`
+/// Formats a status as, for example, `404 Not Found`.
 fn status_line(status: StatusCode) -> String {
     format!("{} {}", status.as_u16(), title(status))
 }
@@ -483,11 +484,11 @@ fn title(status: StatusCode) -> &'static str {
     status.canonical_reason().unwrap_or("Error")
 }
 
-/// Characters of a cause that are shown. It may repeat what the client sent, which may be as long as
-/// a body, and in HTML six times as long.
+/// Maximum number of characters of a message to show. A message may echo client input, which can be as long as a
+/// request body, and six times that after HTML escaping.
 const CAUSE: usize = 1024;
 
-/// The cause, or what the status says by itself.
+/// Returns the error's message, truncated, or a default text for its status if the message is empty.
 fn explanation(error: &ApiError) -> &str {
     let message = error.message.as_str();
     if !message.is_empty() {
@@ -537,7 +538,7 @@ fn json(error: &ApiError) -> String {
     .to_string()
 }
 
-/// The text with all that HTML gives a meaning to replaced.
+/// Escapes HTML special characters.
 fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len() + 16);
     for character in text.chars() {

@@ -1,5 +1,5 @@
-//! What HTTP asks of a request's head before anybody reads what it asks for: whose it is and where
-//! it ends must be beyond doubt (RFC 9112 3.2, 6.1), or a proxy and we could see different requests.
+//! Validates the `Host` and `Transfer-Encoding` headers before routing. A request's target host and body length must be
+//! unambiguous (RFC 9112 3.2, 6.1), or a proxy and this server could interpret it differently.
 
 use std::net::Ipv6Addr;
 
@@ -7,7 +7,7 @@ use http::{HeaderValue, Request, Version, header};
 
 use crate::api::error::ApiError;
 
-/// 400, and the end of the connection, where the head is ambiguous.
+/// Fails with 400 and closes the connection if the request's host or framing is ambiguous.
 pub(crate) fn check<B>(request: &Request<B>) -> Result<(), ApiError> {
     let headers = request.headers();
     let mut hosts = headers.get_all(header::HOST).iter();
@@ -33,8 +33,8 @@ pub(crate) fn check<B>(request: &Request<B>) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Whether it is a host and maybe a port, or empty (RFC 9110 7.2): links are made of it, so nothing
-/// that ends or escapes from one is taken.
+/// Returns whether `host` is a host with an optional port, or is empty (RFC 9110 7.2). The value is used to build
+/// links, so characters that could end or escape from a link are rejected.
 pub(super) fn is_authority(host: &[u8]) -> bool {
     let host = match host.iter().rposition(|byte| *byte == b':') {
         Some(colon) => match host.split_at(colon) {

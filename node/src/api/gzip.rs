@@ -1,7 +1,7 @@
-//! Compresses JSON answers for clients that accept gzip (`api.gzip`), as Glance's `gzip` filter does.
+//! Compresses JSON responses for clients that accept gzip (`api.gzip`), as Glance's `gzip` filter does.
 //!
-//! Image data and streams are never compressed. The `ETag` stays as it is, because it names the
-//! record's version and clients send it back in `If-Match`.
+//! Image data and streams are never compressed. The `ETag` is left unchanged, because it identifies the record's
+//! version and clients send it back in `If-Match`.
 
 use std::{io::Write as _, sync::Arc};
 
@@ -19,7 +19,7 @@ use crate::api::{
     memory::{self, Memory},
 };
 
-/// Whether `Accept-Encoding` allows gzip, by name or else by `*` (RFC 9110 12.5.3).
+/// Returns whether `Accept-Encoding` allows gzip. An explicit `gzip` entry overrides `*` (RFC 9110 12.5.3).
 pub(super) fn is_accepted(request: &HeaderMap) -> bool {
     let lines = request.get_all(header::ACCEPT_ENCODING).iter();
     let lines = lines.filter_map(|line| line.to_str().ok());
@@ -40,8 +40,8 @@ pub(super) fn is_accepted(request: &HeaderMap) -> bool {
     by_wildcard
 }
 
-/// Adds `Vary` to a JSON answer, and compresses it if the client accepts that. An answer whose
-/// compressed copy does not fit into `limits.json_memory` is sent uncompressed.
+/// Adds `Vary` to a JSON response and compresses it if the client accepts gzip. The response is sent uncompressed if
+/// the compressed copy does not fit in `limits.json_memory`.
 pub(super) async fn encode(
     memory: &Arc<Memory>,
     mut response: Response,
@@ -77,8 +77,8 @@ pub(super) async fn encode(
     Ok(Response::from_parts(head, Body::from(body)))
 }
 
-/// Whether the answer is a successful one with JSON of known length that is not encoded yet. Edges
-/// rewrite the list of versions in a 300, and errors are short.
+/// Returns whether the response is a 200 or 201 with an unencoded JSON body of known length. A 300 is excluded because
+/// edges rewrite its version list, and errors because they are short.
 fn is_compressible(response: &Response) -> bool {
     let headers = response.headers();
     let media = headers.get(header::CONTENT_TYPE);

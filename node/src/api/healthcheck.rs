@@ -1,5 +1,5 @@
-//! `GET` and `HEAD /healthcheck`, which need no token (image-api 1.2). Whether the node is ready to
-//! serve is told by `/ready` on the admin listener.
+//! `GET` and `HEAD /healthcheck`, which need no token. Readiness is reported separately, by `/ready` on the admin
+//! listener.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use crate::{
     config::ApiConfig,
 };
 
-/// What a proxy adds to a request.
+/// Headers that mark a request as having come through a proxy.
 const PROXIED: [&str; 5] = [
     "x-forwarded",
     "x-forwarded-proto",
@@ -20,8 +20,8 @@ const PROXIED: [&str; 5] = [
     "x-forwarded-prefix",
 ];
 
-/// 200 in the form that `Accept` asks for, 204 for HEAD; 503 for both while the configuration's files
-/// say so; 404 to those that it is not meant for.
+/// Responds to a health check with 200 in the format that `Accept` selects, or 204 for HEAD. Both become 503 while the
+/// configured marker files disable the node. Clients that the configuration excludes get 404.
 pub(super) async fn answer(
     method: &Method,
     headers: &HeaderMap,
@@ -79,8 +79,8 @@ pub(super) async fn answer(
     }
 }
 
-/// What the configuration's files say against it. What cannot be looked at is not there, as in the
-/// reference.
+/// Returns the reason if the configured marker files make the health check fail. As in Glance, a file that cannot be
+/// accessed counts as missing.
 async fn failing(config: &ApiConfig) -> Option<&'static str> {
     let exists = async |path| tokio::fs::try_exists(path).await.unwrap_or(false);
     if let Some(path) = &config.healthcheck_disable_file
@@ -96,7 +96,7 @@ async fn failing(config: &ApiConfig) -> Option<&'static str> {
     None
 }
 
-/// Addresses that begin alike; those of IPv4 are taken as IPv6 does.
+/// An IP network in CIDR form. IPv4 addresses are stored as IPv4-mapped IPv6 addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Network {
     first: u128,
@@ -104,7 +104,7 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Of `address/bits`, or one address.
+    /// Parses `address/bits` or a single address.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (address, bits) = match text.split_once('/') {
             Some((address, bits)) => (address, Some(bits.parse::<u32>().ok()?)),
@@ -136,7 +136,8 @@ fn mask(bits: u32) -> u128 {
     u128::MAX.checked_shl(128 - bits).unwrap_or(0)
 }
 
-/// Probes send `*/*` and look for `OK`; only who names HTML gets HTML.
+/// Returns whether `Accept` names HTML explicitly. Probes send `*/*` and expect a plain `OK`, so a wildcard must not
+/// select HTML.
 fn explicit_html(accept: Option<&HeaderValue>) -> bool {
     accept
         .and_then(|value| value.to_str().ok())

@@ -1,5 +1,5 @@
-//! `PUT`, `GET` and `HEAD /v2/images/{id}/file`: parse, authorize, call `data`, render
-//! (image-api 1.4).
+//! Handlers for `PUT`, `GET` and `HEAD /v2/images/{id}/file`, and for staging. They parse and authorize the request,
+//! leave the transfer to the `data` module, and build the response.
 
 use std::{ops::Range, sync::Arc};
 
@@ -44,7 +44,7 @@ use crate::{
     stores::projects::entrust,
 };
 
-/// Who wants no more than this of an image waits for it; more is a copy of its data.
+/// Range requests up to this many bytes are treated as latency-sensitive reads. Larger ones are treated as bulk copies.
 pub(super) const SMALL_PART: u64 = 8 << 20;
 
 /// `PUT /v2/images/{id}/file`
@@ -57,7 +57,7 @@ pub(crate) async fn upload(
     receive(app, context, id, request, Target::Store).await
 }
 
-/// `PUT /v2/images/{id}/stage`: the same to staging, to be imported from there.
+/// `PUT /v2/images/{id}/stage`: uploads data to the staging area for a later import.
 pub(crate) async fn stage(
     app: &Arc<App>,
     context: &Context,
@@ -67,7 +67,7 @@ pub(crate) async fn stage(
     receive(app, context, id, request, Target::Staging).await
 }
 
-/// Where data is put.
+/// The destination of an upload.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Target {
     Store,
@@ -91,7 +91,7 @@ async fn receive(
     }
 }
 
-/// Makes the body the data of the image.
+/// Stores the request body as the image's data.
 pub(super) async fn take(
     app: &Arc<App>,
     id: &str,
@@ -124,7 +124,7 @@ pub(super) async fn take(
     }
 }
 
-/// An upload whose head is in order.
+/// An upload that has passed all checks on its request headers.
 pub(super) struct Accepted {
     pub(super) image: Arc<Image>,
     pub(super) registry: Registry,
@@ -134,7 +134,8 @@ pub(super) struct Accepted {
     pub(super) slot: Slot,
 }
 
-/// Every check that needs no byte of the body, in the order of image-api 1.4.
+/// Runs all upload checks that do not need the body. Their order matters, because it decides which error the client
+/// sees.
 pub(super) async fn accept_upload(
     app: &Arc<App>,
     context: &Context,
@@ -186,7 +187,7 @@ pub(super) async fn accept_upload(
             let token = crate::auth::token(headers);
             signatures::of_image(&image, &app.key_manager, token).await?
         }
-        // It is verified when it is imported.
+        // The signature of staged data is verified during import.
         Target::Staging => None,
     };
     let slot = upload_slot(app, context)?;
@@ -202,7 +203,7 @@ pub(super) async fn accept_upload(
     })
 }
 
-/// The right to send data now.
+/// Takes an upload permit, or fails with 503 if the node or the project is at its limit.
 pub(super) fn upload_slot(app: &App, context: &Context) -> Result<Slot, ApiError> {
     let slot = app.upload_slots.take(context.project_id.as_deref());
     slot.map_err(|taken| {
@@ -221,7 +222,7 @@ pub(crate) async fn download(
     id: &str,
     request: http::Request<Body>,
 ) -> Result<Response, ApiError> {
-    // A body is refused by the router, and is not read here.
+    // The router has already rejected requests with a body.
     let (request, _) = request.into_parts();
     let prefer = preferred_stores(request.uri.query().unwrap_or_default());
     let rules: &[&str] = match prefer.is_empty() {
@@ -245,13 +246,14 @@ pub(crate) async fn download(
         ));
     }
     note_rejected(app, context, &image)?;
-    // A location that is left on a queued image leads to refused data.
+    // A location left on a queued image points to data that was rejected.
     if image.locations.is_empty() || image.status == Status::Queued {
         return Ok(age.told(StatusCode::NO_CONTENT.into_response()));
     }
-    // HEAD too: both may have to wait until a lost manifest is made from all of the data.
+    // HEAD needs a permit too, because it may also wait while a lost manifest is rebuilt from the full data.
     let slot = download_slot(app, context)?;
-    // A part, or an answer that depends on the data's tag, waits until there is a manifest to vouch for it.
+    // Only a plain GET can start without a manifest. Range requests and responses that depend on the `ETag` must wait
+    // for one.
     let manifests = &app.data.manifests;
     let names = match request.method == Method::GET && conditional::is_plain(&request.headers) {
         true => manifests.along(&image, app).await,
@@ -270,7 +272,7 @@ pub(crate) async fn download(
     Ok(age.told(response))
 }
 
-/// The data of a deactivated image is for admins only.
+/// Fails with 403 if the image is deactivated and the caller is not an admin.
 pub(super) fn check_not_withheld(context: &Context, image: &Image) -> Result<(), ApiError> {
     if image.status == Status::Deactivated && !context.is_admin {
         return Err(ApiError::new(
@@ -281,7 +283,7 @@ pub(super) fn check_not_withheld(context: &Context, image: &Image) -> Result<(),
     Ok(())
 }
 
-/// The right to get data now.
+/// Takes a download permit, or fails with 503 if the node or the project is at its limit.
 pub(super) fn download_slot(app: &App, context: &Context) -> Result<Slot, ApiError> {
     app.download_slots
         .take(context.project_id.as_deref())
@@ -294,7 +296,7 @@ pub(super) fn download_slot(app: &App, context: &Context) -> Result<Slot, ApiErr
         })
 }
 
-/// Says so where a project downloads what it was offered and has rejected: it may, as in the reference.
+/// Logs a download by a member project that has rejected the image. Such downloads are allowed, as in Glance.
 fn note_rejected(app: &App, context: &Context, image: &Image) -> Result<(), ApiError> {
     let Some(project) = context.project_id.as_deref() else {
         return Ok(());
@@ -309,7 +311,7 @@ fn note_rejected(app: &App, context: &Context, image: &Image) -> Result<(), ApiE
     Ok(())
 }
 
-/// Conditions, range, headers and body of a download that is allowed.
+/// Builds the response to an authorized download, honouring its conditional and range headers.
 async fn answer(
     app: &Arc<App>,
     context: &Context,
@@ -371,7 +373,7 @@ async fn answer(
     Ok(response)
 }
 
-/// The refusal of a download whose first chunk cannot be had.
+/// Counts a download whose first chunk cannot be read and returns its 503 error.
 pub(super) fn unreadable(app: &App, error: &glimpse_cache::Error) -> ApiError {
     let no_room = *error == glimpse_cache::Error::NoRoom;
     app.metrics
@@ -379,7 +381,8 @@ pub(super) fn unreadable(app: &App, error: &glimpse_cache::Error) -> ApiError {
     ApiError::unavailable(format!("the image data cannot be read now: {error}"))
 }
 
-/// These bytes from a store that is trusted. Where it does not give them, the image may lie in another one.
+/// Starts streaming a range directly from a trusted store. Returns `None` if the first location is not trusted or the
+/// read fails, so that the caller can try other locations.
 async fn straight(
     app: &Arc<App>,
     locations: &Locations,
@@ -397,7 +400,7 @@ async fn straight(
     told.ok()
 }
 
-/// The image, if every rule allows the caller to use it so.
+/// Looks up an image and checks that the caller passes every policy rule in `rules`.
 pub(super) async fn find(
     app: &App,
     context: &Context,
@@ -428,7 +431,7 @@ fn is_octet_stream(headers: &HeaderMap) -> bool {
         })
 }
 
-/// `x-image-meta-store`, or the default store.
+/// Returns the store named by `x-image-meta-store`, or the default store.
 fn target_store(app: &App, headers: &HeaderMap) -> Result<NamedStore, ApiError> {
     let name = match headers.get("x-image-meta-store") {
         Some(value) => String::from_utf8_lossy(value.as_bytes()).into_owned(),
@@ -449,7 +452,8 @@ fn target_store(app: &App, headers: &HeaderMap) -> Result<NamedStore, ApiError> 
     Ok(store.clone())
 }
 
-/// The announced size: `x-openstack-image-size`, else `Content-Length`; both must agree.
+/// Returns the upload size declared by `x-openstack-image-size` or `Content-Length`. If both are present, they must
+/// agree.
 fn declared_size(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
     let read = |name| byte_count(headers, name);
     match (read("x-openstack-image-size")?, read("content-length")?) {
@@ -463,7 +467,7 @@ fn declared_size(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
     }
 }
 
-/// The number of bytes in a header.
+/// Parses a header's value as a byte count.
 pub(super) fn byte_count(headers: &HeaderMap, name: &str) -> Result<Option<u64>, ApiError> {
     match headers.get(name) {
         None => Ok(None),
@@ -482,7 +486,7 @@ pub(super) fn byte_count(headers: &HeaderMap, name: &str) -> Result<Option<u64>,
     }
 }
 
-/// The names in `prefer=a,b`.
+/// Returns the store names in the query parameter `prefer=a,b`.
 fn preferred_stores(query: &str) -> Vec<String> {
     query
         .split('&')
@@ -499,7 +503,7 @@ fn preferred_stores(query: &str) -> Vec<String> {
         .collect()
 }
 
-/// The refusal of a request whose body was not read.
+/// Rejects a request whose body has not been read. The body is drained unless the client is waiting for `100 Continue`.
 pub(super) fn unread(app: &App, error: ApiError, body: Body, expects_continue: bool) -> ApiError {
     if !expects_continue {
         upload::drain(app, body);
@@ -507,7 +511,7 @@ pub(super) fn unread(app: &App, error: ApiError, body: Body, expects_continue: b
     closing(error)
 }
 
-/// The body was not read to its end, so the connection cannot be used again.
+/// Adds `Connection: close` to an error, because a connection with a partly read body cannot be reused.
 pub(super) fn closing(mut error: ApiError) -> ApiError {
     error
         .headers

@@ -1,4 +1,4 @@
-//! An image as JSON, written straight to bytes: show and list spend their time here.
+//! Serializes images to JSON. Show and list requests spend most of their time here, so it writes bytes directly.
 
 use std::cmp::Reverse;
 
@@ -17,18 +17,18 @@ use crate::{
     policy::protection::Action,
 };
 
-/// Properties that no client sees (image-api 2.1).
+/// Internal properties that are never shown to clients.
 const HIDDEN: [&str; 2] = [glimpse_registry::task::STAGE_HOST, "os_glance_hash_op_host"];
 
-/// Room for a record of usual size.
+/// Initial buffer capacity for a typical image record.
 pub(super) const USUAL_BYTES: usize = 1024;
 
-/// More bytes than [`write()`] appends for an image with these attributes, where its locations are of
-/// usual size.
+/// Returns an upper bound on the bytes that [`write()`] appends for an image with these attributes, assuming locations
+/// of typical size.
 pub(super) fn most_bytes(attributes: &Attributes) -> usize {
-    /// What has a bound of its own (names, tags, hashes, locations), and quotes and commas around it.
+    /// Allowance for the fields that have their own limits (names, tags, hashes, locations) and for JSON punctuation.
     const REST: usize = 16 << 10;
-    /// A control character is written as `\u0001`.
+    /// Worst-case expansion of one byte: a control character is escaped like `\u0001`.
     const ESCAPED: usize = 6;
     let properties = attributes.properties.iter();
     let text: usize = properties
@@ -38,7 +38,7 @@ pub(super) fn most_bytes(attributes: &Attributes) -> usize {
     REST + text * ESCAPED
 }
 
-/// Appends the image as the caller sees it.
+/// Appends the image as JSON, omitting what the caller may not see.
 pub(super) fn write(out: &mut Vec<u8>, app: &App, context: &Context, image: &Image) {
     let attributes = &image.attributes;
     let mut id = [0; uuid::fmt::Hyphenated::LENGTH];
@@ -109,13 +109,14 @@ pub(super) fn write(out: &mut Vec<u8>, app: &App, context: &Context, image: &Ima
     out.push(b'}');
 }
 
-/// An admin counts as one.
+/// Returns whether the caller owns the image or is an admin.
 fn is_owner(context: &Context, image: &Image) -> bool {
     let owner = &image.attributes.owner;
     context.is_admin || owner.is_some() && *owner == context.project_id
 }
 
-/// Why an image that is active cannot be downloaded. It stays as it is otherwise: a copy may be put back.
+/// Appends `os_glance_data_error`, which explains why an active image cannot be downloaded. The image is otherwise
+/// unchanged, because a copy may still be restored.
 fn loss(out: &mut Vec<u8>, image: &Image) {
     out.extend_from_slice(b",\"os_glance_data_error\":\"No sound copy of the data is left: ");
     separated(out, &image.locations, |out, location| {
@@ -126,8 +127,8 @@ fn loss(out: &mut Vec<u8>, image: &Image) {
     out.push(b'"');
 }
 
-/// What imports left: progress and lock for all (image-api 2.1), why the last one failed for the owner
-/// and admins.
+/// Appends the import properties. Everyone sees the progress and the task holding the lock, but only the owner and
+/// admins see why the last import failed.
 fn imports(out: &mut Vec<u8>, context: &Context, image: &Image, import: &Import) {
     if let Some(progress) = &import.progress {
         for (name, stores) in [
@@ -155,8 +156,8 @@ fn imports(out: &mut Vec<u8>, context: &Context, image: &Image, import: &Import)
     }
 }
 
-/// `stores`, `direct_url` and `locations`, as far as the caller may see them. A deactivated image
-/// shows none of them but to admins (image-api 2.4).
+/// Appends `stores`, `direct_url` and `locations` if the caller may see them. Only admins see the locations of a
+/// deactivated image.
 fn locations(out: &mut Vec<u8>, app: &App, context: &Context, image: &Image) {
     let withheld = image.status == Status::Deactivated && !context.is_admin;
     let sorted;
@@ -203,7 +204,7 @@ pub(super) fn by_weight(app: &App, mut locations: Vec<Location>) -> Vec<Location
     locations
 }
 
-/// The sort key of a location. A store that is not configured has weight 0.
+/// Returns a location's sort key. A store that is not configured has weight 0.
 fn rank(app: &App, location: &Location) -> Reverse<i64> {
     let store = app.stores.get(&location.store);
     Reverse(store.map_or(0, |store| store.weight))
@@ -249,7 +250,7 @@ pub(super) fn string(out: &mut Vec<u8>, text: &str) {
     out.push(b'"');
 }
 
-/// Appends what stands between the quotes of a JSON string (RFC 8259 7).
+/// Appends `text` with JSON escaping but without the surrounding quotes (RFC 8259 7).
 fn inner(out: &mut Vec<u8>, text: &str) {
     const HEX: &[u8; 16] = b"0123456789abcdef";
     if !text
@@ -290,7 +291,7 @@ fn boolean(out: &mut Vec<u8>, value: bool) {
 
 fn number(out: &mut Vec<u8>, value: u64) {
     use std::io::Write;
-    // Writing to a vector does not fail.
+    // Writing to a `Vec` cannot fail.
     let _ = write!(out, "{value}");
 }
 

@@ -1,4 +1,4 @@
-//! `/v2/images` and `/v2/images/{id}`: create, list, show, update, delete (image-api 1.4).
+//! Handlers for `/v2/images` and `/v2/images/{id}`: create, list, show, update and delete.
 
 use std::sync::Arc;
 
@@ -39,16 +39,17 @@ use crate::{
     workers::purger::secrets,
 };
 
-/// How often a PATCH, a conditional DELETE or the removal of a copy starts over because somebody else was faster. Who has
-/// its turn meets only writers that have not met a conflict yet, and each of those only once.
+/// Maximum attempts at a PATCH, a conditional DELETE or the removal of a copy when concurrent writes cause version
+/// conflicts. A PATCH that holds the image's retry lock competes only with writers on their first attempt, and with
+/// each of them only once.
 pub(super) const ATTEMPTS: usize = 16;
 
-/// Queues at which updates of contended images stand; images share them by id. Few images are
-/// contended at once, so that hardly any two stand at one; a queue costs some bytes.
+/// Number of retry locks, which are shared among images by ID. Few images are contended at once, so collisions are
+/// rare, and a lock costs only a few bytes.
 const QUEUES: usize = 64;
 
-/// Where updates that met a conflict stand in line, so that many clients of one node that change
-/// one image come through one after the other instead of overtaking each other.
+/// Locks that serialize the retries of updates after a version conflict, so that many clients changing one image
+/// through this node succeed in turn instead of conflicting repeatedly.
 pub(super) struct Turns([Mutex<()>; QUEUES]);
 
 impl Turns {
@@ -63,7 +64,7 @@ impl Turns {
     }
 }
 
-/// Waits for a turn, for `limits.turn_timeout` at most.
+/// Waits for a lock or permit, or fails with 503 after `limits.turn_timeout`.
 pub(super) async fn turn<T>(app: &App, waiting: impl Future<Output = T>) -> Result<T, ApiError> {
     match timeout(app.config.limits.turn_timeout, waiting).await {
         Ok(turn) => Ok(turn),
@@ -77,7 +78,7 @@ pub(super) async fn turn<T>(app: &App, waiting: impl Future<Output = T>) -> Resu
 const IMPORT_METHODS: HeaderName = HeaderName::from_static("openstack-image-import-methods");
 const STORE_IDS: HeaderName = HeaderName::from_static("openstack-image-store-ids");
 
-/// `POST /v2/images`; `base` is the base of absolute URLs.
+/// `POST /v2/images`. `base` is the base URL for the `Location` header.
 pub(super) async fn create(
     app: &App,
     context: &Context,
@@ -112,7 +113,7 @@ pub(super) async fn create(
     Ok(response)
 }
 
-/// Makes a queued image of attributes as a client sends them; with room for an answer that shows it.
+/// Creates a queued image from client-supplied attributes. Also returns the memory reserved for the response.
 pub(super) async fn make(
     app: &App,
     context: &Context,
@@ -177,19 +178,19 @@ pub(super) async fn list(
         let (view, age) = staleness::read(app, headers).await?;
         return Ok(age.told(page(app, &context, &view, &listing)?));
     }
-    // Whoever waits here has no page yet: what waits is small.
+    // Take the permit before building the page, so that waiting requests use little memory.
     let one = turn(app, Arc::clone(&api.pages).acquire_owned()).await?;
     let (view, age) = staleness::read(app, headers).await?;
     let app = Arc::clone(app);
     let page = blocking(move || {
-        // Works on when its client has gone.
+        // The work continues if the client disconnects, so it must own the permit.
         let _one = one;
         page(&app, &context, &view, &listing)
     });
     Ok(age.told(page.await??))
 }
 
-/// Work that may block, off the threads that serve. A panic in it is one of the request.
+/// Runs `work` on the blocking thread pool. A panic in it is propagated to the request handler.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
@@ -202,7 +203,7 @@ pub(super) async fn blocking<T: Send + 'static>(
     }
 }
 
-/// The page as JSON. It ends early, with a link to the next, where its images are large.
+/// Builds one page of the image list as JSON. If the images are large, the page ends early with a `next` link.
 fn page(
     app: &App,
     context: &Context,
@@ -225,7 +226,7 @@ fn page(
             continue;
         }
         if last.is_some() {
-            // Text may be longer in JSON than the record's weight says.
+            // JSON escaping can make a record larger than the registry's size estimate.
             if out.len() >= app.config.limits.page_bytes {
                 full = true;
                 break;
@@ -238,7 +239,7 @@ fn page(
     out.extend_from_slice(b"],\"first\":\"");
     listing.write_first(&mut out);
     out.extend_from_slice(b"\",\"schema\":\"/v2/schemas/images\"");
-    // Where the policy hides a whole page the list ends, as in the reference: a link would name an
+    // If the policy hides a whole page, the list ends there, as in Glance. A `next` link would reveal the ID of an
     // image that the caller may not see.
     if let Some(last) = last.filter(|_| full) {
         out.extend_from_slice(b",\"next\":\"");
@@ -277,8 +278,8 @@ pub(super) async fn show(
     Ok(age.told(response))
 }
 
-/// `PATCH /v2/images/{id}`. Applied to the record as it was read; starts over when it has changed
-/// meanwhile, so that no update is lost, unless the client's conditions then fail.
+/// `PATCH /v2/images/{id}`. Applies the patch to the record as read, and retries on a version conflict so that no
+/// update is lost. The client's preconditions are checked again on each attempt.
 pub(super) async fn update(
     app: &App,
     turns: &Turns,
@@ -302,8 +303,9 @@ pub(super) async fn update(
     let mut queued = None;
     let mut placement = Placement::default();
     for _ in 0..ATTEMPTS {
-        // What this node knows is the newest almost always, and its version tells where it is not: who is refused for that
-        // has what stood against it. What speaks against the change may have changed as well: then the group is asked.
+        // Try this node's copy of the record first, since it is almost always current. If it is stale, the write fails
+        // with a version conflict, by which time this node has the newer record. A client error may also be caused by
+        // stale data, so in that case repeat the checks after an up-to-date read.
         let near = match near(app, context, id) {
             Some(image) => {
                 let changed = changed(app, context, &headers, &image, &changes, &mut placement);
@@ -349,7 +351,7 @@ pub(super) async fn update(
             result => {
                 let image = result?;
                 if placed {
-                    // A location may have gone.
+                    // A location may have been removed, leaving data to delete.
                     app.data.reaper_wake.send_replace(());
                 }
                 return show_response(app, context, &image, room);
@@ -421,7 +423,7 @@ pub(super) async fn delete(
                     "staged data may stay at a worker of Glance"
                 ),
             }
-            // It may have done it all the same.
+            // The Glance worker may have deleted the image despite the error.
             if app
                 .registry
                 .read()
@@ -442,7 +444,7 @@ pub(super) async fn delete(
                 app.data.end_uploads(image.id);
                 app.data.reaper_wake.send_replace(());
                 if let Some(key) = key {
-                    // In a task of its own: the client may hang up.
+                    // Delete the key in a separate task, so that a client disconnect does not cancel it.
                     let app = Arc::clone(app);
                     drop(tokio::spawn(async move { key.pay(&app).await }).await);
                 }
@@ -463,7 +465,7 @@ pub(super) async fn delete(
     Err(contended())
 }
 
-/// The image of the path as it is now, if it exists for the caller.
+/// Returns the up-to-date record of the image in the path. Fails with 404 unless it is visible to the caller.
 pub(super) async fn find(app: &App, context: &Context, id: &str) -> Result<Arc<Image>, ApiError> {
     let now = app.registry.confirm().await?;
     let image = match near(app, context, id) {
@@ -473,14 +475,14 @@ pub(super) async fn find(app: &App, context: &Context, id: &str) -> Result<Arc<I
     Ok(healing::heal(app, image).await)
 }
 
-/// The image as this node has it, which costs those who write nothing, as a view would. `None` says nothing: members come
-/// and go without it.
+/// Returns this node's copy of an image if it is visible regardless of membership. Unlike taking a registry view, this
+/// costs writers nothing. `None` is inconclusive, because members are stored separately from the record.
 fn near(app: &App, context: &Context, id: &str) -> Option<Arc<Image>> {
     let image = app.registry.image_local(id.parse().ok()?).ok()??;
     authorize::sees_without_members(context, &image).then_some(image)
 }
 
-/// What an image is to be, with room for the answer.
+/// Authorizes and applies `changes` to a copy of the image's attributes and data, and reserves memory for the response.
 async fn changed(
     app: &App,
     context: &Context,
@@ -490,7 +492,8 @@ async fn changed(
     placement: &mut Placement,
 ) -> Result<(Attributes, ImageData, Room), ApiError> {
     if let Some(first) = changes.first() {
-        // Who may change nothing is not told whether it has changed (RFC 9110 13.2.1).
+        // Authorize before evaluating preconditions, so that an unauthorized caller cannot learn whether the image has
+        // changed (RFC 9110 13.2.1).
         may_change(app, context, image, first)?;
     }
     precondition::write(headers, image.version)?;
@@ -506,7 +509,7 @@ async fn changed(
     for change in changes {
         may_change(app, context, image, change)?;
         if let Change::Locations(change) = change {
-            // Each is asked for its size.
+            // Check the quota first, because each new location is queried for its size.
             let now = data.locations.len();
             attribute::check_locations(now, change.count(now), &app.config.limits)?;
             placement
@@ -529,14 +532,15 @@ async fn changed(
     Ok((attributes, data, room))
 }
 
-/// Room for the answer to a write, taken before it: a client that is refused may try again.
+/// Reserves memory for the response to a write. This is done before the write, so that a client rejected for lack of
+/// memory can safely retry.
 fn room_for(app: &App, attributes: &Attributes) -> Result<Room, ApiError> {
     let mut room = app.memory.room();
     room.resize(image_view::most_bytes(attributes))?;
     Ok(room)
 }
 
-/// 200 with the image.
+/// Builds a 200 response with the image and its `ETag`.
 fn show_response(
     app: &App,
     context: &Context,
@@ -552,7 +556,8 @@ fn show_response(
     Ok(response)
 }
 
-/// 200 with a JSON body of any length, for which there must be room until its client has taken it.
+/// Builds a 200 response with a JSON body of any size. The body counts against the memory budget until it has been
+/// sent.
 pub(super) fn large(mut room: Room, mut out: Vec<u8>) -> Result<Response, ApiError> {
     if out.capacity() > memory::SMALL {
         out.shrink_to_fit();
@@ -561,7 +566,7 @@ pub(super) fn large(mut room: Room, mut out: Vec<u8>) -> Result<Response, ApiErr
     Ok(json(room.hold(out)))
 }
 
-/// 200 with a JSON body, a small one or one that all answers share.
+/// Builds a 200 JSON response outside the memory budget. The body must be small or shared between responses.
 pub(super) fn json(body: impl Into<Body>) -> Response {
     let mut response = Response::new(body.into());
     response.headers_mut().insert(
@@ -571,12 +576,12 @@ pub(super) fn json(body: impl Into<Body>) -> Response {
     response
 }
 
-/// 204
+/// Builds a 204 response.
 pub(super) fn no_content() -> Response {
     StatusCode::NO_CONTENT.into_response()
 }
 
-/// The record changed under every attempt.
+/// Returns the 503 for a write that hit a version conflict on every attempt.
 pub(super) fn contended() -> ApiError {
     ApiError::unavailable("The image is being changed by others too often.")
 }

@@ -1,5 +1,5 @@
-//! `POST /v2/images/{id}/import`: the checks in the order in which they win, then a task that does the
-//! work (image-api 3.1).
+//! `POST /v2/images/{id}/import`: validates the request and creates a task that performs the import. The order of the
+//! checks decides which error the client sees.
 
 use std::sync::Arc;
 
@@ -26,20 +26,20 @@ use crate::{
     stores::projects::entrust,
 };
 
-/// Bytes of a text within an import request at most: what clients send here are names, and URLs with a
-/// signature and a token in them.
+/// Maximum size in bytes of a string in an import request. It leaves room for URLs that contain a signature and a
+/// token.
 pub(super) const TEXT: usize = 16 << 10;
-/// Names of stores in one at most.
+/// Maximum number of store names in an import request.
 const STORES: usize = 256;
 
-/// What is asked for.
+/// A parsed import request.
 pub(super) struct Asked {
     source: Source,
-    /// `stores`, or the header's one.
+    /// The `stores` list of the request body, if given.
     stores: Option<Vec<String>>,
     all_stores: bool,
     must_succeed: bool,
-    /// What a task shows of it.
+    /// The request as it is shown in the task's input.
     shown: Value,
 }
 
@@ -89,8 +89,8 @@ pub(super) async fn start(
     Ok(accepted())
 }
 
-/// 413 where the owner has more already than the identity service lets it have: before anything else, as in
-/// the reference.
+/// Fails with 413 if the image's owner already exceeds its unified storage limit in Keystone. As in Glance, this comes
+/// before the other checks on the image.
 async fn check_limit(app: &App, image: &Image) -> Result<(), ApiError> {
     let owner = image.attributes.owner.as_deref();
     let (Some(owner), true) = (owner, app.config.limits.unified) else {
@@ -112,7 +112,7 @@ async fn check_limit(app: &App, image: &Image) -> Result<(), ApiError> {
     }
 }
 
-/// 400 for what may not be fetched (image-api 3.6), whatever the reason.
+/// Checks a `web-download` URI against the outbound filter. Every rejection gives the same 400, whatever the reason.
 pub(super) async fn check_uri(app: &App, uri: &str) -> Result<(), ApiError> {
     app.outbound.check(uri).await.map_err(|refused| ApiError {
         cause: refused.to_string(),
@@ -120,21 +120,21 @@ pub(super) async fn check_uri(app: &App, uri: &str) -> Result<(), ApiError> {
     })
 }
 
-/// What a task is made of.
+/// The parameters of a new import task.
 pub(super) struct Making {
-    /// Shown as.
+    /// The task type shown to clients.
     pub(super) kind: TaskKind,
-    /// What was asked for, as it is shown.
+    /// The task input shown to clients.
     pub(super) input: Value,
-    /// From where,
+    /// Where the data comes from.
     pub(super) source: Source,
-    /// to these stores.
+    /// The stores to write the data to.
     pub(super) stores: Vec<String>,
-    /// Whether all of them must take it.
+    /// Whether the import fails unless every store succeeds.
     pub(super) must_succeed: bool,
 }
 
-/// Makes the task.
+/// Creates an import task and wakes the job runner.
 pub(super) async fn begin(
     app: &App,
     context: &Context,
@@ -144,9 +144,9 @@ pub(super) async fn begin(
 ) -> Result<Task, ApiError> {
     let config = &app.config.import;
     let exempt = &config.inject.ignore_user_roles;
-    // Now, since the record holds no token.
+    // Resolve the signature now, because that needs the caller's token and the task record does not store it.
     let signed = match making.kind == TaskKind::LocationImport {
-        // As in the reference.
+        // As in Glance, adding a location does not verify signatures.
         true => None,
         false => signatures::of_image(image, &app.key_manager, auth::token(headers)).await?,
     };
@@ -207,7 +207,7 @@ pub(super) async fn begin(
     })
 }
 
-/// Reads the body. Keys that are not known are ignored, and not kept.
+/// Parses an import request. Unknown keys are ignored and not stored.
 fn parse(app: &App, body: &Value) -> Result<Asked, ApiError> {
     let bad = |text: &str| Err(ApiError::bad_request(text));
     let Some(method) = body.get("method") else {
@@ -267,7 +267,8 @@ fn parse(app: &App, body: &Value) -> Result<Asked, ApiError> {
     })
 }
 
-/// An image of another region. Whether there is one, its service says.
+/// Parses the source of a `glance-download` import, an image in another region. It does not check that the image
+/// exists.
 fn region(method: &Value) -> Result<Source, ApiError> {
     let text = |key: &str| method.get(key).and_then(Value::as_str);
     let needed = |key: &str| {
@@ -293,7 +294,7 @@ fn region(method: &Value) -> Result<Source, ApiError> {
     })
 }
 
-/// A list of names of stores, none twice.
+/// Parses a non-empty list of store names, dropping duplicates.
 fn names(value: &Value) -> Result<Vec<String>, ApiError> {
     let bad = || ApiError::bad_request("'stores' must be a list of names of stores");
     let mut names: Vec<String> = Vec::new();
@@ -313,7 +314,7 @@ fn names(value: &Value) -> Result<Vec<String>, ApiError> {
     }
 }
 
-/// The keys of a method that mean something.
+/// Returns the recognized keys of the `method` object, checking that each is a string within the size limit.
 fn known_keys(method: &Value) -> Result<Value, ApiError> {
     const KEYS: [&str; 5] = [
         "name",
@@ -339,7 +340,7 @@ fn known_keys(method: &Value) -> Result<Value, ApiError> {
     Ok(Value::Object(known))
 }
 
-/// 409 where the method does not begin with such an image.
+/// Fails with 409 if the image's status does not suit the import method, or if its formats are not set.
 fn check_state(image: &Image, source: &Source) -> Result<(), ApiError> {
     let (status, refusal) = match source {
         Source::Store => (
@@ -379,7 +380,8 @@ fn check_state(image: &Image, source: &Source) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// 409 where another task holds the image. Whether its lock can be taken, the registry decides.
+/// Fails with 409 if another task holds an unexpired import lock on the image. The registry makes the final decision
+/// when the task is created.
 fn check_lock(app: &App, image: &Image) -> Result<(), ApiError> {
     let Some(holder) = image.import.as_ref().and_then(|import| import.task) else {
         return Ok(());
@@ -394,7 +396,7 @@ fn check_lock(app: &App, image: &Image) -> Result<(), ApiError> {
     }
 }
 
-/// The stores to fill; `None`: there is nothing to do.
+/// Returns the stores to import into, or `None` if there is nothing to do.
 fn targets(
     app: &App,
     image: &Image,
@@ -448,7 +450,7 @@ fn targets(
     Ok(Some(stores).filter(|stores| !stores.is_empty()))
 }
 
-/// 202 without a body.
+/// Builds an empty 202 response.
 pub(super) fn accepted() -> Response {
     StatusCode::ACCEPTED.into_response()
 }

@@ -1,4 +1,5 @@
-//! `/v2/info`: import methods, stores, usage (image-api 1.7). Flags of stores are strings.
+//! Handlers for `/v2/info`: import methods, stores and quota usage. A store's flags are returned as strings, not JSON
+//! booleans.
 
 use axum::response::Response;
 use serde_json::{Map, Value, json};
@@ -11,7 +12,7 @@ use crate::{
     quotas,
 };
 
-/// Bytes in which the `file` driver reads and writes, as `/v2/info/stores/detail` shows them.
+/// The I/O size in bytes that `/v2/info/stores/detail` reports for `file` stores.
 const FILE_CHUNK_BYTES: u64 = 1 << 20;
 
 /// `GET /v2/info/import`
@@ -26,7 +27,7 @@ pub(super) fn import(app: &App) -> Response {
     images::json(methods.to_string())
 }
 
-/// `GET /v2/info/usage`: what the caller's project has and may have, where unified limits are in use.
+/// `GET /v2/info/usage`: the usage and limits of the caller's project. Empty unless unified limits are enabled.
 pub(super) async fn usage(app: &App, context: &Context) -> Result<Response, ApiError> {
     let project = context.project_id.as_deref();
     let mut shown = Map::new();
@@ -65,7 +66,7 @@ pub(super) fn stores_detail(app: &App, context: &Context) -> Result<Response, Ap
     })))
 }
 
-/// The stores in the order of the configuration, which is the order that Glance lists them in.
+/// Returns the stores in configuration order, which is how Glance lists them.
 pub(super) fn configured_stores(app: &App) -> impl Iterator<Item = &NamedStore> {
     let configured = &app.config.stores;
     let mut stores: Vec<&NamedStore> = app.stores.by_name.values().collect();
@@ -97,7 +98,7 @@ fn brief(app: &App, store: &NamedStore) -> Map<String, Value> {
     shown
 }
 
-/// What the driver's options are, without secrets.
+/// Returns a store's driver options, excluding secrets.
 fn properties(app: &App, store: &NamedStore) -> Value {
     let configured = app
         .config

@@ -1,5 +1,5 @@
-//! What surrounds every request, in one pass: request id, version, caller, rendered error, and one
-//! line of log.
+//! The processing common to all requests, done in a single pass instead of as separate middleware: request ID, version
+//! negotiation, authentication, error rendering and access logging.
 
 use std::{borrow::Cow, panic::AssertUnwindSafe, sync::Arc};
 
@@ -35,26 +35,26 @@ use crate::{
 
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-openstack-request-id");
 
-/// The whole Image API of a node.
+/// A node's Image API service.
 pub struct Api {
-    /// The node.
+    /// The node's shared state.
     pub(super) app: Arc<App>,
     /// The schema documents.
     pub(super) schemas: Schemas,
-    /// The description of the API.
+    /// The OpenAPI document.
     description: Bytes,
-    /// Updates that met a conflict.
+    /// Serializes the retries of conflicting image updates.
     pub(super) turns: Turns,
-    /// Pages that cost more than reading their images.
+    /// Limits how many expensive list pages are built at once.
     pub(super) pages: Arc<Semaphore>,
-    /// What is offered to edges.
+    /// State of the endpoints that edges use.
     pub(super) edges: Arc<Edges>,
-    /// Where lines of requests go.
+    /// The access log.
     log: &'static AccessLog,
 }
 
 impl Api {
-    /// Of this node.
+    /// Creates the API service for a node.
     pub fn new(app: Arc<App>) -> Self {
         let schemas = Schemas::new(&app.config.image_format);
         let turns = Turns::new();
@@ -71,13 +71,13 @@ impl Api {
         }
     }
 
-    /// To be cancelled when the node stops: answers that have no end of their own end then.
+    /// Returns the token to cancel at shutdown. Cancelling it ends streaming responses that would otherwise stay open.
     pub fn stopping(&self) -> CancellationToken {
         self.edges.stopping.clone()
     }
 
-    /// The base of absolute URLs, without a slash at its end: as configured, or as the client
-    /// reached this node. What it says of that is the name of a host, or refused in `framing`.
+    /// Returns the base URL for absolute links, without a trailing slash. It is `api.public_endpoint` if set, and
+    /// otherwise derived from the request headers. `framing` has already rejected an invalid `Host`.
     pub(super) fn base(&self, headers: &HeaderMap) -> String {
         let api = &self.app.config.api;
         if !api.public_endpoint.is_empty() {
@@ -101,7 +101,7 @@ impl Api {
         format!("{scheme}://{host}{prefix}")
     }
 
-    /// The same of this very node, whatever stands before the nodes of a cluster.
+    /// Returns the base URL of this particular node, bypassing any load balancer in front of the cluster.
     pub(super) fn own_base(&self, headers: &HeaderMap) -> String {
         let config = &self.app.config;
         if self.app.cluster.is_none() {
@@ -119,19 +119,19 @@ impl Api {
     }
 }
 
-/// What a proxy says of the request as it got it (image-api 1.1; oslo.middleware's
-/// `HTTPProxyToWSGI`). Links are made of it: what is no scheme, host or path counts as not said.
+/// The original scheme, host and path prefix as reported by a proxy, like oslo.middleware's `HTTPProxyToWSGI`. These
+/// values are used to build links, so invalid ones are ignored.
 #[derive(Debug, Default, PartialEq)]
 struct Forwarded<'a> {
     scheme: Option<&'static str>,
     host: Option<&'a str>,
-    /// Begins with a slash and does not end with one.
+    /// The path prefix, with a leading slash and no trailing slash.
     prefix: Option<&'a str>,
 }
 
 impl<'a> Forwarded<'a> {
-    /// `Forwarded` of the first proxy, or where there is none `X-Forwarded-Proto` and `-Host`; with
-    /// either `X-Forwarded-Prefix`.
+    /// Reads the first element of `Forwarded`, falling back to `X-Forwarded-Proto` and `X-Forwarded-Host` if that
+    /// header is absent. `X-Forwarded-Prefix` applies in both cases.
     fn of(headers: &'a HeaderMap) -> Self {
         let (proto, host) = match text(headers, "forwarded") {
             Some(all) => {
@@ -168,7 +168,7 @@ impl<'a> Forwarded<'a> {
     }
 }
 
-/// A header that says something.
+/// Returns a header's value if it is non-empty text.
 fn text<'a>(headers: &'a HeaderMap, name: &'static str) -> Option<&'a str> {
     let value = headers.get(name)?.to_str().ok()?;
     (!value.is_empty()).then_some(value)
@@ -180,7 +180,7 @@ impl Service for Api {
     }
 }
 
-/// Answers one request.
+/// Handles one request, from assigning its ID to logging its response.
 async fn serve(api: &Api, mut request: Request<Body>) -> Response {
     let method = request.method().clone();
     let accept = request.headers().get(header::ACCEPT).cloned();
@@ -190,7 +190,7 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
         Err(error) => (generated(), Some(error)),
     };
     if method == Method::POST {
-        // Tasks are made of the request that asked for them.
+        // Pass the ID to the handler, because a task records the ID of the request that created it.
         request.headers_mut().insert(REQUEST_ID, id.clone());
     }
     let mut line = Line::new(api.log, method.clone(), id.clone());
@@ -200,7 +200,7 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
     let accepts_gzip = uses_gzip && gzip::is_accepted(request.headers());
     let result = match refused {
         None => {
-            // Nothing of ours is left half done by a panic but what the handler itself owned.
+            // Unwinding is safe: a panic can leave only the handler's own state incomplete.
             let answer = AssertUnwindSafe(answer(api, request, &mut line));
             match answer.catch_unwind().await {
                 Ok(result) => result,
@@ -230,7 +230,7 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
     api.app
         .metrics
         .request(line.route, &method, response.status(), took);
-    // Another node may have done the work, and has its own for it.
+    // A response relayed from another node keeps that node's request ID.
     response.headers_mut().entry(REQUEST_ID).or_insert(id);
     if let Some(granted) = granted {
         granted.put(response.headers_mut());
@@ -238,7 +238,8 @@ async fn serve(api: &Api, mut request: Request<Body>) -> Response {
     line.answered(response)
 }
 
-/// Why a caller may not, for who sets proxy and policy up (`log.level = "debug"`).
+/// Logs the reason for a 401 or 403 at debug level (`log.level = "debug"`), to help operators configure their proxy and
+/// policy.
 fn note_refusal(line: &Line, error: &ApiError) {
     let caller = line.caller.as_deref();
     tracing::debug!(
@@ -256,8 +257,8 @@ fn note_refusal(line: &Line, error: &ApiError) {
     );
 }
 
-/// 500 for a request whose handler panicked. What panics once on damaged data may do so again:
-/// the node says that it is not ready for a while.
+/// Records a handler panic and returns a 500. A panic caused by corrupt data may recur, so the node reports itself as
+/// not ready for a while.
 fn panicked(metrics: &Metrics, panic: &(dyn std::any::Any + Send)) -> ApiError {
     let text = panic
         .downcast_ref::<String>()
@@ -279,7 +280,7 @@ async fn answer(
     cors::check_origin(&api.app.config.api, request.method(), request.headers())?;
     let options = request.method() == Method::OPTIONS;
     let uri = request.uri().clone();
-    // Decoded before it is split, so that an escaped slash separates as a plain one does.
+    // Decode the path before splitting it, so that an escaped slash is also a separator.
     let path: Cow<'_, str> = match percent_decode_str(uri.path()).decode_utf8() {
         Ok(path) => path,
         Err(_) if options => Cow::Borrowed(""),
@@ -347,7 +348,7 @@ async fn answer(
         Asked::Resource(_) => {
             let is_data = matches!(resource, Some(Resource::File(_) | Resource::Chunks(_)));
             if is_data && *request.method() == Method::GET {
-                // Before anything is done for it that costs.
+                // Shed load before doing any expensive work.
                 let most = api.app.config.limits.max_lateness;
                 if api.app.overload.refuses(most) {
                     api.app.metrics.refuse_download("overload");
@@ -363,7 +364,7 @@ async fn answer(
                 headers: request.headers(),
             };
             let context = match resource {
-                // Its tickets are all that it asks for.
+                // The event stream needs only tickets, not a token.
                 Some(Resource::Events) => Arc::default(),
                 _ => caller::identify(&api.app, &call).await?,
             };
@@ -373,7 +374,7 @@ async fn answer(
     }
 }
 
-/// The client's request id, with `req-` before it, or a new one where it sends none.
+/// Returns the client's request ID, prefixed with `req-` if necessary, or a new ID if the client sent none.
 pub(crate) fn adopted(sent: Option<&HeaderValue>, limit: usize) -> Result<HeaderValue, ApiError> {
     let text = sent.and_then(|value| value.to_str().ok());
     let Some(text) = text.filter(|text| !text.trim().is_empty()) else {
@@ -386,13 +387,13 @@ pub(crate) fn adopted(sent: Option<&HeaderValue>, limit: usize) -> Result<Header
         ));
     }
     if text.starts_with("req-") {
-        // A copy: what was sent keeps the buffer that it was read into.
+        // Copy the value, because a clone would keep the whole read buffer alive.
         return Ok(HeaderValue::from_bytes(text.as_bytes()).unwrap_or_else(|_| generated()));
     }
     Ok(HeaderValue::try_from(format!("req-{text}")).unwrap_or_else(|_| generated()))
 }
 
-/// `req-` and a random UUID.
+/// Generates a request ID: `req-` followed by a random UUID.
 fn generated() -> HeaderValue {
     let mut text = *b"req-00000000-0000-0000-0000-000000000000";
     let id = uuid::Builder::from_random_bytes(rand::random()).into_uuid();
@@ -433,7 +434,7 @@ mod tests {
             of(&[("forwarded", one), ("x-forwarded-prefix", "/p/")]),
             (Some("https"), host("a:8"), host("/p"))
         );
-        // One of the two kinds speaks.
+        // The two header styles are never mixed: `Forwarded` takes precedence.
         let old = [("x-forwarded-proto", "https"), ("x-forwarded-host", "c")];
         assert_eq!(of(&old), (Some("https"), host("c"), None));
         assert_eq!(

@@ -1,5 +1,5 @@
-//! The query string of `GET /v2/images` as a typed query, and the links of its answer
-//! (image-api 1.11). Pure.
+//! Parses the query string of `GET /v2/images` into a typed query and builds the response's pagination links. It does
+//! no I/O.
 
 use glimpse_registry::{
     image::{ImageId, MemberStatus, Timestamp, Visibility},
@@ -16,74 +16,74 @@ use crate::{
     config::{Limits, NameMatch},
 };
 
-/// Why a query string is refused: 400.
+/// The reason a query string is rejected with 400.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadQuery {
-    /// Not UTF-8 once decoded.
+    /// The query string is not UTF-8 after percent-decoding.
     #[error("The query string contains characters that are not UTF-8.")]
     Encoding,
-    /// `limit=`
+    /// `limit=` is not a non-negative integer.
     #[error("limit param must be {0}")]
     Limit(&'static str),
-    /// A marker that names no image that the caller sees.
+    /// `marker=` does not name an image that the caller can see.
     #[error("Image {0} could not be found.")]
     Marker(String),
-    /// `sort_key=` or `sort=`
+    /// `sort_key=` or `sort=` has an unknown key.
     #[error(
         "Invalid sort key: {0}. It must be one of the following: name, status, \
          container_format, disk_format, size, id, created_at, updated_at."
     )]
     SortKey(String),
-    /// `sort_dir=` or `sort=`
+    /// `sort_dir=` or `sort=` has an unknown direction.
     #[error("Invalid sort direction: {0}")]
     SortDir(String),
-    /// `sort_dir=` neither once nor once per key.
+    /// `sort_dir=` is repeated, but not exactly once per sort key.
     #[error("Number of sort dirs does not match the number of sort keys")]
     SortCount,
-    /// `sort=` beside `sort_key=` or `sort_dir=`.
+    /// `sort=` is combined with `sort_key=` or `sort_dir=`.
     #[error("Old and new sorting syntax cannot be combined")]
     SortMixed,
-    /// A word that the parameter does not know.
+    /// A parameter has an invalid value.
     #[error("Invalid value '{value}' for '{name}'.")]
     Value {
-        /// The parameter.
+        /// The parameter's name.
         name: &'static str,
-        /// What was given.
+        /// The rejected value.
         value: String,
     },
-    /// `changes-since=`
+    /// The query uses the unsupported `changes-since=` filter.
     #[error("The \"changes-since\" filter is no longer available on v2.")]
     ChangesSince,
-    /// `X_min=`, `X_max=` of something that is no number.
+    /// The value of `X_min=` or `X_max=` is not a number.
     #[error("Unable to filter on a range with a non-numeric value.")]
     Range,
-    /// `X_min=`, `X_max=` where X is no column of numbers.
+    /// In `X_min=` or `X_max=`, X is not a numeric column.
     #[error("Unable to filter on a range of '{0}'.")]
     RangeColumn(String),
-    /// No such operator here.
+    /// The filter does not support this operator.
     #[error("Unable to filter by unknown operator '{0}'.")]
     Operator(String),
-    /// Double quotes of `in:` that do not pair up between commas.
+    /// The double quotes in an `in:` list do not enclose whole values.
     #[error("Invalid filter value {0}. Quotes must enclose whole values.")]
     Quotes(String),
-    /// More conditions than anybody needs.
+    /// The query has too many filters.
     #[error("Too many filters: at most {FILTERS} can be combined.")]
     Filters,
-    /// A time that is none.
+    /// A timestamp could not be parsed.
     #[error("Bad \"{0}\" query filter format. Use ISO 8601 DateTime notation.")]
     Time(&'static str),
 }
 
-/// A query string, read.
+/// A parsed image list request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Listing {
-    /// For the registry.
+    /// The query to run against the registry.
     pub(super) query: ListQuery,
-    /// All parameters but the marker, in order, for the links.
+    /// All parameters except the marker, in their original order, for building pagination links.
     parameters: Vec<(String, String)>,
 }
 
-/// Reads a query string.
+/// Parses the query string of an image list request.
 pub(super) fn parse(query: &str, scope: Scope, limits: &Limits) -> Result<Listing, BadQuery> {
     let mut parameters = decode(query)?;
     let mut marker = None;
@@ -120,7 +120,7 @@ pub(super) fn parse(query: &str, scope: Scope, limits: &Limits) -> Result<Listin
                 hidden = boolean("os_hidden", &value.to_ascii_lowercase())?;
             }
             "changes-since" => return Err(BadQuery::ChangesSince),
-            // Overwritten with false by the reference: deleted images are never listed.
+            // Glance forces this to false, so deleted images are never listed.
             "deleted" => {}
             "tag" => filters.tag(value.trim())?,
             _ => filters.add(name, value)?,
@@ -149,7 +149,8 @@ pub(super) fn parse(query: &str, scope: Scope, limits: &Limits) -> Result<Listin
     Ok(Listing { query, parameters })
 }
 
-/// The query of a set of images in the configuration: the active ones that an admin finds by that query string.
+/// Builds the query for an image set defined in the configuration. It matches the active images that an admin would
+/// find with that query string.
 pub(crate) fn of_set(set: &str, limits: &Limits) -> Result<ListQuery, BadQuery> {
     let whole = format!("limit={}&{set}", limits.api_limit_max);
     let mut query = parse(&whole, Scope::Admin { project: None }, limits)?.query;
@@ -158,7 +159,7 @@ pub(crate) fn of_set(set: &str, limits: &Limits) -> Result<ListQuery, BadQuery> 
     Ok(query)
 }
 
-/// Makes the name filter of a query compare as `api.name_match` says.
+/// Applies the `api.name_match` comparison mode to a query's name filter.
 pub(crate) fn apply_name_match(query: &mut ListQuery, name_match: NameMatch) {
     for filter in &mut query.filters {
         if name_match == NameMatch::Mysql
@@ -169,12 +170,12 @@ pub(crate) fn apply_name_match(query: &mut ListQuery, name_match: NameMatch) {
     }
 }
 
-/// Images on a page that is put together at once, and values that are looked up for it.
+/// Maximum page size, and maximum number of filter values, for a query to count as cheap.
 const SHORT: usize = 100;
 
 impl Listing {
-    /// Whether the page costs no more than reading its images: a short one in the order of
-    /// creation, whose filters are looked up. Others may sort and decode many more.
+    /// Returns whether the page costs little more than reading its images: it is short, sorted by creation time, and
+    /// its filters are simple lookups. Other queries may sort and decode many more images than they return.
     pub(super) fn is_cheap(&self) -> bool {
         let query = &self.query;
         query.limit <= SHORT
@@ -188,17 +189,17 @@ impl Listing {
             && query.filters.iter().map(values).sum::<usize>() <= SHORT
     }
 
-    /// Appends `/v2/images?...` without a marker.
+    /// Appends the link to the first page, which has no marker.
     pub(super) fn write_first(&self, out: &mut Vec<u8>) {
         self.write_link(out, None);
     }
 
-    /// Appends `/v2/images?...` that starts after `last`.
+    /// Appends the link to the page that starts after `last`.
     pub(super) fn write_next(&self, out: &mut Vec<u8>, last: ImageId) {
         self.write_link(out, Some(last));
     }
 
-    /// Every character that the link is made of needs no escape in JSON.
+    /// Appends a pagination link. Percent-encoding ensures that it needs no JSON escaping.
     fn write_link(&self, out: &mut Vec<u8>, marker: Option<ImageId>) {
         out.extend_from_slice(b"/v2/images");
         let mut separator = b'?';
@@ -217,7 +218,7 @@ impl Listing {
     }
 }
 
-/// Values that a filter looks up.
+/// Returns the number of values that a filter looks up.
 fn values(filter: &Filter) -> usize {
     match filter {
         Filter::Text(_, values) | Filter::CollatedName(values) => values.len(),
@@ -232,7 +233,7 @@ fn values(filter: &Filter) -> usize {
     }
 }
 
-/// What a query string leaves as it is (but for space, which becomes `+`).
+/// The characters to percent-encode in a query string. Space is excluded because it becomes `+`.
 const ESCAPED: AsciiSet = NON_ALPHANUMERIC
     .remove(b'_')
     .remove(b'.')
@@ -250,7 +251,7 @@ pub(super) fn encode(out: &mut Vec<u8>, text: &str) {
     }
 }
 
-/// The parameters of a query string, in order.
+/// Decodes a query string into name-value pairs, in order.
 pub(super) fn decode(query: &str) -> Result<Vec<(String, String)>, BadQuery> {
     let text = |raw: &str| {
         let spaced: Vec<u8> = raw
@@ -295,7 +296,7 @@ pub(super) fn parse_limit(value: &str) -> Result<usize, BadQuery> {
     Ok(usize::try_from(limit).unwrap_or(usize::MAX))
 }
 
-/// A whole number; one beyond the range of the type is its end.
+/// Parses an integer, saturating on overflow.
 fn number(value: &str) -> Option<i128> {
     use std::num::IntErrorKind::{NegOverflow, PosOverflow};
     match value.trim().parse::<i128>() {
@@ -306,7 +307,7 @@ fn number(value: &str) -> Option<i128> {
     }
 }
 
-/// The sort parameters as they come.
+/// The sort parameters, collected during parsing.
 #[derive(Default)]
 struct Sorting<'q> {
     both: Option<&'q String>,
@@ -315,7 +316,7 @@ struct Sorting<'q> {
 }
 
 impl Sorting<'_> {
-    /// The whole order, ties broken by `created_at` and `id`.
+    /// Returns the complete sort order, with `created_at` and `id` as tie-breakers.
     fn finish(self) -> Result<Vec<(SortKey, Direction)>, BadQuery> {
         let Self {
             both,
@@ -349,7 +350,7 @@ impl Sorting<'_> {
         let mut sort: Vec<(SortKey, Direction)> = Vec::with_capacity(keys.len() + 2);
         let tie_breakers = [(SortKey::CreatedAt, default), (SortKey::Id, default)];
         for (key, direction) in keys.into_iter().zip(directions).chain(tie_breakers) {
-            // A key that already orders adds nothing.
+            // A repeated key would not affect the order.
             if !sort.iter().any(|(known, _)| *known == key) {
                 sort.push((key, direction));
             }
@@ -380,11 +381,11 @@ fn direction(value: &str) -> Result<Direction, BadQuery> {
     }
 }
 
-/// Conditions of one query at most. An image with all the tags and properties that the default
-/// quotas let it have can still be asked for by each of them; what is compared pairwise stays short.
+/// Maximum number of filters in a query. It is enough to filter on every tag and property that the default quotas allow
+/// on an image, and small enough to keep pairwise comparisons cheap.
 const FILTERS: usize = 300;
 
-/// The conditions so far. Of a repeated filter on one name the last holds, as in the reference.
+/// The filters collected during parsing. If a filter name is repeated, the last value wins, as in Glance.
 #[derive(Default)]
 struct Filters {
     named: Vec<(String, Option<Filter>)>,
@@ -423,7 +424,7 @@ impl Filters {
     }
 }
 
-/// One condition; `None` where it always holds.
+/// Parses one filter. Returns `None` if it matches every image.
 fn filter(name: &str, value: &str) -> Result<Option<Filter>, BadQuery> {
     if let Some(column) = name.strip_suffix("_min") {
         return range(column, Some(value), None).map(Some);
@@ -485,14 +486,15 @@ fn any_case(column: TextColumn, values: Vec<String>) -> Filter {
     Filter::Text(column, all)
 }
 
-/// Whether a known operator precedes the first colon. In `base:24.04` none does, so it is a name.
+/// Returns whether the text before the first colon is a known operator. If not, as in `base:24.04`, the whole value is
+/// a name.
 fn has_operator(value: &str) -> bool {
     const OPERATORS: [&str; 7] = ["in", "eq", "neq", "gt", "gte", "lt", "lte"];
     let first = value.split_once(':');
     first.is_some_and(|(operator, _)| OPERATORS.contains(&operator))
 }
 
-/// `X_min=` or `X_max=`.
+/// Parses an `X_min=` or `X_max=` filter.
 fn range(column: &str, min: Option<&str>, max: Option<&str>) -> Result<Filter, BadQuery> {
     let bound = |value: Option<&str>, open: i128| match value {
         Some(value) => number(value).ok_or(BadQuery::Range),
@@ -514,7 +516,7 @@ fn range(column: &str, min: Option<&str>, max: Option<&str>) -> Result<Filter, B
     Ok(Filter::Number(column, clamped(low), clamped(high)))
 }
 
-/// Operator and operand. A time without operator has colons of its own.
+/// Splits a value into operator and operand, defaulting to `eq`. A bare timestamp is not split at its own colons.
 fn operator(value: &str) -> (&str, &str) {
     match value.split_once(':') {
         Some(_) if timestamp::parse(value).is_some() => ("eq", value),
@@ -523,7 +525,7 @@ fn operator(value: &str) -> (&str, &str) {
     }
 }
 
-/// `in:a,b`, `eq:a` or `a`. What can match nothing is [`Filter::Nothing`].
+/// Parses `in:a,b`, `eq:a` or `a`. Returns [`Filter::Nothing`] if no value can match.
 fn in_or_eq(value: &str, make: impl FnOnce(Vec<String>) -> Filter) -> Result<Filter, BadQuery> {
     let filter = match operator(value) {
         ("in", list) => make(split(list)?),
@@ -544,8 +546,8 @@ fn in_or_eq(value: &str, make: impl FnOnce(Vec<String>) -> Filter) -> Result<Fil
     Ok(if empty { Filter::Nothing } else { filter })
 }
 
-/// The values of an `in:` list: between commas, or in double quotes, where commas are plain. A
-/// quote after a backslash neither opens nor closes.
+/// Splits an `in:` list at commas. A value in double quotes may contain commas. A quote preceded by a backslash does
+/// not open or close a value.
 pub(crate) fn split(list: &str) -> Result<Vec<String>, BadQuery> {
     let bad = || BadQuery::Quotes(list.to_owned());
     let mut values = Vec::new();
@@ -582,8 +584,8 @@ pub(crate) fn split(list: &str) -> Result<Vec<String>, BadQuery> {
     Ok(values)
 }
 
-/// A comparison with a time. The columns hold whole seconds; a finer operand is moved to the second
-/// that makes the comparison come out the same.
+/// Parses a time filter. The columns hold whole seconds, so a fractional operand is rounded in the direction that
+/// preserves the comparison's result.
 fn time(name: &'static str, column: TimeColumn, value: &str) -> Result<Option<Filter>, BadQuery> {
     const SECOND: i128 = 1_000_000;
     let (operator, operand) = operator(value);
@@ -608,7 +610,7 @@ fn time(name: &'static str, column: TimeColumn, value: &str) -> Result<Option<Fi
     };
     Ok(match u64::try_from(second * SECOND) {
         Ok(micros) => Some(Filter::Time(column, comparison, Timestamp(micros))),
-        // Before all images.
+        // A time before 1970 is earlier than every image.
         Err(_) => match comparison {
             Comparison::Gt | Comparison::Gte | Comparison::Neq => None,
             Comparison::Lt | Comparison::Lte | Comparison::Eq => Some(Filter::Nothing),

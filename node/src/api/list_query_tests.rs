@@ -1,4 +1,4 @@
-//! Tests of [`super`]: the rows of image-api 1.11.
+//! Tests of the list query parser in [`super`].
 
 use proptest::prelude::*;
 
@@ -438,6 +438,6 @@ fn the_number_of_filters_has_a_bound() {
     ] {
         assert_eq!(read(&many), Err(BadQuery::Filters));
     }
-    // Of one name the last counts, so these are one.
+    // Only the last filter with a given name applies, so these count as one.
     assert_eq!(filters(&vec!["p=x"; 1000].join("&")).len(), 1);
 }

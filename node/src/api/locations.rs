@@ -1,4 +1,4 @@
-//! `/v2/images/{id}/locations` and `DELETE /v2/stores/{store}/{id}` (image-api 1.4, 1.6).
+//! Handlers for `/v2/images/{id}/locations` and `DELETE /v2/stores/{store}/{id}`.
 
 use axum::{body::Body, response::Response};
 use glimpse_registry::{
@@ -45,7 +45,7 @@ pub(super) async fn list(app: &App, context: &Context, id: &str) -> Result<Respo
     images::large(app.memory.room(), out)
 }
 
-/// `POST /v2/images/{id}/locations`: makes a task that adds it (`jobs/locate.rs`).
+/// `POST /v2/images/{id}/locations`: creates a task that adds the location (see `jobs/locate.rs`).
 pub(super) async fn add(
     app: &App,
     context: &Context,
@@ -107,12 +107,12 @@ pub(super) async fn add(
 /// A location to add.
 struct New {
     url: String,
-    /// The name of a hash and its value.
+    /// The expected hash, as algorithm name and hex digest.
     hash: Option<(String, String)>,
 }
 
 impl New {
-    /// The schema of a location to add.
+    /// Parses and validates the request body.
     fn parse(members: &Map<String, Value>) -> Result<Self, String> {
         let url = members.get("url").and_then(Value::as_str);
         let url = url.ok_or("A location needs a 'url', a string.")?;
@@ -123,7 +123,7 @@ impl New {
     }
 }
 
-/// `validation_data`: both fields or none.
+/// Parses `validation_data`, which must have both `os_hash_algo` and `os_hash_value` or neither.
 fn hash(members: &Map<String, Value>) -> Result<Option<(String, String)>, String> {
     let data = match members.get("validation_data") {
         None => return Ok(None),

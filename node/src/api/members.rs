@@ -1,4 +1,4 @@
-//! `/v2/images/{id}/members`: the projects that a shared image is shared with (image-api 1.5, 4.3).
+//! Handlers for `/v2/images/{id}/members`, the projects that an image is shared with.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use crate::{
     auth::Context,
 };
 
-/// Characters of a project id.
+/// Maximum length of a member's project ID, in characters.
 const MEMBER_LENGTH: usize = 255;
 
 /// `GET .../members`
@@ -86,7 +86,7 @@ pub(super) async fn create(
     }
 }
 
-/// `GET .../members/{member}`; every refusal is 404.
+/// `GET .../members/{member}`. A denial is reported as 404 rather than 403.
 pub(super) async fn show(
     app: &App,
     context: &Context,
@@ -149,7 +149,7 @@ pub(super) async fn delete(
     Ok(images::no_content())
 }
 
-/// The image, if it is shared and the caller sees that member of it.
+/// Looks up a shared image and checks that it has this member and that the caller may see the member.
 async fn existing(
     app: &App,
     context: &Context,
@@ -159,7 +159,7 @@ async fn existing(
     let view = app.registry.read().await?;
     let image = authorize::find(&view, context, id)?;
     shared(app, context, &image)?;
-    // Glance answers 403 here before it looks for the member, so the answer reveals no member.
+    // Like Glance, return 403 before looking up the member, so that the response does not reveal whether it exists.
     authorize::check(&app.policy, "get_member", context, &image)?;
     look_up(app, context, &view, &image, member)?;
     Ok(image)
@@ -195,7 +195,8 @@ fn sees(app: &App, context: &Context, image: &Image, member: &str) -> bool {
         && authorize::check_member(&app.policy, "get_member", context, image, member).is_ok()
 }
 
-/// Whether the image may have members; one that the caller may not see says nothing about itself.
+/// Fails with 403 unless the image is shared. `get_image` is checked first, so that the error reveals nothing about an
+/// image that the caller may not see.
 fn shared(app: &App, context: &Context, image: &Image) -> Result<(), ApiError> {
     authorize::check(&app.policy, "get_image", context, image)?;
     if image.attributes.visibility == Visibility::Shared {
@@ -205,7 +206,7 @@ fn shared(app: &App, context: &Context, image: &Image) -> Result<(), ApiError> {
     }
 }
 
-/// The one string that a member's body holds.
+/// Reads a JSON object from the request body and returns its string field `name`.
 async fn text(
     app: &App,
     request: Request<Body>,

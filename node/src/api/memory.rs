@@ -1,9 +1,8 @@
-//! A bound on the memory that requests hold while they wait for their clients: JSON bodies that are
-//! not complete, and JSON answers that are not taken (`limits.json_memory`). Without it as many
-//! slow clients as there are connections hold a body or a page each.
+//! A memory budget (`limits.json_memory`) for partly received JSON request bodies and unsent JSON responses. Without
+//! it, every connection with a slow client could hold a whole body or list page in memory.
 //!
-//! What is small is not counted, so that ordinary requests are answered while the rest is held;
-//! it is bounded by the number of connections.
+//! Small bodies are not counted, so ordinary requests still succeed when the budget is exhausted. The connection limit
+//! bounds their total size.
 
 use std::sync::{
     Arc,
@@ -14,11 +13,11 @@ use bytes::Bytes;
 
 use crate::api::error::ApiError;
 
-/// Bytes of one body or answer that are not counted: a page of usual length fits, and with the
-/// default `limits.connections` all of them together take no more than is counted.
+/// Bodies up to this many bytes do not count against the budget. A typical list page fits, and with the default
+/// `limits.connections` all uncounted bodies together are no larger than the budget.
 pub(super) const SMALL: usize = 64 << 10;
 
-/// What all requests of one node may hold.
+/// The memory budget shared by all requests on a node.
 #[derive(Debug)]
 pub struct Memory {
     bound: usize,
@@ -27,7 +26,7 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// None of `bound` bytes is held.
+    /// Creates an unused budget of `bound` bytes.
     pub fn new(bound: usize) -> Arc<Self> {
         Arc::new(Self {
             bound,
@@ -36,17 +35,17 @@ impl Memory {
         })
     }
 
-    /// Bytes that are counted now.
+    /// Returns the number of bytes currently reserved.
     pub fn held(&self) -> u64 {
         self.held.load(Ordering::Relaxed) as u64
     }
 
-    /// Requests and answers that found no room.
+    /// Returns the number of reservations rejected so far.
     pub fn refused(&self) -> u64 {
         self.refused.load(Ordering::Relaxed)
     }
 
-    /// Room for one body or answer, none yet.
+    /// Creates an empty reservation for one request or response body.
     pub(super) fn room(self: &Arc<Self>) -> Room {
         Room {
             memory: Arc::clone(self),
@@ -55,7 +54,7 @@ impl Memory {
     }
 }
 
-/// The bytes that one body or answer holds, given back when dropped.
+/// A memory reservation for one request or response body, released on drop.
 #[derive(Debug)]
 pub(super) struct Room {
     memory: Arc<Memory>,
@@ -63,10 +62,10 @@ pub(super) struct Room {
 }
 
 impl Room {
-    /// Makes it as large as `bytes`. One that does not fit any more is left as it was.
+    /// Resizes the reservation to `bytes`. On failure it is unchanged.
     ///
     /// # Errors
-    /// 503: the others hold too much.
+    /// 503 if the budget is exhausted.
     pub(super) fn resize(&mut self, bytes: usize) -> Result<(), ApiError> {
         let wanted = if bytes <= SMALL { 0 } else { bytes };
         let Memory {
@@ -87,8 +86,8 @@ impl Room {
         Ok(())
     }
 
-    /// The answer, which takes its room for as long as the connection holds any of it. A body that
-    /// held the room itself would be dropped when its bytes are queued, long before they are sent.
+    /// Attaches the reservation to the response bytes, so that it lasts while the connection holds any of them.
+    /// Attaching it to the HTTP body would release it as soon as the bytes are queued, long before they are sent.
     pub(super) fn hold(self, answer: Vec<u8>) -> Bytes {
         if self.counted == 0 {
             return answer.into();
@@ -133,7 +132,7 @@ mod tests {
         let refused = other.resize(2 * SMALL).unwrap_err();
         assert_eq!((refused.status.as_u16(), memory.refused()), (503, 1));
         assert!(refused.retry_after.is_some());
-        // What is small is answered all the same; what is there may shrink.
+        // Small reservations still succeed, and existing ones can shrink.
         other.resize(SMALL).unwrap();
         body.resize(2 * SMALL).unwrap();
         other.resize(2 * SMALL).unwrap();
@@ -149,7 +148,7 @@ mod tests {
         let mut room = memory.room();
         room.resize(answer.len()).unwrap();
         let bytes = room.hold(answer);
-        // As a connection queues it.
+        // Keep a slice, as a connection's write queue would.
         let part = bytes.slice(2 * SMALL - 1..);
         drop(bytes);
         assert_eq!(memory.held(), 2 * SMALL as u64);

@@ -1,8 +1,8 @@
-//! `/v2/metadefs`: metadata definitions (image-api 1.9).
+//! Handlers for `/v2/metadefs`, the metadata definitions API.
 //!
-//! Every kind of definition goes the same way: its body is checked, its namespace found, the policy
-//! asked about the namespace, one command proposed. What differs between the kinds stands in
-//! `definitions::Words`.
+//! Changes to all kinds of definition follow the same steps: validate the body, look up the namespace, check the policy
+//! against the namespace, and propose one registry command. The `definitions` module has a table of the names and
+//! policy rules that differ by kind.
 
 mod bodies;
 mod definitions;
@@ -38,7 +38,7 @@ use crate::{
     },
 };
 
-/// The table of its resources and methods.
+/// Dispatches a metadefs request by resource and method.
 pub(super) async fn answer(
     api: &Api,
     context: &Context,
@@ -101,7 +101,7 @@ pub(super) async fn answer(
     }
 }
 
-/// What a part of a path names; the router knows no others.
+/// Maps a path segment to a kind of definition. The router accepts only the four known segments.
 fn kind(part: &str) -> Kind {
     match part {
         "objects" => Kind::Object,
@@ -119,7 +119,7 @@ async fn resource_types(app: &App, context: &Context) -> Result<Response, ApiErr
     answer_json(app, &serde_json::json!({"resource_types": types}))
 }
 
-/// The namespace of the path, if it is there for the caller, and where it was found.
+/// Looks up a namespace that is visible to the caller, and returns it with the registry view it was read from.
 async fn find(app: &App, context: &Context, name: &str) -> Result<(View, Namespace), ApiError> {
     let view = app.registry.read().await?;
     match view.namespace(name)? {
@@ -128,7 +128,7 @@ async fn find(app: &App, context: &Context, name: &str) -> Result<(View, Namespa
     }
 }
 
-/// Asks the policy about a namespace.
+/// Checks a policy rule against a namespace.
 fn check(app: &App, rule: &str, context: &Context, namespace: &Namespace) -> Result<(), ApiError> {
     metadef::check(&app.policy, rule, context, namespace).map_err(|denied| match denied {
         Denied::NotFound => no_namespace(&namespace.attributes.name),
@@ -142,7 +142,7 @@ fn no_namespace(name: &str) -> ApiError {
     ))
 }
 
-/// What a refused change to a namespace, or to something in it, is answered with.
+/// Converts the registry's error for a change to a namespace or its contents.
 fn refused(error: RegistryError, namespace: &str) -> ApiError {
     if let RegistryError::Rejected(rejection) = &error {
         if *rejection == Rejection::NamespaceNotFound {
@@ -168,12 +168,12 @@ fn bounds(app: &App) -> MetadefBounds {
     }
 }
 
-/// 200 with a JSON body.
+/// Builds a 200 JSON response.
 fn answer_json(app: &App, value: &Value) -> Result<Response, ApiError> {
     images::large(app.memory.room(), value.to_string().into_bytes())
 }
 
-/// 200, or 304 where the client has it, of a record at a version.
+/// Builds a 200 response for a versioned record, or a 304 if the client's copy is current.
 fn answer_record(
     app: &App,
     headers: &HeaderMap,
@@ -197,13 +197,14 @@ fn created(mut response: Response) -> Response {
     response
 }
 
-/// The version to expect of a change to a record at `version`, if the request has a condition.
+/// Checks the request's preconditions against `version`. Returns the version that the write must find, or `None` for an
+/// unconditional request.
 fn expected(headers: &HeaderMap, version: u64) -> Result<Option<u64>, ApiError> {
     precondition::write(headers, version)?;
     Ok(precondition::conditional(headers).then_some(version))
 }
 
-/// A header that says yes, as the reference reads it.
+/// Parses a boolean header the way Glance does.
 fn says_yes(value: Option<&HeaderValue>) -> bool {
     let text = value
         .and_then(|value| value.to_str().ok())

@@ -1,7 +1,8 @@
-//! The Image API v2: one file per resource, each parse → authorize → call → render.
+//! The Image API v2. Each resource has its own module, whose handlers parse the request, authorize it, perform the
+//! operation and render the result.
 //!
-//! `layers` takes a request in, `router` says which resource it asks for, the resource's file
-//! answers or fails with an [`error::ApiError`], and `layers` renders, names and logs the answer.
+//! `layers` receives a request and `router` identifies its resource. The handler returns a response or an
+//! [`error::ApiError`]. `layers` then renders any error, adds the request ID and logs the request.
 
 pub(crate) mod access;
 mod actions;

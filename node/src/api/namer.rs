@@ -1,5 +1,6 @@
-//! Who may name which location. Who names an object on the node's own servers can read it, and delete it with his image,
-//! by the node's rights (OSSN-0065): that is for admins and services, and for no object that has another owner here.
+//! Decides which locations a caller may add to an image. Adding a location in one of the node's own stores lets the
+//! caller read that object with the node's credentials, and delete it by deleting the image (OSSN-0065). Only admins
+//! and services may do so, and never for an object that belongs to another image.
 
 use std::cmp::Reverse;
 
@@ -14,10 +15,10 @@ use crate::{
     auth::Context,
 };
 
-/// Characters of an image's id. The names of its segments begin with it.
+/// Length of an image ID in characters. The names of an image's segments start with its ID.
 const ID: usize = 36;
 
-/// A caller who names locations for an image, which is as it was before his request.
+/// A caller that is adding locations to an image, together with the image as it was before the request.
 #[derive(Clone, Copy)]
 pub(super) struct Namer<'a> {
     context: &'a Context,
@@ -33,13 +34,14 @@ impl<'a> Namer<'a> {
         self.image.id
     }
 
-    /// Whether a service calls, for itself or for a user.
+    /// Returns whether the caller is a service, acting for itself or on behalf of a user.
     pub(super) fn is_service(self) -> bool {
         let mut roles = self.context.roles.iter().chain(&self.context.service_roles);
         roles.any(|role| role == "service")
     }
 
-    /// The store that takes the URL, the one that is named or the first of the heaviest, and the URL as it is kept.
+    /// Finds a store that accepts the URL from this caller, and returns it with the URL in its stored form. If `named`
+    /// is set, only that store is considered. Otherwise healthy stores are preferred, and then the highest weight.
     pub(super) fn find<'b>(
         self,
         app: &'b App,
@@ -58,11 +60,12 @@ impl<'a> Namer<'a> {
             }
             Some((store, url))
         });
-        // One that was never reached may not know which URLs are its own. Stable: the first of equal ones.
+        // Prefer healthy stores, because one that has never been reached may not know which URLs belong to it. The
+        // first store wins a tie.
         fit.min_by_key(|(store, _)| (store.health.check().is_err(), Reverse(store.weight)))
     }
 
-    /// Why he may not name this object of a store.
+    /// Returns the reason why the caller may not use this store object as a location, or `None` if it may.
     fn refusal(self, view: &View, store: &str, name: &str) -> Result<Option<&'static str>, Error> {
         let Self { context, image } = self;
         let other = name.get(..ID).and_then(|id| id.parse().ok());

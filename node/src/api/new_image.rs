@@ -1,4 +1,4 @@
-//! The body of `POST /v2/images` as attributes (image-api 1.4, 2.1).
+//! Parses the body of `POST /v2/images` into image attributes.
 
 use glimpse_registry::image::{Attributes, ImageId, Visibility};
 use serde_json::{Map, Value};
@@ -8,18 +8,18 @@ use crate::{
     config::{ImageFormatConfig, Limits},
 };
 
-/// What a client asks to create.
+/// A parsed request to create an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct NewImage {
-    /// The id it chose.
+    /// The image ID, if the client chose one.
     pub(super) id: Option<ImageId>,
-    /// Whether it named a visibility; the default one needs no right of its own.
+    /// The visibility, if the client specified one. The default visibility needs no extra permission.
     pub(super) visibility: Option<Visibility>,
-    /// All attributes, defaults included.
+    /// All attributes, with defaults filled in.
     pub(super) attributes: Attributes,
 }
 
-/// Reads the body. Names that are the service's own win over values out of schema, as 403 over 400.
+/// Parses the request body. A read-only or reserved name (403) takes precedence over a schema violation (400).
 pub(super) fn parse(
     body: &Map<String, Value>,
     project: Option<&str>,
@@ -209,7 +209,7 @@ mod tests {
         assert_eq!(create(json!({})), Err(400));
         assert_eq!(create(json!({"size": 1})), Err(403));
         assert_eq!(create(json!({"team": "a"})), Ok(()));
-        // The operator's file stands in place of the shipped one.
+        // The operator's schema file replaces the built-in definitions.
         assert_eq!(create(json!({"team": "a", "kernel_id": "free"})), Ok(()));
     }
 
@@ -220,7 +220,7 @@ mod tests {
         let attributes = create(&fits).unwrap().attributes;
         assert_eq!(create(&json!({"p": "é".repeat(300)})).map(drop), Ok(()));
         assert_eq!(create(&json!({"p": "é".repeat(301)})).map(drop), Err(413));
-        // What is there stays, though the limits are lower now.
+        // Existing properties are kept even if they exceed a lowered limit.
         let tight = Limits {
             image_property_bytes: 5,
             image_properties_bytes: 10,

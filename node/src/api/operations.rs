@@ -1,4 +1,4 @@
-//! The table of all operations of the API (image-api 1), and that the router has these and no others.
+//! Tests that the router serves exactly Glance's operations, listed in a table here, plus the known Glimpse extensions.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use http::Method;
 use super::router::Resource;
 
 impl Resource<'_> {
-    /// The template with the part of a namespace that it is about.
+    /// Returns the route template with `{part}` replaced by the kind of definition.
     fn kind(self) -> String {
         let template = self.template();
         if let Self::NamespacePart(_, part) | Self::NamespaceItem(_, part, _) = self {
@@ -17,7 +17,8 @@ impl Resource<'_> {
     }
 }
 
-/// Method, path, and whether it takes a body: `-` refuses one, `b` reads or tolerates it.
+/// Glance's operations, one per line: method, path, and `b` if a request body is read or tolerated, or `-` if it is
+/// rejected.
 const TABLE: &str = "
 POST   /v2/images b
 GET    /v2/images b
@@ -112,12 +113,12 @@ GET    /versions b
 GET    /healthcheck b
 ";
 
-/// Operations of the reference that nothing routes here: versions and health are answered before.
+/// Glance paths that are handled before routing: the version documents and the health check.
 const BEFORE_THE_ROUTER: [&str; 3] = ["/", "/versions", "/healthcheck"];
 
 const ID: &str = "11111111-2222-3333-4444-555555555555";
 
-/// One resource of each kind, and of each part of a namespace.
+/// Returns one example of each resource, including each kind of definition in a namespace.
 pub(super) fn every() -> Vec<Resource<'static>> {
     let mut all = vec![
         Resource::Images,
@@ -173,9 +174,9 @@ pub(super) fn every() -> Vec<Resource<'static>> {
 
 struct Row {
     method: Method,
-    /// As `TABLE` writes it.
+    /// The path template as written in the table.
     template: &'static str,
-    /// With values for its parameters, without the version.
+    /// The path with its parameters filled in and the version prefix removed.
     path: String,
     takes_body: bool,
 }
@@ -231,7 +232,7 @@ fn every_row_is_routed_and_takes_a_body_or_refuses_it_as_it_says() {
     }
 }
 
-/// What the router allows, of each resource, is in the table: a row that is missing fails.
+/// Fails if the router allows a method that has no row in the table.
 #[test]
 fn every_operation_of_the_router_has_a_row() {
     let listed: BTreeSet<_> = rows()
@@ -242,7 +243,7 @@ fn every_operation_of_the_router_has_a_row() {
         let methods = resource.allow().split(", ").map(str::to_owned);
         methods.map(move |method| (resource.kind(), method))
     });
-    // Ours, beyond the reference.
+    // Glimpse extensions that Glance does not have.
     let ours = [
         (Resource::File(ID), "HEAD"),
         (Resource::Upload(ID, "current"), "GET"),
@@ -267,7 +268,7 @@ fn every_operation_of_the_router_has_a_row() {
     assert_eq!(routed, listed);
 }
 
-/// The list above is written by hand, so the enum's own text says whether it is whole.
+/// The list of example resources is maintained by hand, so this test compares it with the enum's source code.
 #[test]
 fn every_kind_of_resource_is_in_the_list() {
     let source = include_str!("router.rs");

@@ -1,5 +1,5 @@
-//! `PATCH /v2/images/{id}`: the JSON-patch document in both media types, and its application to an
-//! image's attributes (image-api 1.10). Pure: who may do it is asked elsewhere.
+//! Parses the JSON patch of `PATCH /v2/images/{id}`, in either media type, and applies it to an image's attributes. It
+//! does no I/O and no authorization.
 
 use glimpse_registry::{image::Attributes, status::Status};
 use serde_json::Value;
@@ -16,19 +16,19 @@ use crate::{
 pub(super) const ACCEPT_PATCH: &str = "application/openstack-images-v2.0-json-patch, \
      application/openstack-images-v2.1-json-patch";
 
-/// Why a document is refused; nothing of it is then applied.
+/// The reason a patch is rejected. No part of a rejected patch is applied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadPatch {
-    /// 415
+    /// The `Content-Type` is not a supported patch type (415).
     #[error("Image PATCH expects Content-Type one of: {ACCEPT_PATCH}")]
     MediaType,
-    /// The document or one of its operations is not well formed.
+    /// The document or one of its operations is malformed.
     #[error("{0}")]
     Malformed(String),
-    /// A change of `/locations`.
+    /// A change to `/locations` is invalid.
     #[error(transparent)]
     Location(#[from] BadLocation),
-    /// An operation breaks a rule of its attribute.
+    /// An operation violates the rules for its attribute.
     #[error(transparent)]
     Invalid(#[from] Invalid),
 }
@@ -37,7 +37,7 @@ fn malformed(message: impl Into<String>) -> BadPatch {
     BadPatch::Malformed(message.into())
 }
 
-/// The two forms of a document.
+/// The two supported patch formats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MediaType {
     /// `{"add": "/name", "value": "x"}`
@@ -47,7 +47,7 @@ pub(super) enum MediaType {
 }
 
 impl MediaType {
-    /// Reads a `Content-Type`; its parameters do not matter.
+    /// Parses a `Content-Type`, ignoring its parameters.
     pub(super) fn parse(content_type: Option<&str>) -> Result<Self, BadPatch> {
         let name = content_type
             .and_then(|value| value.split(';').next())
@@ -66,22 +66,22 @@ impl MediaType {
 /// One operation on one attribute.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Change {
-    /// Creates or overwrites; `fresh`: only creates (v2.0).
+    /// Creates or overwrites an attribute. If `fresh` is set (v2.0), the attribute must not exist yet.
     Add {
         name: String,
         value: Value,
         fresh: bool,
     },
-    /// Overwrites.
+    /// Overwrites an existing attribute.
     Replace { name: String, value: Value },
-    /// Removes.
+    /// Removes a custom property.
     Remove { name: String },
-    /// Changes the locations.
+    /// Changes the image's locations.
     Locations(LocationChange),
 }
 
 impl Change {
-    /// The attribute.
+    /// Returns the name of the attribute being changed.
     pub(super) fn name(&self) -> &str {
         match self {
             Self::Add { name, .. } | Self::Replace { name, .. } | Self::Remove { name } => name,
@@ -89,7 +89,7 @@ impl Change {
         }
     }
 
-    /// What it is to be.
+    /// Returns the new value, if the change sets an attribute.
     pub(super) fn value(&self) -> Option<&Value> {
         match self {
             Self::Add { value, .. } | Self::Replace { value, .. } => Some(value),
@@ -98,7 +98,7 @@ impl Change {
     }
 }
 
-/// The operations.
+/// The `op` of a patch operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Operation {
     Add,
@@ -112,7 +112,7 @@ const OPERATIONS: [(&str, Operation); 3] = [
     ("replace", Operation::Replace),
 ];
 
-/// Reads a document, with every check that does not need the image: form, names, values.
+/// Parses a patch and runs all checks that do not need the image: syntax, names and values.
 pub(super) fn parse(
     media: MediaType,
     document: Value,
@@ -123,7 +123,7 @@ pub(super) fn parse(
             "Request body must be a JSON array of operation objects.",
         ));
     };
-    // A place for values to be tried in, so that what is refused here is refused for its value.
+    // Try each value on scratch attributes, so that any rejection here is due to the value itself.
     let mut trial = attribute::defaults();
     operations
         .into_iter()
@@ -222,7 +222,7 @@ fn parse_one(
     Ok(change)
 }
 
-/// The tokens of a JSON pointer, in the narrow form that images take.
+/// Splits a JSON pointer into unescaped tokens. Whitespace around a token is trimmed, and empty tokens are rejected.
 fn decode(pointer: &str) -> Result<Vec<String>, BadPatch> {
     let Some(path) = pointer.strip_prefix('/') else {
         return Err(malformed(format!(
@@ -259,7 +259,7 @@ fn decode(pointer: &str) -> Result<Vec<String>, BadPatch> {
         .collect()
 }
 
-/// Applies one operation to the attributes of an image in `status`.
+/// Applies one operation to the attributes of an image whose status is `status`.
 pub(super) fn apply(
     change: &Change,
     attributes: &mut Attributes,
@@ -279,7 +279,8 @@ pub(super) fn apply(
             attributes.properties.remove(name);
             Ok(())
         }
-        // `placement` applies these; `kind` has refused them here.
+        // Not reached, because `attribute::kind` above rejects `locations`. The `placement` module applies these
+        // changes.
         Change::Locations(_) => Ok(()),
         Change::Add { value, .. } | Change::Replace { value, .. } => {
             let format = match name {

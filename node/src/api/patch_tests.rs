@@ -1,4 +1,4 @@
-//! Tests of [`super`]: the rows of image-api 1.10.
+//! Tests of patch parsing and application in [`super`].
 
 use proptest::prelude::*;
 use serde_json::json;
@@ -14,7 +14,7 @@ fn formats() -> ImageFormatConfig {
     }
 }
 
-/// Attributes with the custom properties `there` and `a/b~c`.
+/// Returns attributes with the custom properties `there` and `a/b~c`.
 fn attributes() -> Attributes {
     let mut attributes = attribute::defaults();
     attributes.name = Some("old".into());
@@ -255,7 +255,7 @@ fn tags_are_replaced_as_a_whole() {
 fn formats_change_only_before_data_arrives() {
     let document = json!([{"op": "replace", "path": "/disk_format", "value": "raw"}]);
     for status in Status::ALL {
-        // The image has none yet.
+        // The image has no disk format yet, so one can still be set while it is `uploading`.
         let expected = matches!(status, Status::Queued | Status::Uploading);
         let result = run(MediaType::V21, status, document.clone());
         assert_eq!(result.is_ok(), expected, "{status:?}");

@@ -1,10 +1,9 @@
-//! Locations that clients change: the operations of a PATCH on `/locations` (image-api 1.10), and what
-//! any location must fulfil before it is taken.
+//! Applies PATCH operations on `/locations`, and validates each new location before accepting it.
 //!
-//! Users name locations of `http` stores only; admins and services also objects on the node's own servers, as Nova does
-//! with a snapshot. `file`, `filesystem` and `swift+config` are refused in every spelling (OSSA-2014-041,
-//! OSSA-2015-002). A URL is asked for its size before it is taken, through the filter of outbound
-//! fetches, and every failure of that has one text (OSSN-0078).
+//! Ordinary users may add only locations in `http` stores. Admins and services may also add objects in the node's own
+//! stores, as Nova does for snapshots. The schemes `file`, `filesystem` and `swift+config` are rejected however they
+//! are spelled (OSSA-2014-041, OSSA-2015-002). Before a URL is accepted, its size is queried through the outbound
+//! request filter, and every failure of that query gives the same message (OSSN-0078).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,71 +17,71 @@ use crate::{
     outbound::without_credentials,
 };
 
-/// Why locations are refused. No text has a URL in it.
+/// The reason a location change is rejected. The messages never contain a URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadLocation {
-    /// Not of the schema.
+    /// The value does not match the schema.
     #[error("Provided object does not match schema 'image': locations: {0}")]
     Form(&'static str),
-    /// No store takes it, it may not be fetched, or nothing is there.
+    /// No store accepts the URL, it may not be fetched, or its data is missing or of the wrong size.
     #[error("Invalid location")]
     Invalid,
-    /// No place in the list.
+    /// The list index is invalid.
     #[error("Invalid position for a location.")]
     Position,
-    /// There already.
+    /// The image already has this location.
     #[error("The location already exists.")]
     Duplicate,
-    /// A replacement that does not name the same URLs.
+    /// A replacement list has different URLs from the current list.
     #[error("Original locations is not empty: only their metadata can be replaced.")]
     NotTheSame,
     /// `api.show_multiple_locations` is off.
     #[error("It's not allowed to change locations if locations are invisible.")]
     Hidden,
-    /// A replacement by nothing.
+    /// The replacement list is empty.
     #[error("Cannot set locations to empty list.")]
     Empty,
-    /// It has clones, belongs to another image, or is about to be deleted.
+    /// The data has clones, belongs to another image, or is about to be deleted.
     #[error("The data at the location is in use.")]
     InUse,
-    /// The only one.
+    /// The image's only location cannot be removed.
     #[error("Cannot remove last location in the image.")]
     Last,
-    /// Not in this status.
+    /// The image's status does not allow the change.
     #[error("It's not allowed to {what} locations if image status is {}.", status.as_str())]
     Status {
         /// `add`, `replace` or `remove`.
         what: &'static str,
-        /// Of the image.
+        /// The image's status.
         status: Status,
     },
-    /// Hashes that cannot be the image's.
+    /// The hashes in `validation_data` are invalid or conflict with the image's.
     #[error("{0}")]
     Validation(String),
 }
 
-/// A location as a client writes it.
+/// A location as submitted by a client.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Wanted {
     url: String,
     metadata: BTreeMap<String, String>,
-    /// `checksum`, `os_hash_algo` and `os_hash_value`, as far as they are told.
+    /// Whichever of `checksum`, `os_hash_algo` and `os_hash_value` the client supplied.
     validation: BTreeMap<String, String>,
 }
 
-/// One operation on the list.
+/// One patch operation on an image's location list.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum LocationChange {
-    /// `add` at an index, or at the end.
+    /// Inserts a location at an index, or appends it if the index is `None`.
     Add(Option<usize>, Wanted),
-    /// `replace` of the whole list.
+    /// Replaces the whole list.
     Replace(Vec<Wanted>),
-    /// `remove` of the one at an index, or of the last.
+    /// Removes the location at an index, or the last one if the index is `None`.
     Remove(Option<usize>),
 }
 
 impl LocationChange {
-    /// An `add` at `position`, or a `replace` without one.
+    /// Parses an `add` at `position`, or a `replace` if there is no position.
     pub(super) fn write(position: Option<&str>, value: &Value) -> Result<Self, BadLocation> {
         if let Some(position) = position {
             return Ok(Self::Add(index(position)?, Wanted::parse(value)?));
@@ -97,12 +96,12 @@ impl LocationChange {
         Ok(Self::Replace(wanted))
     }
 
-    /// A `remove`.
+    /// Parses a `remove` at `position`.
     pub(super) fn remove(position: Option<&str>) -> Result<Self, BadLocation> {
         Ok(Self::Remove(index(position.unwrap_or_default())?))
     }
 
-    /// How many locations there will be where there are `now`.
+    /// Returns the number of locations after this change, given that there are `now` before it.
     pub(super) fn count(&self, now: usize) -> usize {
         match self {
             Self::Add(..) => now.saturating_add(1),
@@ -123,7 +122,7 @@ impl LocationChange {
 fn index(position: &str) -> Result<Option<usize>, BadLocation> {
     match position {
         "-" => Ok(None),
-        // An index beyond what a number holds is beyond the end as well.
+        // An index that overflows is simply past the end of the list.
         digits if !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()) => {
             Ok(Some(digits.parse().unwrap_or(usize::MAX)))
         }
@@ -181,14 +180,15 @@ fn texts(members: &Map<String, Value>) -> Option<BTreeMap<String, String>> {
     members.iter().map(text).collect()
 }
 
-/// Locations that were asked for their size in the course of one request, which may start over.
+/// Applies the location changes of one request. It remembers the size of each URL, so that a retry does not query it
+/// again.
 #[derive(Default)]
 pub(super) struct Placement {
     sizes: BTreeMap<String, u64>,
 }
 
 impl Placement {
-    /// Applies one operation to what is known of an image's data.
+    /// Applies one location change to the metadata of an image's data.
     pub(super) async fn apply(
         &mut self,
         app: &App,
@@ -217,7 +217,7 @@ impl Placement {
                     count => count - 1,
                 };
                 let at = at.unwrap_or(last);
-                // Whoever works from an old list must not lose another copy.
+                // Reject an index past the end, so that a client with a stale list does not remove a different copy.
                 if at > last {
                     return Err(BadLocation::Position);
                 }
@@ -249,7 +249,7 @@ impl Placement {
         Ok(())
     }
 
-    /// A location that is not there yet, of data of the image's size.
+    /// Validates a new location. It must not be a duplicate or in use, and its data must match the image's size.
     async fn admit(
         &mut self,
         app: &App,
@@ -263,7 +263,8 @@ impl Placement {
             return Err(BadLocation::Duplicate);
         }
         let (store, _) = found.as_ref().ok_or(BadLocation::Invalid)?;
-        // One object has several spellings, and would be deleted with the first of them.
+        // Allow only one location per writable store. Different URLs can name the same object, and removing either
+        // would delete it.
         let is_there = Location::any_in(&data.locations, &store.name);
         if is_there && store.store.capabilities().writable {
             return Err(BadLocation::Duplicate);
@@ -296,7 +297,8 @@ impl Placement {
     }
 }
 
-/// The same URLs, as they are kept or shown, in another order or with other metadata. The store of each one stays.
+/// Builds a replacement list that may change only the order and metadata of the locations. A URL matches with or
+/// without its credentials, and each location keeps its store.
 fn restated(before: &[Location], wanted: &[Wanted]) -> Result<Vec<Location>, BadLocation> {
     let new: BTreeSet<&str> = wanted.iter().map(|wanted| wanted.url.as_str()).collect();
     if new.len() != wanted.len() {
@@ -324,7 +326,8 @@ fn restated(before: &[Location], wanted: &[Wanted]) -> Result<Vec<Location>, Bad
     all.ok_or(BadLocation::NotTheSame)
 }
 
-/// Takes hashes over: equal ones at any time, new ones for a queued image only.
+/// Applies the hashes in `validation_data`. Values equal to the image's are always accepted, but new ones only while
+/// the image is queued.
 fn validate(
     data: &mut ImageData,
     wanted: &[Wanted],

@@ -1,5 +1,5 @@
-//! `If-Match` and `If-None-Match` on the image record (RFC 9110 13.1.1, 13.1.2, 13.2.2). Its strong
-//! `ETag` is the record's version.
+//! Evaluates `If-Match` and `If-None-Match` against an image record (RFC 9110 13.1.1, 13.1.2, 13.2.2). The record's
+//! version is its strong `ETag`.
 
 use glimpse_registry::{
     Registry,
@@ -9,31 +9,31 @@ use http::{HeaderMap, HeaderValue, Method, header};
 
 use crate::http::conditional::{self, Condition};
 
-/// A condition does not hold: 412, and nothing is changed.
+/// A precondition failed. The response is 412 and nothing is changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Failed;
 
-/// What a read is answered with.
+/// The outcome of a conditional read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Read {
-    /// The record.
+    /// Send the record.
     Whole,
-    /// 304: the client has it.
+    /// Send 304, because the client's copy is current.
     Unchanged,
 }
 
-/// The `ETag` of a version.
+/// Formats a record version as an `ETag`.
 pub(super) fn etag(version: Version) -> HeaderValue {
-    // Digits and quotes are always a header value.
+    // Digits and quotes always form a valid header value.
     HeaderValue::try_from(quoted(version)).unwrap_or(HeaderValue::from_static("\"0\""))
 }
 
-/// Whether the request carries a condition at all.
+/// Returns whether the request has `If-Match` or `If-None-Match`.
 pub(super) fn conditional(headers: &HeaderMap) -> bool {
     headers.contains_key(header::IF_MATCH) || headers.contains_key(header::IF_NONE_MATCH)
 }
 
-/// The conditions of a GET.
+/// Evaluates the preconditions of a GET.
 pub(super) fn read(headers: &HeaderMap, version: Version) -> Result<Read, Failed> {
     match judge(&Method::GET, headers, version) {
         Condition::Proceed => Ok(Read::Whole),
@@ -42,7 +42,7 @@ pub(super) fn read(headers: &HeaderMap, version: Version) -> Result<Read, Failed
     }
 }
 
-/// The conditions of a PATCH or DELETE.
+/// Evaluates the preconditions of a PATCH or DELETE.
 pub(super) fn write(headers: &HeaderMap, version: Version) -> Result<(), Failed> {
     match judge(&Method::PATCH, headers, version) {
         Condition::Proceed => Ok(()),
@@ -50,9 +50,9 @@ pub(super) fn write(headers: &HeaderMap, version: Version) -> Result<(), Failed>
     }
 }
 
-/// The registry for a write below an image's path: members, tags, data, actions. With `If-Match` it acts
-/// only while the record is at the version that the client knows. `If-None-Match` would be about what the
-/// path itself names, which has no tag.
+/// Returns the registry handle for a write to an image's subresource (members, tags, data or actions). With `If-Match`,
+/// the handle writes only while the record is still at the version that the client knows. `If-None-Match` is ignored,
+/// because it would refer to the subresource, which has no `ETag`.
 pub(super) fn hold(
     registry: &Registry,
     headers: &HeaderMap,
@@ -65,7 +65,8 @@ pub(super) fn hold(
     })
 }
 
-/// Whether `If-Match` lets such a write be, for one that goes on while nothing else changes the record.
+/// Checks `If-Match` for a write to an image's subresource without guarding the write itself. This is enough for a
+/// write during which nothing else changes the record.
 pub(super) fn write_below(headers: &HeaderMap, image: &Image) -> Result<(), Failed> {
     match conditional::if_match_holds(headers, Some(&quoted(image.version))) {
         true => Ok(()),

@@ -1,9 +1,9 @@
-//! Custom properties that have a definition: those of the operator's `image_format.schema_file`,
-//! else the reference's (image-api 1.9). They are shown in the image schema, values are held
-//! against them, and what is `required` must be there when an image is created.
+//! Definitions of custom properties, read from `image_format.schema_file` or else taken from Glance's defaults. They
+//! appear in the image schema and are used to validate values. Properties listed in `required` must be present when an
+//! image is created.
 //!
-//! Of JSON Schema only what says something about a string is taken. A file with any other keyword
-//! is refused, for what it asks would be shown to clients and not be enforced.
+//! Only the JSON Schema keywords that apply to strings are supported. A file with any other keyword is rejected,
+//! because clients would see a constraint that is not enforced.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -15,12 +15,12 @@ use super::{
     schemas::UUID_PATTERN,
 };
 
-/// Most bytes of the file.
+/// Maximum size of the schema file in bytes.
 const FILE_BYTES: u64 = 256 << 10;
-/// Most bytes of one compiled pattern.
+/// Maximum size of one compiled regular expression in bytes.
 const PATTERN_BYTES: usize = 1 << 20;
 
-/// The definitions.
+/// The definitions of custom properties.
 #[derive(Debug, Clone)]
 pub struct Properties {
     definitions: Map<String, Value>,
@@ -28,7 +28,7 @@ pub struct Properties {
     required: Vec<String>,
 }
 
-/// What one definition asks of a value.
+/// The constraints that one definition places on a value.
 #[derive(Debug, Clone, Default)]
 struct Rule {
     nullable: bool,
@@ -40,7 +40,7 @@ struct Rule {
 
 impl Default for Properties {
     fn default() -> Self {
-        // The shipped definitions are valid: a test reads them.
+        // A test checks that the built-in definitions parse.
         Self::parse(shipped()).unwrap_or(Self {
             definitions: Map::new(),
             rules: BTreeMap::new(),
@@ -50,11 +50,11 @@ impl Default for Properties {
 }
 
 impl Properties {
-    /// Reads the operator's file, in either form of the reference: definitions by name, or those
-    /// in `properties` with a list `required` beside them.
+    /// Reads the operator's schema file in either of Glance's formats: a map of definitions by name, or such a map
+    /// under `properties` next to a `required` list.
     ///
     /// # Errors
-    /// What is wrong with the file, with its name.
+    /// A message with the file's path and the problem.
     pub(crate) fn read(path: &Path) -> Result<Self, String> {
         let in_file = |cause: String| format!("{}: {cause}", path.display());
         let text = glimpse_text::read_at_most(path, FILE_BYTES);
@@ -106,22 +106,22 @@ impl Properties {
         })
     }
 
-    /// As the image schema shows them.
+    /// Returns the definitions as they appear in the image schema.
     pub(super) fn definitions(&self) -> &Map<String, Value> {
         &self.definitions
     }
 
-    /// Names of what an image must be created with.
+    /// Returns the names that must be present when an image is created.
     pub(super) fn required(&self) -> &[String] {
         &self.required
     }
 
-    /// Whether the property can be null.
+    /// Returns whether the property may be null.
     pub(super) fn nullable(&self, name: &str) -> bool {
         self.rules.get(name).is_some_and(Rule::takes_null)
     }
 
-    /// What is wrong with the text as the value of the property.
+    /// Validates `text` as a value of the named property. The error describes the violated constraint.
     pub(super) fn check(&self, name: &str, text: &str) -> Result<(), String> {
         self.rules.get(name).map_or(Ok(()), |rule| rule.check(text))
     }
@@ -205,7 +205,7 @@ fn length(keyword: &str, value: &Value) -> Result<usize, String> {
     number.ok_or_else(|| format!("`{keyword}` is not a length"))
 }
 
-/// What holds without a file: the reference's own `schema-image.json`.
+/// Returns the default definitions, which are those of Glance's `schema-image.json`.
 fn shipped() -> Value {
     const KEYS: &str = "https://docs.openstack.org/python-glanceclient/latest/cli/\
                         property-keys.html";

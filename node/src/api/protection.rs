@@ -1,5 +1,5 @@
-//! Property protections where clients meet them (image-api 4.4): on create, on PATCH, and in the
-//! filters of lists. What is shown is left out where it is written (`image_view.rs`).
+//! Enforces property protections on create, PATCH and list filters. `image_view.rs` omits unreadable properties from
+//! responses.
 
 use glimpse_registry::{image::Attributes, query::Filter};
 
@@ -9,10 +9,10 @@ use crate::{
     policy::{Policy, protection::Action},
 };
 
-/// Whether the caller may give a new image these custom properties.
+/// Checks that the caller may create these custom properties on a new image.
 ///
 /// # Errors
-/// 403 with the name of one that it may not.
+/// 403 naming the first property that is not allowed.
 pub(crate) fn check_create<'n>(
     policy: &Policy,
     context: &Context,
@@ -25,11 +25,11 @@ pub(crate) fn check_create<'n>(
     }
 }
 
-/// Whether the caller may make that change to the custom property, if it is one. A property that it
-/// may not read is not there for it.
+/// Checks that the caller may make this change, if it concerns a custom property. A property that the caller may not
+/// read is treated as absent.
 ///
 /// # Errors
-/// 403, or 409 as for a property that is not there.
+/// 403 if the change is not allowed, or the same 409 as for a missing property.
 pub(super) fn check_change(
     policy: &Policy,
     context: &Context,
@@ -37,7 +37,7 @@ pub(super) fn check_change(
     change: &Change,
 ) -> Result<(), Invalid> {
     let name = change.name();
-    // Names of base attributes, too, are looked at by no section.
+    // Protections apply only to custom properties, never to base attributes.
     if !policy.rules().protects()
         || super::attribute::kind(name) != Ok(super::attribute::Kind::Custom)
     {
@@ -49,14 +49,14 @@ pub(super) fn check_change(
         Change::Remove { .. } | Change::Replace { .. } if there && !may(Action::Read) => {
             return Err(Invalid::Absent(name.to_owned()));
         }
-        // What is not there is told by the change itself.
+        // A missing property is reported when the change is applied.
         Change::Remove { .. } | Change::Replace { .. } if !there => true,
         Change::Remove { .. } => may(Action::Delete),
         Change::Replace { .. } => may(Action::Update),
         Change::Add { .. } if !there => may(Action::Create),
         Change::Add { .. } if may(Action::Read) => may(Action::Update),
-        // To the caller it is a new one; yet what is there is not overwritten with less.
-        // No property.
+        // Locations are not a property. The last arm covers adding over an unreadable property: it looks new to the
+        // caller, but overwriting it still needs update permission.
         Change::Locations(_) => true,
         Change::Add { .. } => may(Action::Create) && may(Action::Update),
     };
@@ -66,8 +66,8 @@ pub(super) fn check_change(
     }
 }
 
-/// Filters by properties that the caller may not read match nothing: the answer must not tell what
-/// their values are.
+/// Makes filters on properties that the caller may not read match nothing, so that the results do not reveal their
+/// values.
 pub(super) fn blind(policy: &Policy, context: &Context, filters: &mut [Filter]) {
     for filter in filters {
         if let Filter::Property(name, _) = filter

@@ -1,5 +1,5 @@
-//! What the service of another region says of an image, taken over as if the caller had written it
-//! (image-api 3.3, `glance-download`).
+//! Copies metadata from an image in another region during a `glance-download` import, with the same checks as if the
+//! caller had set it.
 
 use glimpse_registry::{image::Image, task::ImageChange};
 use serde_json::{Map, Value};
@@ -11,11 +11,11 @@ use super::{
 };
 use crate::{app::App, auth::Context};
 
-/// Both formats, and the properties with a beginning of `import.glance_download.extra_properties` that the
-/// caller may set here.
+/// Builds the change that copies the remote image's disk and container formats, and those properties that match a
+/// prefix in `import.glance_download.extra_properties` and that the caller may set here.
 ///
 /// # Errors
-/// What would be refused of a client as well.
+/// The same validation and quota errors that a client would get for these values.
 pub(crate) fn take_over(
     app: &App,
     context: &Context,

@@ -1,8 +1,8 @@
-//! Uploads in parts, as draft-ietf-httpbis-resumable-upload has them (interop version 8): a `PUT` of image
-//! data with `Upload-Complete` begins one, `/v2/images/{id}/uploads/{upload}` goes on with it.
+//! Resumable uploads, following draft-ietf-httpbis-resumable-upload (interop version 8). A `PUT` of image data with
+//! `Upload-Complete` starts an upload, and requests to `/v2/images/{id}/uploads/{upload}` continue it.
 //!
-//! Clients that speak that version are told the upload's URL at once, by an interim answer 104. All others,
-//! and who has lost it, can make one: `{upload}` may be `current`.
+//! Clients that declare that version receive the upload's URL immediately, in a 104 interim response. Other clients,
+//! and those that have lost the URL, can use `current` as `{upload}`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -48,15 +48,15 @@ pub(super) const LIMIT: HeaderName = HeaderName::from_static("upload-limit");
 const ACCEPT_PATCH: HeaderName = HeaderName::from_static("accept-patch");
 const VERSION: HeaderName = HeaderName::from_static("upload-draft-interop-version");
 
-/// The version of the draft that is spoken here.
+/// The supported interop version of the draft.
 const SPOKEN: u64 = 8;
-/// What a part is sent as.
+/// The media type of an appended part.
 const MEDIA_TYPE: &str = "application/partial-upload";
-/// In place of an upload's name: the one to this image, whichever it is.
+/// The alias in a URL for the image's current upload.
 const CURRENT: &str = "current";
 
-/// Whether a `PUT` of image data begins an upload in parts. One that brings all of the data and is of another
-/// version of the draft is a plain one, as the draft wants it.
+/// Returns whether a `PUT` of image data starts a resumable upload. As the draft requires, a request that carries all
+/// the data but declares another interop version is a regular upload.
 pub(super) fn is_asked(headers: &HeaderMap) -> bool {
     fields::boolean(headers, &COMPLETE).is_some_and(|complete| !complete || is_spoken(headers))
 }
@@ -65,7 +65,7 @@ fn is_spoken(headers: &HeaderMap) -> bool {
     fields::integer(headers, &VERSION).is_none_or(|version| version == SPOKEN)
 }
 
-/// `PUT /v2/images/{id}/file` with `Upload-Complete`; `base` is that of absolute URLs.
+/// `PUT /v2/images/{id}/file` with `Upload-Complete`. `base` is the base URL for the `Location` header.
 pub(super) async fn create(
     app: &Arc<App>,
     context: &Context,
@@ -98,11 +98,12 @@ pub(super) async fn create(
     answer(&app.config, outcome, 0, Some(&place))
 }
 
-/// Tells clients of this version of the draft where they can go on, before their data has come.
+/// Sends a 104 interim response with the upload's URL before the data is read, if the client declared the supported
+/// interop version.
 async fn announce(config: &Config, head: &Parts, place: &str) {
     let speaks = fields::integer(&head.headers, &VERSION) == Some(SPOKEN);
     let client = head.extensions.get::<Client>();
-    // What goes past hyper is looked at here.
+    // The interim response bypasses hyper, so validate the URL here.
     let plain = place.bytes().all(|byte| byte.is_ascii_graphic());
     if let Some(client) = client
         && speaks
@@ -138,7 +139,7 @@ async fn begin(
     Ok((begun, signature, slot))
 }
 
-/// Every check before an upload begins.
+/// Runs all checks needed before a resumable upload starts.
 async fn accept(
     app: &Arc<App>,
     context: &Context,
@@ -155,7 +156,7 @@ async fn accept(
     let accepted =
         image_data::accept_upload(app, context, id, &head.headers, length, Target::Store).await?;
     part.check(&app.config)?;
-    // No owner has all places: they are kept for long.
+    // Resumable uploads hold their slots for a long time, so one owner may use only about three quarters of them.
     let (parts, most) = (&app.staging.parts, app.config.limits.resumable_uploads);
     let owner = accepted.image.attributes.owner.as_deref();
     if parts.count() >= most || parts.count_of(owner) >= most - most / 4 {
@@ -164,7 +165,7 @@ async fn accept(
     Ok(accepted)
 }
 
-/// `/v2/images/{id}/uploads/{upload}`: the node answers that has what came so far.
+/// Handles `/v2/images/{id}/uploads/{upload}`, relaying the request if another node holds the data received so far.
 pub(super) async fn call(
     app: &Arc<App>,
     context: &Arc<Context>,
@@ -177,7 +178,7 @@ pub(super) async fn call(
         && let Some(node) = holder(app, id, name).await?
         && cluster.others(None).iter().any(|peer| peer.raft_id == node)
     {
-        // However the version was asked for.
+        // Use the canonical path, however the client selected the API version.
         let path = format!("/v2/images/{id}/uploads/{name}");
         let mut request = request;
         *request.uri_mut() = path.parse().map_err(|_| no_upload())?;
@@ -193,7 +194,7 @@ pub(super) async fn call(
     }
 }
 
-/// The node that has the parts of an upload.
+/// Returns the ID of the node that holds an upload's parts.
 async fn holder(app: &App, id: &str, name: &str) -> Result<Option<u64>, ApiError> {
     if name != CURRENT {
         return Ok(named(name).map(resumable::node_of));
@@ -203,7 +204,7 @@ async fn holder(app: &App, id: &str, name: &str) -> Result<Option<u64>, ApiError
     Ok(image.and_then(|image| Some(resumable::node_of(image.upload.as_ref()?.id))))
 }
 
-/// `PATCH`
+/// `PATCH`: appends a part to an upload.
 async fn append(
     app: &Arc<App>,
     context: &Arc<Context>,
@@ -238,7 +239,7 @@ async fn append(
             return Err(ApiError::bad_request("A delta needs Upload-Length."));
         }
         part.check(&app.config)?;
-        // The whole is verified with what the caller of its last part may have.
+        // The signature covers the whole image and is resolved with the token of the request that sends the last part.
         let signature = match &found {
             Found::Open(_) if part.complete => {
                 let token = auth::token(&head.headers);
@@ -267,7 +268,7 @@ async fn append(
             let (data, mut refusal) = expansion.into_body();
             let outcome = resumable::append(app, part, append, data, slot).await;
             match (outcome, refusal.try_recv()) {
-                // The upload knows no more than that its body broke.
+                // The upload only knows that its body failed, so prefer the expansion's more specific error.
                 (Ok(Outcome::Failed(_)), Ok(error)) => Ok(Outcome::Failed(told(error))),
                 (outcome, _) => outcome,
             }
@@ -284,7 +285,7 @@ async fn append(
     answer(&app.config, outcome, offset, None)
 }
 
-/// `GET` and `HEAD`
+/// `GET` and `HEAD`: reports an upload's offset and whether it is complete.
 async fn look(app: &App, context: &Context, id: &str, name: &str) -> Result<Response, ApiError> {
     let (image, found) = find(app, context, id, name).await?;
     let state = match &found {
@@ -308,7 +309,7 @@ async fn look(app: &App, context: &Context, id: &str, name: &str) -> Result<Resp
     Ok(response)
 }
 
-/// `DELETE`
+/// `DELETE`: cancels an upload.
 async fn cancel(
     app: &App,
     context: &Context,
@@ -329,12 +330,12 @@ async fn cancel(
     }
 }
 
-/// What an upload may be, for those who ask before they begin one.
+/// Returns the `Upload-Limit` header value that applies to a new upload.
 pub(super) fn offer(config: &Config) -> HeaderValue {
     limits(config, config.limits.resumable_max_age)
 }
 
-/// The upload of the path, for who may upload to the image.
+/// Looks up the upload named in the path, checking that the caller may upload to the image.
 async fn find(
     app: &App,
     context: &Context,
@@ -355,7 +356,7 @@ fn no_upload() -> ApiError {
     ApiError::not_found("The image has no such upload.")
 }
 
-/// The name of an upload in its URL, read back.
+/// Parses the upload ID in a URL, which is 32 hex digits.
 fn named(name: &str) -> Option<UploadId> {
     let plain = name.len() == 32 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
     let id = u128::from_str_radix(name, 16).ok()?;
@@ -366,17 +367,17 @@ fn place(base: &str, image: ImageId, upload: UploadId) -> String {
     format!("{base}/v2/images/{image}/uploads/{:032x}", upload.0)
 }
 
-/// What the head of a request says of the data that it brings.
+/// What a request's headers declare about the part in its body.
 struct Part {
     complete: bool,
-    /// Bytes of the whole.
+    /// The total size of the upload in bytes, or an error if the headers disagree.
     length: Result<Option<u64>, ApiError>,
-    /// Bytes of this part.
+    /// The size of this part in bytes, if known.
     coming: Option<u64>,
     expects_continue: bool,
-    /// Its body is not data but entries (`data/delta.rs`).
+    /// Whether the body holds delta entries (see `data/delta.rs`) rather than image data.
     is_delta: bool,
-    /// Hashes of the whole; `Some(None)`: they cannot be read.
+    /// The expected hashes of the whole image. `Some(None)` means that the header is malformed.
     expected: Option<Option<Expected>>,
 }
 
@@ -397,7 +398,7 @@ impl Part {
             false => Some(0),
         };
         let whole = coming.filter(|_| complete);
-        // All that say something must say the same.
+        // All sources of the total length that are present must agree.
         let told = [
             fields::integer(headers, &LENGTH),
             fields::integer(headers, &HeaderName::from_static("x-openstack-image-size")),
@@ -418,7 +419,7 @@ impl Part {
         }
     }
 
-    /// The bounds on what one request brings.
+    /// Checks the hashes header and the size limits for a single part.
     fn check(&self, config: &Config) -> Result<(), ApiError> {
         if self.expected == Some(None) {
             return Err(ApiError::bad_request(format!(
@@ -456,7 +457,7 @@ impl Part {
     }
 }
 
-/// How a client is told why its upload came to nothing.
+/// Converts an error into the status and message that report a failed upload to the client.
 fn told(error: ApiError) -> Told {
     Told {
         status: error.status.as_u16(),
@@ -464,7 +465,8 @@ fn told(error: ApiError) -> Told {
     }
 }
 
-/// `created`: the URL of an upload that the request has begun. `offset`: where it went on.
+/// Builds the response to an append. `created` is the upload's URL if this request started it, and `offset` is the
+/// offset at which the request appended.
 fn answer(
     config: &Config,
     outcome: Outcome,
@@ -530,7 +532,7 @@ fn too_much(config: &Config) -> ApiError {
     ApiError::from(Broken::TooLarge { cap: most }).with_header(LIMIT, offer(config))
 }
 
-/// 409, with the problem type of the draft.
+/// Builds the 409 with the draft's `mismatching-upload-offset` problem type.
 fn elsewhere(expected: u64, provided: u64) -> ApiError {
     let title = "offset from request does not match offset of resource";
     let mut error = ApiError::conflict(title).with_header(OFFSET, expected.into());
@@ -544,7 +546,7 @@ fn elsewhere(expected: u64, provided: u64) -> ApiError {
     error
 }
 
-/// 400, with the problem type of the draft.
+/// Builds the 400 with the draft's `inconsistent-upload-length` problem type.
 fn inconsistent() -> ApiError {
     let title = "inconsistent length values for upload";
     let mut error = ApiError::bad_request(title).with_header(COMPLETE, shown(false));
@@ -563,9 +565,9 @@ fn shown(complete: bool) -> HeaderValue {
     })
 }
 
-/// `Upload-Limit`, of an upload that is kept for so long.
+/// Builds the `Upload-Limit` header value for an upload that expires after `age`.
 fn limits(config: &Config, age: Duration) -> HeaderValue {
-    /// The largest number that a structured field can have.
+    /// The largest integer that an HTTP structured field can hold.
     const MOST: u64 = 999_999_999_999_999;
     let limits = &config.limits;
     let text = format!(

@@ -1,8 +1,8 @@
-//! The route table: which resource a path names, which methods it has, and who answers.
+//! The route table: maps each path to a resource, its allowed methods and its handler.
 //!
-//! Paths are matched by hand, after the version is split off: the reference decodes a path before
-//! it routes it, answers `405` with its own lists of methods, and never takes a trailing slash or
-//! HEAD, none of which a generic router does (image-api 1.1).
+//! Paths are matched by hand after the version prefix is removed, because a generic router would not behave like
+//! Glance. Glance decodes a path before routing it, returns its own method lists with a `405`, and accepts neither a
+//! trailing slash nor an implicit HEAD.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use crate::{
     stores::projects::entrust_holders,
 };
 
-/// A resource below `/v2/`, with the parameters of its path.
+/// A resource below `/v2/`, with its path parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Resource<'p> {
     Images,
@@ -71,11 +71,11 @@ pub(super) enum Resource<'p> {
     NamespaceItem(&'p str, &'p str, &'p str),
 }
 
-/// The one table of paths: it routes, and the API's description is made of it (`openapi`). Each line
-/// has the paths as they are described, the pattern that takes them, and the resource.
+/// Defines the path table that drives both routing and the OpenAPI document. Each entry has the documented path
+/// templates, the pattern that matches them, and the resulting resource.
 macro_rules! routes {
     ($rest:ident; $($($path:literal)|+ => $pattern:pat => $resource:expr,)+) => {
-        /// Every path below `/v2/`, with its parameters in braces.
+        /// All path templates below `/v2/`, with parameters in braces.
         pub(super) const PATHS: &[&str] = &[$($($path,)+)+];
 
         fn of_parts<'p>($rest: &'p str, parts: &[&'p str]) -> Option<Resource<'p>> {
@@ -164,7 +164,7 @@ routes! { path;
 }
 
 impl<'p> Resource<'p> {
-    /// The resource of a decoded path without its version, if there is one.
+    /// Matches a decoded path, without its version prefix, to a resource.
     pub(super) fn find(path: &'p str) -> Option<Self> {
         let mut parts = [""; 6];
         let mut count = 0;
@@ -178,7 +178,7 @@ impl<'p> Resource<'p> {
         of_parts(path, parts.get(..count)?)
     }
 
-    /// The path without its parameters, for logs and metrics.
+    /// Returns the path template, for logs and metrics.
     pub(super) const fn template(self) -> &'static str {
         match self {
             Self::Images => "/v2/images",
@@ -229,7 +229,7 @@ impl<'p> Resource<'p> {
         }
     }
 
-    /// The path of what is about the cache.
+    /// Rebuilds the URL path of a cache resource. Other resources are not supported.
     pub(super) fn path(self) -> String {
         let id = if let Self::CacheImage(id)
         | Self::CacheNodes(id)
@@ -246,7 +246,7 @@ impl<'p> Resource<'p> {
         self.template().replace("{id}", &id)
     }
 
-    /// The image that it is, or is part of.
+    /// Returns the ID of the image that this resource belongs to, if any.
     pub(super) fn image(self) -> Option<ImageId> {
         match self {
             Self::Image(id)
@@ -297,7 +297,7 @@ impl<'p> Resource<'p> {
         }
     }
 
-    /// The methods it has, as `Allow` lists them.
+    /// Returns the allowed methods, formatted for the `Allow` header.
     pub(super) const fn allow(self) -> &'static str {
         match self {
             Self::Images
@@ -349,7 +349,8 @@ impl<'p> Resource<'p> {
         }
     }
 
-    /// Whether the configuration has it not be there: the older interface to the cache, or ours to chunks.
+    /// Returns whether the configuration disables this resource. The legacy cache API and the chunk API can be
+    /// disabled.
     pub(super) const fn is_switched_off(self, config: &Config) -> bool {
         let is_legacy_cache = matches!(
             self,
@@ -362,14 +363,14 @@ impl<'p> Resource<'p> {
         is_legacy_cache && !config.cache.legacy_api || is_of_chunks && !config.api.chunks
     }
 
-    /// Whether the resource has the method.
+    /// Returns whether the resource supports `method`.
     pub(super) fn has(self, method: &Method) -> bool {
         self.allow()
             .split(", ")
             .any(|known| known == method.as_str())
     }
 
-    /// Whether a body on it is refused (image-api 1.1); the rest reads or tolerates one.
+    /// Returns whether a request body is rejected for this method. All other operations read or ignore the body.
     pub(super) fn refuses_body(self, method: &Method) -> bool {
         match self {
             Self::Image(_) => matches!(*method, Method::GET | Method::DELETE),
@@ -421,7 +422,7 @@ impl<'p> Resource<'p> {
     }
 }
 
-/// Asks the resource that `path` (without version) names; the caller is known.
+/// Checks an authenticated request's resource, method and body, and passes the request to its handler.
 pub(super) async fn call(
     api: &Api,
     context: Arc<Context>,
@@ -437,7 +438,7 @@ pub(super) async fn call(
         return Err(unroutable(&method));
     };
     if !resource.has(&method) {
-        // The reference has no list of methods for it.
+        // Glance has no `Allow` list for `/v2/info/usage`, so it does not return 405 there.
         return Err(if resource == Resource::InfoUsage {
             unroutable(&method)
         } else {
@@ -467,8 +468,9 @@ pub(super) async fn call(
     answer(api, context, resource, method, request).await
 }
 
-/// The table. Large futures are boxed, since all others would pay for their room: it is moved several times with each
-/// request. A method of [`Resource::allow`] without a line of its own is a 405, and a failing test.
+/// Dispatches a request to its handler. Large handler futures are boxed, because they would otherwise enlarge this
+/// future, which is moved several times for every request. A method that [`Resource::allow`] lists but that has no arm
+/// here returns 405 and fails a test.
 async fn answer(
     api: &Api,
     context: Arc<Context>,
@@ -603,7 +605,7 @@ async fn answer(
     }
 }
 
-/// A path that names nothing: 404, or 501 for a method that no resource has.
+/// Returns the error for an unknown path: 404, or 501 if no resource supports the method.
 fn unroutable(method: &Method) -> ApiError {
     match *method {
         Method::GET
@@ -698,7 +700,8 @@ mod tests {
                     .unwrap();
                 let caller = Arc::new(person("p", &["admin", "member", "reader"], true));
                 let answer = answer(&api, caller, resource, method.clone(), request).await;
-                // Never allowed, and listed: `tasks::delete` says why.
+                // Deleting a task is listed as allowed but always returns 405, with an explanation from
+                // `tasks::delete`.
                 let task = matches!(resource, Resource::Task(_)) && method == Method::DELETE;
                 let none = answer.is_err_and(|error| error.status == 405);
                 assert_eq!(none, !listed || task, "{method} {resource:?}");

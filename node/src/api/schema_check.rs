@@ -1,14 +1,13 @@
-//! A request body against a JSON schema of our own. Knows the words that those schemas use: `type`,
-//! `enum`, `required`, `properties`, `additionalProperties`, `items`, `uniqueItems`, `minItems`,
-//! `minimum`, `maxLength`, `$ref` to `#/definitions/...` and `allOf`. All others say nothing about
-//! what is valid.
+//! A minimal JSON Schema validator that checks request bodies against this service's own schemas. It supports the
+//! keywords they use: `type`, `enum`, `required`, `properties`, `additionalProperties`, `items`, `uniqueItems`,
+//! `minItems`, `minimum`, `maxLength`, `$ref` to `#/definitions/...` and `allOf`. All other keywords are ignored.
 
 use serde_json::{Map, Value};
 
-/// Why a body does not match; where and what, for the client.
+/// A message for the client that says where and how a body violates its schema.
 pub(super) type Mismatch = String;
 
-/// Checks `value` against `schema`, whose references are to its own definitions.
+/// Validates `value` against `schema`. References are resolved against the schema's own `definitions`.
 pub(super) fn check(schema: &Value, value: &Value) -> Result<(), Mismatch> {
     let root = Root {
         name: text(schema, "name"),
@@ -74,7 +73,7 @@ impl Root<'_> {
             return Err(format!("{at}the list is too short"));
         }
         if schema.get("uniqueItems") == Some(&Value::Bool(true)) {
-            // Those that must be unique are texts; what is none is refused as such.
+            // `uniqueItems` is only used for string arrays, and the item check below rejects other types.
             let mut texts: Vec<_> = items.iter().filter_map(Value::as_str).collect();
             texts.sort_unstable();
             if texts.windows(2).any(|pair| pair.first() == pair.last()) {
@@ -119,7 +118,7 @@ impl Root<'_> {
     }
 }
 
-/// Where, without the colon.
+/// Strips the trailing colon from an error's location prefix.
 fn trimmed(at: &str) -> &str {
     at.strip_suffix(": ").unwrap_or(at)
 }
@@ -138,7 +137,7 @@ fn is(kind: &str, value: &Value) -> bool {
     }
 }
 
-/// Characters of a value that an error shows.
+/// Maximum number of characters of a value to quote in an error.
 const SHOWN: usize = 100;
 
 fn show(value: &Value) -> String {

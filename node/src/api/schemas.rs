@@ -1,5 +1,5 @@
-//! `/v2/schemas/...`: the JSON schemas that clients read formats from and validate against
-//! (image-api 1.9). Made once, from the configured formats and properties.
+//! The JSON schemas under `/v2/schemas/`, which clients use to discover formats and to validate data. They are
+//! generated once, from the configured formats and properties.
 
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
@@ -13,11 +13,11 @@ pub(super) use metadefs::{MetadefBodies, bodies as metadef_bodies};
 pub(super) const UUID_PATTERN: &str = "^([0-9a-fA-F]){8}-([0-9a-fA-F]){4}-([0-9a-fA-F]){4}-\
                             ([0-9a-fA-F]){4}-([0-9a-fA-F]){12}$";
 
-/// The documents by name: `image`, `metadefs/tags`.
+/// The schema documents by name, such as `image` or `metadefs/tags`.
 pub(super) struct Schemas(Vec<(&'static str, Bytes)>);
 
 impl Schemas {
-    /// Makes them all.
+    /// Generates all schema documents.
     pub(super) fn new(formats: &ImageFormatConfig) -> Self {
         let image = image(formats);
         let member = schema("member", member_properties());
@@ -41,12 +41,12 @@ impl Schemas {
         )
     }
 
-    /// All documents with their names.
+    /// Iterates over the documents and their names.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&'static str, &Bytes)> {
         self.0.iter().map(|(name, document)| (*name, document))
     }
 
-    /// The document of that name.
+    /// Returns the document with the given name.
     pub(super) fn get(&self, name: &str) -> Option<Bytes> {
         self.0
             .iter()
@@ -55,12 +55,12 @@ impl Schemas {
     }
 }
 
-/// A schema in its short form.
+/// Builds a schema with only a name and properties.
 fn schema(name: &str, properties: Map<String, Value>) -> Value {
     json!({"name": name, "properties": properties})
 }
 
-/// A page of items with links to others.
+/// Builds the schema of a paginated list.
 fn collection(name: &str, item: Value) -> Value {
     json!({
         "name": name,
@@ -78,7 +78,7 @@ fn collection(name: &str, item: Value) -> Value {
     })
 }
 
-/// All items at once.
+/// Builds the schema of a list without pagination links.
 fn short_collection(name: &str, item: Value) -> Value {
     json!({
         "name": name,
@@ -90,7 +90,7 @@ fn short_collection(name: &str, item: Value) -> Value {
     })
 }
 
-/// The members of a JSON object literal.
+/// Unwraps a JSON object literal into its map.
 fn object(value: Value) -> Map<String, Value> {
     match value {
         Value::Object(members) => members,

@@ -1,5 +1,5 @@
-//! Data that a worker of Glance has staged lies on its disk. So its import, and the delete of its image, are passed on to that
-//! worker, as the caller, as another worker would (image-api 3.5).
+//! Forwards requests for images that were staged by a Glance worker. The staged data is on that worker's local disk, so
+//! import and delete requests are proxied to it with the caller's credentials, as another Glance worker would do.
 
 use axum::{
     body::Body,
@@ -15,12 +15,14 @@ use crate::{
     keystone::transport::{Reach, Transport},
 };
 
-/// By which a request is known that has come back: a worker may have named the balancer.
+/// The `Via` value that detects forwarding loops, which occur if a worker recorded the load balancer's URL as its own.
 const VIA: &str = "1.1 glimpse-stage";
-/// What says who asks and for which store. Without an identity service all that begin with `x-` do.
+/// The headers to forward, which identify the caller and the target store. Without an identity service, all `x-`
+/// headers are forwarded.
 const PASSED: [&str; 3] = ["x-auth-token", "x-service-token", "x-image-meta-store"];
 
-/// The URL of the worker that has the image's staged data. Clients of neither service can set it.
+/// Returns the URL of the Glance worker that holds the image's staged data, if the request should be forwarded. Clients
+/// cannot set this URL through either Glance or Glimpse.
 pub(super) fn of<'i>(app: &App, image: &'i Image, headers: &HeaderMap) -> Option<&'i str> {
     let is_ours = image.import.as_ref().is_some_and(|it| it.staged.is_some());
     if !app.config.registry.is_database() || image.status != Status::Uploading || is_ours {
@@ -32,10 +34,11 @@ pub(super) fn of<'i>(app: &App, image: &'i Image, headers: &HeaderMap) -> Option
     host.filter(|host| !has_come_back && !host.is_empty())
 }
 
-/// What that worker answers to a request for `/v2/images/{id}{rest}`.
+/// Forwards a request for `/v2/images/{id}{rest}` to the worker and returns its status.
 ///
 /// # Errors
-/// 504 where it does not answer within the `outbound` timeouts; and what it has refused, with its status.
+/// 504 if the worker does not respond within the `outbound` timeouts, or the worker's own status if it rejects the
+/// request.
 pub(super) async fn ask(
     app: &App,
     (host, image): (&str, &Image),

@@ -1,6 +1,6 @@
-//! Reads that may be a little old: with `Cache-Control: max-stale=SECONDS` (RFC 9111 5.2.1.2) a node answers from what it
-//! has, also while it hears no majority, and `Age` says how old that is at most. Whoever has lost an image can get it for
-//! so long, of a node that is cut off: so there is a bound (`limits.max_staleness`).
+//! Stale reads. With `Cache-Control: max-stale=SECONDS` (RFC 9111 5.2.1.2), a node responds from its local state, even
+//! without quorum, and `Age` gives an upper bound on how stale that state is. A caller that has lost access to an image
+//! can still get it from a partitioned node for that long, so `limits.max_staleness` caps the age.
 
 use std::time::Duration;
 
@@ -11,12 +11,13 @@ use tokio::time::Instant;
 
 use crate::{api::error::ApiError, app::App};
 
-/// Since when there may be something newer than an answer says; `None`: nobody wants to know.
+/// The last time at which a response's data is known to have been current, or `None` if the request did not allow a
+/// stale read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Age(Option<Instant>);
 
 impl Age {
-    /// Says so.
+    /// Adds the `Age` header to the response if the request allowed a stale read.
     pub(super) fn told(self, mut response: Response) -> Response {
         if let Self(Some(since)) = self {
             let seconds = since.elapsed().as_millis().div_ceil(1000);
@@ -27,7 +28,8 @@ impl Age {
     }
 }
 
-/// What all nodes have acknowledged, or had a moment ago where the request allows that.
+/// Returns a registry view that includes every write acknowledged by any node, or a slightly stale view if the request
+/// allows it.
 pub(super) async fn read(app: &App, headers: &HeaderMap) -> Result<(View, Age), ApiError> {
     match allowed(headers, app.config.limits.max_staleness) {
         None => Ok((app.registry.read().await?, Age::default())),
@@ -35,7 +37,7 @@ pub(super) async fn read(app: &App, headers: &HeaderMap) -> Result<(View, Age), 
     }
 }
 
-/// What all nodes had acknowledged so long ago at most.
+/// Returns a registry view that is stale by no more than `most`.
 pub(super) async fn read_within(
     registry: &Registry,
     most: Duration,
@@ -44,7 +46,8 @@ pub(super) async fn read_within(
     Ok((view, Age(Some(since))))
 }
 
-/// How old it may be, `most` at most. `max-stale` without a number would be any age: nobody is given that.
+/// Returns the staleness that the request allows, capped at `most`. `max-stale` without a value would mean any age, and
+/// is ignored.
 pub(super) fn allowed(headers: &HeaderMap, most: Duration) -> Option<Duration> {
     let values = headers.get_all(header::CACHE_CONTROL).iter();
     let mut directives = values

@@ -1,4 +1,4 @@
-//! `/v2/images/{id}/tags/{tag}` (image-api 1.5).
+//! Handlers for `/v2/images/{id}/tags/{tag}`.
 
 use axum::response::Response;
 use glimpse_registry::{Error as RegistryError, Registry, image::ImageId, outcome::Rejection};
@@ -10,7 +10,7 @@ use crate::{
     auth::Context,
 };
 
-/// `PUT`: adds the tag; 204 also when it is there.
+/// `PUT`: adds the tag. Also returns 204 if the image already has it.
 pub(super) async fn add(
     app: &App,
     context: &Context,
@@ -34,7 +34,7 @@ pub(super) async fn add(
     }
 }
 
-/// `DELETE`: removes the tag; 404 when it is not there.
+/// `DELETE`: removes the tag, or fails with 404 if the image does not have it.
 pub(super) async fn remove(
     app: &App,
     context: &Context,
@@ -47,7 +47,8 @@ pub(super) async fn remove(
     Ok(images::no_content())
 }
 
-/// The image, and the registry under the request's conditions.
+/// Checks that the caller may modify the image. Returns its ID and a registry handle that enforces the request's
+/// `If-Match`.
 async fn modifiable(
     app: &App,
     context: &Context,

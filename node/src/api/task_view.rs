@@ -1,4 +1,4 @@
-//! A task as JSON: whole, as a stub, and as the row that the list of an image shows (image-api 1.7).
+//! Renders a task as JSON in three forms: in full, as a summary for task lists, and as a row in an image's task list.
 
 use glimpse_registry::{
     image::Timestamp,
@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use crate::api::timestamp;
 
-/// As in lists: without input, result and message.
+/// Renders the summary used in task lists, which omits the input, result and message.
 pub(super) fn stub(task: &Task) -> Map<String, Value> {
     let mut shown = Map::new();
     let mut put = |key: &str, value: Value| shown.insert(key.to_owned(), value);
@@ -26,7 +26,7 @@ pub(super) fn stub(task: &Task) -> Map<String, Value> {
     shown
 }
 
-/// The whole.
+/// Renders a task in full.
 pub(super) fn whole(task: &Task) -> Value {
     let mut shown = stub(task);
     let mut put = |key: &str, value: Value| shown.insert(key.to_owned(), value);
@@ -43,7 +43,7 @@ pub(super) fn whole(task: &Task) -> Value {
     Value::Object(shown)
 }
 
-/// As the reference keeps it: times with microseconds and without a zone.
+/// Renders a task like Glance's database row, whose timestamps have microseconds and no time zone.
 pub(super) fn row(task: &Task) -> Value {
     json!({
         "id": task.id.to_string(),

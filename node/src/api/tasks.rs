@@ -1,4 +1,4 @@
-//! `/v2/tasks` and `/v2/images/{id}/tasks` (image-api 1.7).
+//! Handlers for `/v2/tasks` and `/v2/images/{id}/tasks`.
 
 use axum::{body::Body, response::Response};
 use glimpse_registry::task::{Source, Task, TaskId, TaskKind, TaskStatus};
@@ -18,7 +18,7 @@ use crate::{
     policy::image::check_project,
 };
 
-/// What the reference sorts tasks by. Here they come by the time of their making, whichever it is.
+/// The sort keys that Glance supports. All are accepted, but tasks are always sorted by creation time.
 const SORT_KEYS: [&str; 7] = [
     "id",
     "type",
@@ -29,7 +29,7 @@ const SORT_KEYS: [&str; 7] = [
     "expires_at",
 ];
 
-/// What a list is asked for.
+/// A parsed task list request.
 #[derive(Default)]
 struct Query {
     status: Option<TaskStatus>,
@@ -38,7 +38,7 @@ struct Query {
     marker: Option<TaskId>,
     limit: Option<usize>,
     oldest_first: bool,
-    /// All but the marker, for links.
+    /// All parameters except the marker, for building pagination links.
     rest: Vec<(String, String)>,
 }
 
@@ -132,8 +132,8 @@ fn link(query: &[(String, String)], marker: Option<TaskId>) -> String {
     String::from_utf8_lossy(&out).into_owned()
 }
 
-/// `POST /v2/tasks`: of type `import`, which makes an image and fetches its data (deprecated in the
-/// reference). `base` is the base of absolute URLs.
+/// `POST /v2/tasks` (deprecated in Glance): creates a task of type `import`, which creates an image and downloads its
+/// data. `base` is the base URL for the `Location` header.
 pub(super) async fn create(
     app: &App,
     context: &Context,
@@ -195,7 +195,7 @@ pub(super) async fn create(
     let task = match begun {
         Ok(task) => task,
         Err(error) => {
-            // Nobody has seen it.
+            // Delete the new image, whose ID was never returned to the client.
             drop(app.registry.delete_image(image.id, None).await);
             return Err(error);
         }
@@ -215,7 +215,7 @@ pub(super) async fn show(app: &App, context: &Context, id: &str) -> Result<Respo
     Ok(images::json(task_view::whole(&task).to_string()))
 }
 
-/// `DELETE /v2/tasks/{id}`: never; tasks expire by themselves.
+/// `DELETE /v2/tasks/{id}`: always rejected, because tasks expire automatically.
 pub(super) fn delete(app: &App, context: &Context) -> Result<Response, ApiError> {
     check(app, context)?;
     Err(ApiError::new(
@@ -226,9 +226,9 @@ pub(super) fn delete(app: &App, context: &Context) -> Result<Response, ApiError>
     .with_header(header::ALLOW, HeaderValue::from_static("GET")))
 }
 
-/// `POST /v2/tasks/{id}/actions/cancel`, which the reference does not have: 204 once the task is to
-/// end; everything it did is then undone, but for what the image has already. For whoever may change
-/// the image, and for those who may use tasks.
+/// `POST /v2/tasks/{id}/actions/cancel`, a Glimpse extension. Returns 204 once the cancellation is recorded. The task's
+/// work is then rolled back, except for what was already committed to the image. The caller must be allowed to modify
+/// the image or to use the tasks API.
 pub(super) async fn cancel(app: &App, context: &Context, id: &str) -> Result<Response, ApiError> {
     let task = find(app, context, id).await?;
     if check(app, context).is_err() {
@@ -241,8 +241,8 @@ pub(super) async fn cancel(app: &App, context: &Context, id: &str) -> Result<Res
     Ok(images::no_content())
 }
 
-/// `GET /v2/images/{id}/tasks`: the newest of them, for the image's owner and whose task it is. What was asked
-/// for may hold secrets (the URL of a download), so others see none, where the reference shows all.
+/// `GET /v2/images/{id}/tasks`: lists the image's most recent tasks. A task is visible only to the image's owner, the
+/// task's project and admins, because its input may contain secrets such as a download URL. Glance shows all tasks.
 pub(super) async fn of_image(app: &App, context: &Context, id: &str) -> Result<Response, ApiError> {
     let image = images::find(app, context, id).await?;
     if !authorize::allows(&app.policy, "get_image", context, &image) {
@@ -258,7 +258,7 @@ pub(super) async fn of_image(app: &App, context: &Context, id: &str) -> Result<R
     images::large(app.memory.room(), answer.into_bytes())
 }
 
-/// The task, if it exists for the caller.
+/// Looks up a task. Fails with 404 unless it is visible to the caller.
 async fn find(app: &App, context: &Context, id: &str) -> Result<Task, ApiError> {
     let none = || ApiError::not_found(format!("No task found with ID {id}"));
     let parsed = id.parse::<TaskId>().map_err(|_| none())?;
@@ -274,7 +274,7 @@ fn visible(
     Ok(view.task(id)?.filter(|task| sees(context, task)))
 }
 
-/// A task is its project's.
+/// Returns whether the caller is an admin or belongs to the task's project.
 fn sees(context: &Context, task: &Task) -> bool {
     context.is_admin || context.project_id.is_some() && context.project_id == task.made.owner
 }

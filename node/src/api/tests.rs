@@ -1,4 +1,4 @@
-//! Whole requests over a node without its listener: what bounds them, and what they are told.
+//! Tests of resource limits and error responses, which send whole requests to a node's API without a network listener.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,7 +29,7 @@ impl Node {
         Self { rig, api }
     }
 
-    /// A request of a member of the project "p".
+    /// Sends a request as a member of project "p".
     async fn ask(&self, method: Method, path: &str, body: &str) -> Response {
         let request = Request::builder()
             .method(method)
@@ -49,7 +49,7 @@ impl Node {
         self.ask(Method::GET, path, "").await
     }
 
-    /// An image of `size` bytes of properties.
+    /// Creates an image with a property of `size` bytes.
     async fn image(&self, size: usize) -> ImageId {
         let id = ImageId::from_random(rand::random());
         let mut attributes = attributes("p", Visibility::Private);
@@ -85,7 +85,7 @@ async fn large_answers_that_are_not_taken_are_bounded_and_small_ones_go_on() {
     for path in [&small, "/v2/images?limit=1", "/v2/schemas/image"] {
         assert_eq!(node.get(path).await.status(), 200, "{path}");
     }
-    // A write is refused before it is done, and a no-op as what it answers.
+    // A write is rejected before it takes effect, and a no-op patch is rejected because of its response size.
     let rename = r#"[{"op": "replace", "path": "/name", "value": "new"}]"#;
     for body in ["[]", rename] {
         refused(&node.ask(Method::PATCH, &large, body).await);
@@ -147,7 +147,7 @@ async fn a_list_ends_where_the_policy_hides_a_whole_page_and_names_nothing_hidde
     let shown = node.image(10).await;
     let mut hidden = Vec::new();
     for _ in 0..2 {
-        // Found by everybody, and seen by admins.
+        // An ownerless image matches everyone's query, but the policy shows it only to admins.
         let mut attributes = attributes("p", Visibility::Private);
         attributes.owner = None;
         let id = ImageId::from_random(rand::random());

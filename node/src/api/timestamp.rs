@@ -1,17 +1,17 @@
-//! Times on the wire: `YYYY-MM-DDTHH:MM:SSZ` out (image-api 1.1), ISO 8601 in (image-api 1.11).
+//! Formats timestamps as `YYYY-MM-DDTHH:MM:SSZ` for responses, and parses ISO 8601 timestamps in requests.
 
 use glimpse_registry::image::Timestamp;
 
 const SECONDS_PER_DAY: u64 = 86_400;
 
-/// What [`write()`] appends, by itself.
+/// Formats a timestamp as a string, in the same format as [`write()`].
 pub(crate) fn text(time: Timestamp) -> String {
     let mut out = Vec::new();
     write(&mut out, time);
     String::from_utf8_lossy(&out).into_owned()
 }
 
-/// Appends a time in whole seconds, in UTC: `2026-01-31T23:59:59Z`.
+/// Appends a timestamp in UTC, truncated to whole seconds: `2026-01-31T23:59:59Z`.
 pub(crate) fn write(out: &mut Vec<u8>, time: Timestamp) {
     let seconds = time.0 / 1_000_000;
     let (year, month, day) = civil(seconds / SECONDS_PER_DAY);
@@ -57,8 +57,8 @@ pub(crate) fn write(out: &mut Vec<u8>, time: Timestamp) {
     out.extend_from_slice(&text);
 }
 
-/// Year, month and day of a count of days since 1970-01-01 (proleptic Gregorian), by counting from
-/// March so that the leap day is a year's last.
+/// Converts days since 1970-01-01 to a proleptic Gregorian year, month and day. It counts years from March, so that the
+/// leap day comes last.
 fn civil(days: u64) -> (u64, u64, u64) {
     let shifted = days + 719_468;
     let era = shifted / 146_097;
@@ -76,8 +76,8 @@ fn civil(days: u64) -> (u64, u64, u64) {
     (year, month, day)
 }
 
-/// Microseconds since the epoch of an ISO 8601 time: `2026-01-31`, `20260131T235959Z`,
-/// `2026-01-31T23:59:59.5+02:00`; UTC where no zone is named.
+/// Parses an ISO 8601 time into microseconds since the Unix epoch. Examples are `2026-01-31`, `20260131T235959Z` and
+/// `2026-01-31T23:59:59.5+02:00`. A time without a zone is in UTC.
 pub(crate) fn parse(text: &str) -> Option<i128> {
     let mut rest = Cursor(text.as_bytes());
     let year = rest.digits(4, 4)?;
@@ -86,7 +86,7 @@ pub(crate) fn parse(text: &str) -> Option<i128> {
         let dashed = rest.take(b'-');
         month = rest.digits(if dashed { 1 } else { 2 }, 2)?;
         if !dashed && rest.is_empty() {
-            // YYYYMM would be taken for YYMMDD.
+            // Reject YYYYMM, which could be confused with YYMMDD.
             return None;
         }
     }
@@ -138,7 +138,7 @@ fn days_in(year: i64, month: i64) -> i64 {
     }
 }
 
-/// Days from 1970-01-01 to the date; negative before it.
+/// Returns the number of days from 1970-01-01 to the date, negative for earlier dates.
 fn days_before(year: i64, month: i64, day: i64) -> i64 {
     let year = if month <= 2 { year - 1 } else { year };
     let era = year.div_euclid(400);
@@ -148,7 +148,7 @@ fn days_before(year: i64, month: i64, day: i64) -> i64 {
     era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year - 719_468
 }
 
-/// What is left to read.
+/// The remaining input of the timestamp parser.
 struct Cursor<'a>(&'a [u8]);
 
 impl Cursor<'_> {
@@ -170,7 +170,7 @@ impl Cursor<'_> {
         }
     }
 
-    /// A number of `least` to `most` digits.
+    /// Parses a decimal number of `least` to `most` digits.
     fn digits(&mut self, least: usize, most: usize) -> Option<i64> {
         let mut value = 0;
         let mut count = 0;
@@ -187,7 +187,7 @@ impl Cursor<'_> {
         (count >= least).then_some(value)
     }
 
-    /// The digits after a decimal point, in microseconds; finer ones are dropped.
+    /// Parses the digits after a decimal point as microseconds, dropping any finer precision.
     fn fraction(&mut self) -> Option<i64> {
         let mut value = 0;
         let mut unit = 100_000;
@@ -201,7 +201,7 @@ impl Cursor<'_> {
         any.then_some(value)
     }
 
-    /// `Z`, `+HH:MM`, `-HHMM`, `+HH` or nothing, in minutes east of UTC.
+    /// Parses a zone (`Z`, `+HH:MM`, `-HHMM`, `+HH` or nothing) into minutes east of UTC.
     fn zone(&mut self) -> Option<i64> {
         if self.is_empty() || self.take(b'Z') {
             return Some(0);

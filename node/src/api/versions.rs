@@ -1,16 +1,15 @@
-//! Which version of the API a request asks for, and the document that lists them
-//! (image-api 1.1, 1.3). The minor version changes nothing.
+//! API version negotiation and the version discovery document. The minor version that a client requests does not affect
+//! behaviour.
 
 use axum::response::Response;
 use http::{HeaderMap, StatusCode, header};
 
 use crate::{api::images, config::Config};
 
-/// Begins an `Accept` that names a version.
+/// The prefix of an `Accept` value that selects an API version.
 const MEDIA_TYPE: &str = "application/vnd.openstack.images-";
 
-/// The versions of the document (image-api 1.3), newest features first, and what each one needs. The
-/// first that is offered is current.
+/// The API versions, newest first, with the feature that each requires. The first available one is reported as current.
 const VERSIONS: [(&str, Needs); 19] = [
     ("v2.18", Needs::CacheApi),
     ("v2.17", Needs::Nothing),
@@ -33,23 +32,23 @@ const VERSIONS: [(&str, Needs); 19] = [
     ("v2.0", Needs::Nothing),
 ];
 
-/// What a version is listed and known with only. Those that need several stores in the reference
-/// (2.8, 2.10 to 2.13) need nothing: stores have names here, be it one or more.
+/// The feature that must be enabled for a version to be listed and accepted. Versions that require multi-store support
+/// in Glance (2.8, 2.10 to 2.13) require nothing here, because stores are always named, even if there is only one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Needs {
     Nothing,
-    /// `cache.api`, as the reference needs `image_cache_dir`.
+    /// Requires `cache.api`, the counterpart of Glance's `image_cache_dir`.
     CacheApi,
 }
 
-/// What a node offers.
+/// The enabled features that decide which API versions a node offers.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Offer {
     cache_api: bool,
 }
 
 impl Offer {
-    /// By its configuration.
+    /// Reads the enabled features from the configuration.
     pub(super) const fn of(config: &Config) -> Self {
         Self {
             cache_api: config.cache.api,
@@ -66,24 +65,24 @@ impl Offer {
             .filter_map(move |(id, needs)| offered(needs).then_some(id))
     }
 
-    /// `v2`, or a version of the document.
+    /// Returns whether `version` is `v2` or an offered version.
     fn knows(self, version: &str) -> bool {
         version == "v2" || self.versions().any(|listed| listed == version)
     }
 }
 
-/// What a path asks for before any resource is looked up.
+/// The result of version negotiation, before any resource is looked up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Asked<'p> {
-    /// 300 or, for `/versions`, 200 with the document.
+    /// Respond with the version document: 200 for `/versions`, and otherwise 300.
     Versions(StatusCode),
-    /// `/v2` without the slash: 302 to `/v2/`.
+    /// The path is `/v2` without a trailing slash. Redirect to `/v2/` with 302.
     Root,
-    /// The rest of the path, below `/v2/`.
+    /// Route the rest of the path, below `/v2/`.
     Resource(&'p str),
 }
 
-/// Splits the version off a decoded path, or takes it from `Accept`.
+/// Takes the API version from `Accept` if it names one, and otherwise from the start of the decoded path.
 pub(super) fn negotiate<'p>(path: &'p str, headers: &HeaderMap, offer: Offer) -> Asked<'p> {
     let trimmed = path.trim_start_matches('/');
     let (first, rest) = match trimmed.split_once('/') {
@@ -111,7 +110,7 @@ pub(super) fn negotiate<'p>(path: &'p str, headers: &HeaderMap, offer: Offer) ->
     }
 }
 
-/// The document, its links made from `base`.
+/// Builds the version discovery response, with links based on `base`.
 pub(super) fn document(status: StatusCode, base: &str, offer: Offer) -> Response {
     let href = format!("{base}/v2/");
     let row = |(at, id): (usize, &str)| {

@@ -1,4 +1,4 @@
-//! What the caches of all nodes hold, as the lists of the API tell it.
+//! Builds the cache API's image lists for this node and merges them with those of its peers.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -16,23 +16,24 @@ use crate::{
     data::cached::{self, CachedImage, Failure, Survey},
 };
 
-/// The lists of `GET /v2/cache?detail=true`.
+/// The response body of `GET /v2/cache?detail=true`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Contents {
-    /// Images of which some node has all.
+    /// Images that are fully cached on at least one node.
     pub(super) cached_images: Vec<Entry>,
-    /// Those that wait to be fetched.
+    /// IDs of images queued for fetching.
     pub(super) queued_images: Vec<String>,
-    /// Those of which no node has all, and some has a part.
+    /// Images that are partly cached on some node and fully cached on none.
     partial_images: Vec<Entry>,
-    /// Fetches that were given up.
+    /// Fetches that failed and were abandoned.
     failed_images: Vec<Failed>,
-    /// Images that were not looked at.
+    /// Number of images skipped because scanning them would have taken too long.
     images_left_out: usize,
 }
 
-/// One image. Of several nodes it tells the sum of hits, and else what is most.
+/// One fully or partly cached image. When entries from several nodes are merged, hits are summed, and times and cached
+/// chunk counts take the maximum.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Entry {
     pub(super) image_id: String,
@@ -45,7 +46,7 @@ pub(super) struct Entry {
     chunks_cached: usize,
     #[serde(default)]
     pinned: bool,
-    /// The nodes that have it, or the part.
+    /// The nodes that hold the image, or part of it for a partial entry.
     #[serde(default)]
     nodes: Vec<String>,
 }
@@ -59,7 +60,8 @@ struct Failed {
     node: String,
 }
 
-/// This node's with those of the others, which are asked for `list`, as far as the caller may see it there.
+/// Merges the peers' lists into `contents` if the request has `everywhere=true`. Each peer is sent a GET for the path
+/// `list` with the caller's credentials.
 pub(super) async fn with_others(
     mut contents: Contents,
     app: &App,
@@ -78,7 +80,7 @@ pub(super) async fn with_others(
     (contents, others)
 }
 
-/// What waits on this node, and nothing else, which costs a survey.
+/// Returns only this node's fetch queue, which avoids the cost of scanning the cache.
 pub(super) fn queue_of_this(app: &App) -> Contents {
     let queue = app.data.cached.queue();
     Contents {
@@ -87,9 +89,9 @@ pub(super) fn queue_of_this(app: &App) -> Contents {
     }
 }
 
-/// Those of this node.
+/// Returns all of this node's lists.
 pub(super) async fn of_this(app: &Arc<App>) -> Result<Contents, ApiError> {
-    // Before the others: what is fetched meanwhile stands in both lists, and not in none.
+    // Read the queue first, so that an image fetched in the meantime appears in both lists rather than in neither.
     let queued = queue_of_this(app);
     let Survey {
         cached,
@@ -120,7 +122,7 @@ async fn surveyed(app: &Arc<App>) -> Result<Survey, ApiError> {
     let one = images::turn(app, turn).await?;
     let app = Arc::clone(app);
     images::blocking(move || {
-        // Works on when its client has gone.
+        // The scan continues if the client disconnects, so it must own the permit.
         let _one = one;
         cached::survey(&app, &view, &near)
     })
@@ -129,7 +131,7 @@ async fn surveyed(app: &Arc<App>) -> Result<Survey, ApiError> {
 }
 
 impl Contents {
-    /// Adds what another node has.
+    /// Merges in another node's lists.
     fn add(&mut self, other: Self) {
         join(&mut self.cached_images, other.cached_images);
         join(&mut self.partial_images, other.partial_images);
@@ -190,7 +192,8 @@ fn join(ours: &mut Vec<Entry>, theirs: Vec<Entry>) {
     }
 }
 
-/// Seconds since 1970 with a fraction, as clients of these lists expect times.
+/// Converts microseconds to fractional seconds since the Unix epoch, the time format that clients of these lists
+/// expect.
 pub(super) fn seconds(micros: u64) -> f64 {
     micros as f64 / 1e6
 }

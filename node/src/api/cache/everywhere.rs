@@ -1,6 +1,7 @@
-//! What is asked with `everywhere=true` is about the caches of all nodes: whoever is asked has the others do the same, as
-//! the caller, and tells their answers with its own. Those that do not answer keep nobody waiting for long; a header names
-//! them. Without it the API is about one node's cache, as clients of the reference expect.
+//! Fans cache API requests out to the whole cluster. With `everywhere=true`, the node that receives a request relays it
+//! to its peers with the caller's credentials and merges their responses with its own. Unresponsive peers time out and
+//! are named in a response header. Without the parameter, a request applies to one node's cache, as Glance clients
+//! expect.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,22 +21,22 @@ use crate::{
     cluster::{Cluster, Peer, Relayed},
 };
 
-/// Names the nodes that did not do what was asked, and says why.
+/// The response header that lists the nodes that did not carry out the request, each with a reason.
 const MISSED: HeaderName = HeaderName::from_static("x-glimpse-missed-nodes");
 
-/// Bytes of one answer at most.
+/// Maximum size in bytes of a peer's response.
 const MOST: usize = 64 << 20;
 
-/// What the other nodes said.
+/// The peers' responses to a relayed request.
 #[derive(Default)]
 pub(super) struct Others {
-    /// The bodies of those that did what was asked.
+    /// The bodies of the successful responses.
     pub(super) answers: Vec<Bytes>,
     missed: Vec<String>,
 }
 
 impl Others {
-    /// Has all other nodes answer a request of the same caller, if his is about all of them (`everywhere=true`).
+    /// Sends `method` and `path` to all peers on the caller's behalf if the request has `everywhere=true`.
     pub(super) async fn ask(app: &App, request: &Parts, method: &Method, path: &str) -> Self {
         let asked = request.uri.query().unwrap_or_default();
         match asked.split('&').any(|pair| pair == "everywhere=true") {
@@ -44,7 +45,7 @@ impl Others {
         }
     }
 
-    /// The same whatever his is about, unless it came from one of them.
+    /// Sends `method` and `path` to all peers on the caller's behalf, unless the request was itself relayed by a peer.
     pub(super) async fn ask_always(
         app: &App,
         request: &Parts,
@@ -80,12 +81,12 @@ impl Others {
         others
     }
 
-    /// Notes a node that did not do it.
+    /// Records that a node did not carry out the request.
     pub(super) fn miss(&mut self, node: &str, cause: &str) {
         self.missed.push(format!("{node}: {cause}"));
     }
 
-    /// The same for people, as a sentence more; none where all did it.
+    /// Returns a sentence naming the missed nodes, to append to an error message. Empty if no node was missed.
     pub(super) fn silence(&self) -> String {
         match self.missed.is_empty() {
             true => String::new(),
@@ -96,14 +97,14 @@ impl Others {
         }
     }
 
-    /// 200 with what was found here and there.
+    /// Builds a 200 response with `found` as JSON and the missed-nodes header.
     pub(super) fn json(&self, app: &App, found: &impl Serialize) -> Result<Response, ApiError> {
         let text = serde_json::to_vec(found);
         let text = text.map_err(|error| ApiError::unavailable(error.to_string()))?;
         Ok(self.told(images::large(app.memory.room(), text)?))
     }
 
-    /// Says in an answer who was not reached.
+    /// Adds the missed-nodes header to a response if any node was missed.
     pub(super) fn told(&self, mut response: Response) -> Response {
         if !self.missed.is_empty()
             && let Ok(names) = HeaderValue::from_str(&self.missed.join("; "))
@@ -114,21 +115,21 @@ impl Others {
     }
 }
 
-/// The same request without its body, which says nothing.
+/// Builds the request to relay. It has the caller's headers but no body, since cache requests do not use one.
 fn passed_on(request: &Parts, method: &Method, path: &str) -> Option<Request<Body>> {
     let mut passed = Request::new(Body::empty());
     *passed.method_mut() = method.clone();
     *passed.uri_mut() = path.parse().ok()?;
     *passed.headers_mut() = request.headers.clone();
     passed.headers_mut().remove(header::CONTENT_LENGTH);
-    // It may have named the version.
+    // `Accept` may have selected the API version, which the relayed path already contains.
     passed.headers_mut().remove(header::ACCEPT);
-    // This node reads the answer itself.
+    // This node parses the response, so it must not be compressed.
     passed.headers_mut().remove(header::ACCEPT_ENCODING);
     Some(passed)
 }
 
-/// `None`: it knows nothing of what was asked for.
+/// Relays the request to one peer and returns the response body, or `None` if the peer responds with 404.
 async fn ask(
     cluster: &Arc<Cluster>,
     peer: &Peer,

@@ -1,5 +1,5 @@
-//! `GET /v2/cache/explain/{id}`: of an image, where each of its chunks is now, on each node; of a request, where each chunk
-//! of its download came from, and why those were not at hand that were not.
+//! `GET /v2/cache/explain/{id}`. Given an image ID, it reports where each chunk currently is on each node. Given a
+//! request ID, it reports where each chunk of that download came from and the reason for each cache miss.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::{
     data::{chunk_use::Run, locations::Locations},
 };
 
-/// Runs of chunks of one image that are told at most.
+/// Maximum number of chunk runs reported for one image.
 const MOST_RUNS: usize = 10_000;
 
 #[derive(Default, Serialize, Deserialize)]
@@ -26,35 +26,35 @@ struct Explained {
     explained: Vec<Explanation>,
 }
 
-/// What one node says of one image or one request.
+/// One node's report on one image or download.
 #[derive(Serialize, Deserialize)]
 struct Explanation {
     node: String,
     image_id: String,
-    /// Of a request: when it ended.
+    /// For a download, when it ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     ended_at: Option<f64>,
-    /// Of a request: how many chunks were at hand.
+    /// For a download, the number of cache hits.
     #[serde(skip_serializing_if = "Option::is_none")]
     held: Option<u32>,
-    /// Of a request: how many chunks were not at hand, repeated tries included.
+    /// For a download, the number of cache misses, including retries.
     #[serde(skip_serializing_if = "Option::is_none")]
     missed: Option<u32>,
-    /// Of a request: why it was refused or broken off.
+    /// Why a download was rejected or interrupted, or why an image's chunks cannot be listed.
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
     chunks: Vec<Chunks>,
 }
 
-/// Chunks that follow each other.
+/// A run of consecutive chunks with the same state.
 #[derive(PartialEq, Serialize, Deserialize)]
 struct Chunks {
     first: u32,
     count: u32,
-    /// Of an image: `memory`, `disk`, `store` (on a disk of this node), `zero`, `evicted`, `absent`. Of a request: where they
-    /// were at hand (`memory`, `disk`, `zero`), why they were not, as in the log, or `trusted`.
+    /// For an image: `memory`, `disk`, `store` (a local store), `zero`, `evicted` or `absent`. For a download: where
+    /// the hit was (`memory`, `disk`, `zero`), the miss reason as it appears in the log, or `trusted`.
     state: String,
-    /// Who gave them.
+    /// The store or peer that supplied the chunks.
     #[serde(skip_serializing_if = "Option::is_none")]
     from: Option<String>,
 }
@@ -106,7 +106,7 @@ pub(super) async fn explain(
     others.json(app, &all)
 }
 
-/// What is remembered of the downloads of a request.
+/// Reports the recent downloads with this request ID, for images that the caller can see.
 async fn downloads(
     app: &Arc<App>,
     context: &Context,
@@ -128,7 +128,7 @@ async fn downloads(
     Ok(explanations.collect())
 }
 
-/// Where the chunks of an image are.
+/// Reports where each chunk of an image is on this node.
 async fn image(app: &Arc<App>, context: &Context, id: &str) -> Result<Explanation, ApiError> {
     let image = images::find(app, context, id).await?;
     let near = Locations::of(&image, &app.stores, &[]).are_near();

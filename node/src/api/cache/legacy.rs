@@ -1,4 +1,4 @@
-//! The routes of the older interface.
+//! Handlers for Glance's legacy cache API, `/v2/cached_images` and `/v2/queued_images`.
 
 use std::sync::Arc;
 
@@ -53,7 +53,7 @@ pub(super) async fn drop_cached(
     id: &str,
 ) -> Result<Response, ApiError> {
     check_project(&app.policy, RULE, context)?;
-    // As it is for the queue: what is not there need not go.
+    // As with dequeuing, deleting an entry that does not exist succeeds.
     if let Ok(id) = id.parse() {
         let waited = app.data.cached.queue().contains(&id);
         forget(app, vec![id]).await?;

@@ -1,10 +1,9 @@
-//! `/v2/cache` (image-api 1.8), and the older `/v2/cached_images` and `/v2/queued_images`: what this node's cache, or those
-//! of all nodes (`everywhere`), hold, what they are to fetch, to keep and to drop.
+//! The cache API: `/v2/cache` and the legacy `/v2/cached_images` and `/v2/queued_images`. It lists, queues, pins and
+//! evicts images in this node's cache, or in every node's cache (see `everywhere`).
 //!
-//! The cache is of chunks that images share. An image is listed as cached when every chunk of it is
-//! held, or all of it was verified on a disk of its node; those of which a part is stand in a list of their own, and so
-//! do fetches that were given up. Both are for those who ask for them: the `glance` command takes every list that it does not know
-//! for one of queued images.
+//! The cache stores chunks, which images may share. An image is listed as cached when all its chunks are cached, or
+//! when all its data was verified on one of the node's disks. Partly cached images and failed fetches have their own
+//! lists. Those are returned only on request, because the `glance` command treats every unknown list as queued images.
 
 mod contents;
 mod everywhere;
@@ -34,13 +33,13 @@ use crate::{
     policy::image::check_project,
 };
 
-/// What other nodes are asked for when one of them is asked what all have.
+/// The path requested from peers to build a cluster-wide listing.
 const LIST: &str = "/v2/cache?detail=true";
 
-/// Says what `DELETE /v2/cache` is about.
+/// The request header that selects what `DELETE /v2/cache` clears: the cache, the queue or both.
 const TARGET: &str = "x-image-cache-clear-target";
 
-/// Answers what is about the cache.
+/// Dispatches a cache API request.
 pub(super) async fn answer(
     api: &Api,
     context: &Context,
@@ -74,11 +73,11 @@ pub(super) async fn answer(
         (R::QueuedImage(id), &Method::DELETE) => legacy::dequeue(app, context, id).await,
         (resource, _) => Err(ApiError::method_not_allowed(resource.allow())),
     };
-    // Another node may know an image that is gone and that this one never had.
+    // A peer may still track a deleted image that this node never cached.
     let may_be_gone = |error: &ApiError| {
         error.status == StatusCode::NOT_FOUND && request.method == Method::DELETE
     };
-    // Others may have the room that this one lacks.
+    // A peer may have capacity even if this node does not.
     let is_full = |error: &ApiError| {
         matches!(
             error.status,
@@ -101,7 +100,7 @@ pub(super) async fn answer(
     }
 }
 
-/// `GET /v2/cache`, with `detail=true` for what only this service tells.
+/// `GET /v2/cache`. With `detail=true`, the response includes lists that Glance does not have.
 async fn list(app: &Arc<App>, context: &Context, request: &Parts) -> Result<Response, ApiError> {
     check(app, context, "cache_list")?;
     let own = contents::of_this(app).await?;
@@ -160,7 +159,7 @@ async fn drop_image(app: &Arc<App>, context: &Context, id: &str) -> Result<Respo
     Ok(images::no_content())
 }
 
-/// `PUT /v2/cache/pins/{id}`: the image is fetched, and stays whatever else is read.
+/// `PUT /v2/cache/pins/{id}`: queues the image for fetching and protects it from eviction.
 async fn pin(app: &Arc<App>, context: &Context, id: &str) -> Result<Response, ApiError> {
     let image = to_cache(app, context, id).await?;
     if Locations::of(&image, &app.stores, &[]).keep() == Keep::Memory {
@@ -182,7 +181,7 @@ async fn pin(app: &Arc<App>, context: &Context, id: &str) -> Result<Response, Ap
     Ok(StatusCode::ACCEPTED.into_response())
 }
 
-/// `DELETE /v2/cache/pins/{id}`: the image leaves when others need the room.
+/// `DELETE /v2/cache/pins/{id}`: makes the image evictable again.
 async fn unpin(app: &Arc<App>, context: &Context, id: &str) -> Result<Response, ApiError> {
     let id = known(app, context, id).await?;
     app.data.cached.pin(id, false);
@@ -191,7 +190,7 @@ async fn unpin(app: &Arc<App>, context: &Context, id: &str) -> Result<Response, 
     Ok(images::no_content())
 }
 
-/// `GET /v2/cache/nodes/{id}`: the URLs of the nodes that have it cached.
+/// `GET /v2/cache/nodes/{id}`: lists the URLs of the nodes that have the image fully cached.
 async fn nodes(
     api: &Api,
     context: &Context,
@@ -215,8 +214,8 @@ async fn nodes(
     others.json(app, &nodes)
 }
 
-/// `POST /v2/cache/clean`: what is known of images that are gone goes. Half-fetched and damaged data
-/// needs no cleaning: each chunk stands for itself, and none is served unproved.
+/// `POST /v2/cache/clean`: drops the cache's records of deleted images. Incomplete or corrupt data needs no cleanup,
+/// because chunks are independent and each is verified before it is served.
 async fn clean(app: &Arc<App>, context: &Context) -> Result<Response, ApiError> {
     check(app, context, "cache_clean")?;
     let known = app.data.cached.known();
@@ -226,8 +225,8 @@ async fn clean(app: &Arc<App>, context: &Context) -> Result<Response, ApiError> 
     Ok(Response::new(Body::empty()))
 }
 
-/// `POST /v2/cache/prune`: brings the cache below `cache.size`. That is a hard bound, below which it
-/// always is, so nothing ever goes.
+/// `POST /v2/cache/prune`: does nothing. Pruning would shrink the cache to `cache.size`, but that is a hard limit that
+/// the cache never exceeds.
 fn prune(app: &App, context: &Context) -> Result<Response, ApiError> {
     check(app, context, "cache_prune")?;
     Ok(images::json(
@@ -235,13 +234,13 @@ fn prune(app: &App, context: &Context) -> Result<Response, ApiError> {
     ))
 }
 
-/// 403 by the rule, else 404 where the API is off.
+/// Fails with 403 if the policy denies `rule`, or otherwise with 404 if the cache API is disabled.
 fn check(app: &App, context: &Context, rule: &str) -> Result<(), ApiError> {
     check_project(&app.policy, rule, context)?;
     offered(app, context, rule)
 }
 
-/// 404 where the API is off, but only for those who might manage the cache.
+/// Fails if the cache API is disabled: with 404 if the caller passes `rule`, and otherwise with 403.
 fn offered(app: &App, context: &Context, rule: &str) -> Result<(), ApiError> {
     if app.config.cache.api {
         return Ok(());
@@ -252,7 +251,7 @@ fn offered(app: &App, context: &Context, rule: &str) -> Result<(), ApiError> {
     ))
 }
 
-/// An image that the caller may have cached.
+/// Looks up an active image that the caller is allowed to cache.
 async fn to_cache(app: &App, context: &Context, id: &str) -> Result<Arc<Image>, ApiError> {
     offered(app, context, "cache_image")?;
     let image = images::find(app, context, id).await?;
@@ -270,14 +269,14 @@ fn check_active(image: &Image) -> Result<(), ApiError> {
     ))
 }
 
-/// An image that the caller may have dropped, if it is there or something is known of it.
+/// Resolves the ID of an image that the caller may evict. The image must exist or still be tracked by the cache.
 async fn known(app: &App, context: &Context, id: &str) -> Result<ImageId, ApiError> {
     offered(app, context, "cache_delete")?;
     let view = app.registry.read().await?;
     let found = authorize::find(&view, context, id);
     match &found {
         Ok(image) => authorize::check(&app.policy, "cache_delete", context, image)?,
-        // It may be gone and still be known here; who may not manage the cache is not told.
+        // The cache may still track a deleted image. Reveal that only to callers who may manage the cache.
         Err(_) => check_project(&app.policy, "cache_delete", context)?,
     }
     let known = id.parse().ok().filter(|id| app.data.cached.knows(*id));
@@ -322,7 +321,7 @@ async fn apply_pins(app: &Arc<App>) -> Result<(), ApiError> {
     Ok(images::blocking(move || cached::apply_pins(&app, &view, &known)).await??)
 }
 
-/// Makes what was changed durable, before it is answered.
+/// Persists the cache's state. A change must be saved before its response is sent.
 async fn save(app: &Arc<App>) -> Result<(), ApiError> {
     let app = Arc::clone(app);
     let saved = images::blocking(move || app.data.cached.save()).await?;

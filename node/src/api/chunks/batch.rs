@@ -1,4 +1,5 @@
-//! `GET .../chunks?at=3,4,9`: some chunks of an image, a frame for each (`data/batch.rs`).
+//! `GET .../chunks?at=3,4,9`: returns selected chunks of an image, one frame per chunk. `data/batch.rs` defines the
+//! format.
 
 use std::{collections::VecDeque, io, ops::Range, sync::Arc};
 
@@ -78,7 +79,8 @@ pub(in crate::api) async fn batch(
     Ok(response)
 }
 
-/// The bytes of these chunks; those in a row are one range, within which the next ones are fetched ahead.
+/// Converts chunk indexes to byte ranges. Consecutive chunks are merged into one range, so that read-ahead applies to
+/// them.
 fn runs(indexes: &[u32], length: u64) -> VecDeque<Range<u64>> {
     let runs = indexes.chunk_by(|index, next| index + 1 == *next);
     let bytes = |run: &[u32]| {
@@ -91,7 +93,7 @@ fn runs(indexes: &[u32], length: u64) -> VecDeque<Range<u64>> {
 struct Frames {
     edges: Arc<Edges>,
     data: ChunkBody,
-    /// What `data` is still to give.
+    /// The part of the current range that has not yet been read from `data`.
     run: Range<u64>,
     runs: VecDeque<Range<u64>>,
 }
@@ -115,7 +117,7 @@ impl Frames {
         Ok(Some(self.edges.encoder.frame(index, chunk).await?))
     }
 
-    /// No piece reaches beyond its chunk.
+    /// Reads the next piece of data. A piece never crosses a chunk boundary.
     async fn piece(&mut self) -> io::Result<Bytes> {
         let frame = self.data.frame().await.transpose();
         let piece = frame.map_err(io::Error::other)?;

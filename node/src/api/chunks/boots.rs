@@ -1,4 +1,5 @@
-//! `GET` and `POST .../bootset`: what edges have seen the first minutes of an image read.
+//! `GET` and `POST .../bootset`: lets edges share an image's boot set, the chunks they saw being read in the first
+//! minutes of a boot.
 
 use std::sync::Arc;
 
@@ -51,7 +52,8 @@ pub(in crate::api) async fn add(
         ))
     };
     let Report { chunks } = serde_json::from_value(report).map_err(|_| no_boot())?;
-    // Of two that two nodes add at once one may be lost, which a hint can bear.
+    // The lock is per node, so one of two concurrent reports to different nodes may be lost. That is acceptable for a
+    // hint.
     let _turn = images::turn(app, edges.adding_boot.lock()).await?;
     let before = KeptBoots::of(&app.registry.read_local(), image.id)?;
     let mut kept = before.clone();

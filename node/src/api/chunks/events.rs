@@ -1,8 +1,9 @@
-//! `POST /v2/glimpse/v1/events`: a line for each image whose ticket is not the current one, as soon as that is so.
+//! `POST /v2/glimpse/v1/events`: an invalidation stream for edges. The client submits a ticket for each image and
+//! receives a line with the image's ID as soon as that ticket is no longer current.
 //!
-//! It needs no token: unknown images and wrong tickets are told alike and at once, and a stream ends with its last
-//! ticket. It also ends when this node stops or cannot be sure that it knows of all changes, so that an empty line
-//! means that there was none.
+//! No token is required: unknown images and wrong tickets are reported immediately and identically, and the stream ends
+//! once no valid ticket remains. It also ends if this node shuts down or cannot be sure that it has seen all changes,
+//! so an empty line (a heartbeat) guarantees that nothing changed.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -31,11 +32,12 @@ use crate::{
     app::App,
 };
 
-/// Of one stream, and bytes of the body that names them. No keys: edges rely on these, and on the next.
+/// Maximum number of tickets per stream. This limit, the body size limit and the heartbeat interval below are not
+/// configurable, because edges rely on them.
 pub(crate) const MOST_TICKETS: usize = 1024;
 const BODY_BYTES: usize = 256 << 10;
 
-/// After so long without a line an empty one is sent.
+/// An empty line is sent after this long without output.
 const HEARTBEAT: Duration = Duration::from_secs(5);
 
 #[derive(Deserialize)]
@@ -43,14 +45,14 @@ struct Subscription {
     tickets: BTreeMap<String, String>,
 }
 
-/// The last look at the registry. Streams share it, so that work grows with images and not with edges, and take
-/// turns, so that it is that of one processor at most.
+/// The latest registry snapshot, shared by all streams so that the work scales with the number of images rather than
+/// edges. The mutex serializes the checks, which limits them to one CPU core.
 pub(super) type LastLook = Mutex<Option<Look>>;
 
 pub(super) struct Look {
     began: Instant,
     issuer: Issuer,
-    /// The tickets that any stream has asked about.
+    /// The current tickets of the images that any stream has checked against this snapshot.
     known: HashMap<ImageId, Hash>,
 }
 
@@ -63,12 +65,12 @@ impl Look {
         })
     }
 
-    /// What cannot be read is not current.
+    /// Returns whether `ticket` is the image's current ticket. A registry read error counts as not current.
     fn is_current(&mut self, id: ImageId, ticket: Hash) -> bool {
         let known = self.known.get(&id).copied();
         let current = known.or_else(|| self.issuer.ticket(id).ok()?);
         self.known.extend(current.map(|current| (id, current)));
-        // In constant time.
+        // `Hash` compares in constant time.
         current == Some(ticket)
     }
 }
@@ -78,7 +80,7 @@ pub(in crate::api) async fn events(
     edges: &Arc<Edges>,
     body: Body,
 ) -> Result<Response, ApiError> {
-    // Before the body is read: anybody may send one.
+    // Take the permit before reading the body, because this endpoint is unauthenticated.
     let place = Arc::clone(&edges.streams).try_acquire_owned();
     let place = place.map_err(|_| closing(ApiError::busy("streams of events")))?;
     let tickets = tickets_in(app, body).await?;
@@ -106,7 +108,7 @@ pub(in crate::api) async fn events(
     let mut response = Response::new(Body::from_stream(lines));
     for (name, value) in [
         (header::CONTENT_TYPE, "text/plain"),
-        // Or an nginx before this node would keep the lines.
+        // Stop an nginx in front of this node from buffering the lines.
         (header::HeaderName::from_static("x-accel-buffering"), "no"),
     ] {
         let value = HeaderValue::from_static(value);
@@ -115,7 +117,7 @@ pub(in crate::api) async fn events(
     Ok(response)
 }
 
-/// What is no ticket is a wrong one.
+/// Parses the subscription body. A malformed ticket is treated as a wrong ticket, not as an error.
 async fn tickets_in(app: &App, body: Body) -> Result<Vec<(ImageId, Hash)>, ApiError> {
     let malformed = || {
         ApiError::bad_request(format!(
@@ -136,19 +138,19 @@ async fn tickets_in(app: &App, body: Body) -> Result<Vec<(ImageId, Hash)>, ApiEr
     parsed.collect()
 }
 
-/// One stream.
+/// The state of one event stream.
 struct Watch {
     app: Arc<App>,
     edges: Arc<Edges>,
     last_look: Arc<LastLook>,
-    /// Those that were current at the moment that was seen last.
+    /// The tickets that were still current at the last check.
     tickets: Vec<(ImageId, Hash)>,
     seen: Option<(u64, Hash)>,
     _place: OwnedSemaphorePermit,
 }
 
 impl Watch {
-    /// The next lines, or none for a heartbeat; `None`: the end.
+    /// Waits for the next invalidation lines. Returns an empty string for a heartbeat, or `None` to end the stream.
     async fn next(&mut self) -> Option<String> {
         let silent_since = Instant::now();
         while !self.tickets.is_empty() {
@@ -162,7 +164,8 @@ impl Watch {
         None
     }
 
-    /// Drops the tickets that a look which began after `since` finds outdated, and gives a line for each.
+    /// Checks the tickets against a snapshot taken after `since`, removes the outdated ones, and returns a line for
+    /// each.
     async fn outdated(&mut self, since: Instant) -> Result<String, ApiError> {
         let patience = self.edges.config.patience;
         let late = |_| ApiError::unavailable("This node cannot be sure what has changed.");

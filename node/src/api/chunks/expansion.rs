@@ -1,4 +1,5 @@
-//! The data that the entries of a delta come to. Chunks of other images are read as a download of the caller would.
+//! Expands the entries of a delta upload into image data. Chunks that refer to other images are read as if the caller
+//! were downloading those images.
 
 use std::{ops::Range, sync::Arc};
 
@@ -33,24 +34,25 @@ pub(in crate::api) struct Expansion {
     context: Arc<Context>,
     headers: HeaderMap,
     entries: Body,
-    /// Has come of them, and is not used yet.
+    /// Bytes received from `entries` but not yet consumed.
     unread: Bytes,
-    /// Of the image: what no entry was read for yet.
+    /// The byte range of the image that no entry has covered yet.
     rest: Range<u64>,
     sent: Option<Sent>,
-    /// The image that was named last.
+    /// The most recently referenced source image.
     holder: Option<(ImageId, Arc<Known>, Arc<Locations>)>,
 }
 
-/// An entry whose bytes are coming. They are passed on as they come, so that a slow line is not taken for a dead one.
+/// An entry whose inline data is still arriving. The data is forwarded as it arrives, so that a slow connection is not
+/// mistaken for a dead one.
 struct Sent {
-    /// `None`: they are bare.
+    /// The expected chunk digest and the running hash. `None` for raw bytes, which have no digest.
     proof: Option<(ChunkName, blake3::Hasher)>,
     left: u64,
 }
 
 impl Expansion {
-    /// Of an image from some byte to its end.
+    /// Creates an expansion that produces the byte range `rest`, which runs to the end of the image.
     pub(in crate::api) fn new(
         app: Arc<App>,
         context: Arc<Context>,
@@ -70,7 +72,7 @@ impl Expansion {
         }
     }
 
-    /// The data, and where it is told why that broke.
+    /// Returns the expanded data as a body, and a channel that receives the error if expansion fails.
     pub(in crate::api) fn into_body(self) -> (Body, oneshot::Receiver<ApiError>) {
         let (tell, told) = oneshot::channel();
         let pieces = stream::try_unfold((self, tell), |(mut this, tell)| async move {
@@ -79,7 +81,8 @@ impl Expansion {
                 Err(error) => {
                     let cause = std::io::Error::other(error.message.clone());
                     drop(tell.send(error));
-                    // Or the client, who is still sending, might never hear which image to do without.
+                    // Drain the body, or a client that is still sending might never see the error that says which
+                    // source image to avoid.
                     drain(&this.app, this.entries);
                     Err(cause)
                 }
@@ -150,7 +153,7 @@ impl Expansion {
 
     async fn held(&mut self, name: ChunkName, at: Holder, length: u32) -> Result<Bytes, ApiError> {
         let Holder { image, index } = at;
-        // One answer, whether the image is not there, not the caller's to read, or another.
+        // Use the same error whether the image is missing, is forbidden to the caller, or has different content.
         let not_held = || ApiError::conflict(format!("image {image} has no such chunk {index}"));
         if self.holder.as_ref().is_none_or(|(id, ..)| *id != image) {
             self.holder = open(&self.app, &self.context, &self.headers, image).await?;
@@ -169,13 +172,13 @@ impl Expansion {
         Ok(body.collect().await.map_err(unreadable)?.to_bytes())
     }
 
-    /// One byte or more, `most` at most.
+    /// Reads between 1 and `most` bytes of the delta. Fails at the end of the body.
     async fn need(&mut self, most: usize) -> Result<Bytes, ApiError> {
         let piece = self.read(most).await?;
         piece.ok_or_else(|| malformed("ends before the last chunk does"))
     }
 
-    /// The same; `None`: the end.
+    /// Reads up to `most` bytes of the delta, or returns `None` at the end of the body.
     async fn read(&mut self, most: usize) -> Result<Option<Bytes>, ApiError> {
         while self.unread.is_empty() {
             let Some(frame) = self.entries.frame().await else {
@@ -188,7 +191,7 @@ impl Expansion {
     }
 }
 
-/// What an image is read by; `None`: not by this caller.
+/// Returns the manifest and locations of a source image, or `None` if this caller cannot use it as a source.
 async fn open(
     app: &Arc<App>,
     context: &Arc<Context>,
@@ -200,7 +203,8 @@ async fn open(
         Err(error) if error.status.is_server_error() => return Err(error),
         Ok(None) | Err(_) => return Ok(None),
     };
-    // Who runs the server of a read-only location would learn what others upload, and could hold that up.
+    // Reject sources with a read-only location: the operator of its server could learn what others upload, and could
+    // stall their uploads.
     let is_kept_here = |at: &Location| {
         app.stores
             .get(&at.store)
@@ -223,7 +227,7 @@ async fn open(
     Ok(Some((id, known, Arc::new(locations))))
 }
 
-/// The client learns which image to do without.
+/// Builds a 503 that names the unreadable source image, so that the client can retry without it.
 fn unreadable(image: ImageId, cause: impl std::fmt::Display) -> ApiError {
     ApiError::unavailable(format!("image {image} cannot be read now: {cause}"))
 }

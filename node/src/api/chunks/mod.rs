@@ -1,7 +1,8 @@
-//! `/v2/images/{id}/glimpse/v1/`: image data by its chunks, under the policies of `/file`.
+//! `/v2/images/{id}/glimpse/v1/`: chunk-level access to image data, under the same policies as `/file`.
 //!
-//! A name is never a right. Nothing here finds a chunk by its name: the caller names an image that it may download.
-//! Edges fetch chunks (`batch`), share boot sets (`boots`), and hear when rights may have ended (`tickets`, `events`).
+//! Knowing a chunk's digest never grants access to it. No endpoint looks up a chunk by digest alone: the caller must
+//! name an image that it may download. Edges use this API to fetch chunks (`batch`), share boot sets (`boots`), and
+//! learn when a cached authorization may have become invalid (`tickets`, `events`).
 
 mod batch;
 pub(super) mod boots;
@@ -35,13 +36,14 @@ use crate::{
 
 const SIZE: &str = "x-openstack-image-size";
 
-/// What the requests of all edges share.
+/// State shared by all requests from edges.
 pub(super) struct Edges {
     config: EventsConfig,
-    /// Ends the streams of events.
+    /// Cancelled at shutdown to end the event streams.
     pub(super) stopping: CancellationToken,
     streams: Arc<Semaphore>,
-    /// It holds the registry's tables, and so goes with the last stream.
+    /// The event streams' shared snapshot. It keeps the registry's tables alive, so it is held weakly and freed with
+    /// the last stream.
     last_look: parking_lot::Mutex<Weak<LastLook>>,
     encoder: Encoder,
     adding_boot: Mutex<()>,
@@ -71,7 +73,8 @@ impl Edges {
     }
 }
 
-/// `GET .../manifest`: its body, and its name as the tag, which is that of the data too.
+/// `GET .../manifest`: returns the encoded manifest. The `ETag` is the manifest's digest, which is also the `ETag` of
+/// the image data.
 pub(super) async fn manifest(
     app: &Arc<App>,
     context: &Context,
@@ -93,7 +96,7 @@ pub(super) async fn manifest(
     Ok(response)
 }
 
-/// `PUT .../delta`: an upload like any other, of the data that the entries come to (`data/delta.rs`).
+/// `PUT .../delta`: expands a delta (see `data/delta.rs`) and stores the result like a regular upload.
 pub(super) async fn delta(
     app: &Arc<App>,
     context: &Arc<Context>,
@@ -116,11 +119,11 @@ pub(super) async fn delta(
     let expansion = Expansion::new(Arc::clone(app), Arc::clone(context), headers, body, 0..size);
     let (data, mut refusal) = expansion.into_body();
     let taken = image_data::take(app, id, accepted, data, expects_continue).await;
-    // The upload knows no more than that its body broke.
+    // The upload only knows that its body failed, so prefer the expansion's more specific error.
     taken.map_err(|error| refusal.try_recv().map_or(error, image_data::closing))
 }
 
-/// The image, if the caller may download it; `None`: it has no data.
+/// Looks up an image and checks that the caller may download it. Returns `None` if it has no data.
 async fn downloadable(
     app: &Arc<App>,
     context: &Context,

@@ -1,7 +1,9 @@
-//! A ticket is a digest of all that decides here who may download an image: its record, its members and the policy.
+//! Tickets are invalidation tokens for cached authorizations. A ticket is a keyed digest of everything on this side
+//! that decides who may download an image: its record, its members and the policy.
 //!
-//! It comes with a download that was allowed, and gives no right but to hear when it is no longer the current one
-//! (`events`). Its key is a note in the registry: so any node can tell, and none remembers who has which.
+//! A ticket is issued with an authorized download. It grants nothing except notification when it is no longer current
+//! (see `events`). The key is stored in the registry, so any node can check a ticket and no node has to track the
+//! tickets it issued.
 
 use blake3::{Hash, Hasher};
 use glimpse_registry::{Registry, Result, View, image::ImageId};
@@ -10,17 +12,17 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use super::Edges;
 use crate::app::App;
 
-/// `?1` in a request, and the ticket in its answer.
+/// The header that requests a ticket (with the value `?1`) and carries it in the response.
 pub(crate) const HEADER: HeaderName = HeaderName::from_static("glimpse-ticket");
 
 const KEY_NOTE: &str = "tickets/key";
 
-/// Whether a download is to come with one.
+/// Returns whether the client requested a ticket and the chunk API is enabled.
 pub(in crate::api) fn is_asked(app: &App, headers: &HeaderMap) -> bool {
     headers.get(HEADER).is_some_and(|value| value == "?1") && app.config.api.chunks
 }
 
-/// Makes the key if there is none. Downloads go without tickets while that fails.
+/// Creates the ticket key if it does not exist. Until that succeeds, downloads are served without tickets.
 pub(in crate::api) async fn prepare(registry: &Registry, edges: &Edges) {
     if registry.has_note(KEY_NOTE).unwrap_or(true) {
         return;
@@ -30,7 +32,7 @@ pub(in crate::api) async fn prepare(registry: &Registry, edges: &Edges) {
         if registry.read().await?.note(KEY_NOTE)?.is_some() {
             return Ok(());
         }
-        // Where two nodes do this at once, the tickets of the first are told to be old: no harm.
+        // If two nodes race here, tickets made with the first key are reported as outdated, which is harmless.
         let key = hex::encode(rand::random::<[u8; 32]>());
         registry.put_note(KEY_NOTE, Some(key)).await
     };
@@ -40,7 +42,7 @@ pub(in crate::api) async fn prepare(registry: &Registry, edges: &Edges) {
     }
 }
 
-/// The tickets of one moment.
+/// Computes tickets from one snapshot of the registry and the policy.
 pub(in crate::api) struct Issuer {
     view: View,
     policy: Hash,
@@ -48,7 +50,8 @@ pub(in crate::api) struct Issuer {
 }
 
 impl Issuer {
-    /// With the policy as it is now. Who authorizes afterwards cannot give the ticket of a newer one than it asked.
+    /// Captures the current policy. Call this before authorizing, so that a ticket never reflects a newer policy than
+    /// the one used for authorization.
     pub(in crate::api) fn new(app: &App, view: View) -> Result<Self> {
         let key = view.note(KEY_NOTE)?;
         Ok(Self {
@@ -58,19 +61,19 @@ impl Issuer {
         })
     }
 
-    /// While this is the same, all tickets are.
+    /// Identifies the snapshot. As long as this value is unchanged, so are all tickets.
     pub(super) fn moment(&self) -> (u64, Hash) {
         (self.view.applied_index(), self.policy)
     }
 
-    /// `None`: there is no such image, or no key.
+    /// Computes an image's ticket, or returns `None` if the image or the key does not exist.
     pub(super) fn ticket(&self, id: ImageId) -> Result<Option<Hash>> {
         let Some((key, image)) = self.key.zip(self.view.image(id)?) else {
             return Ok(None);
         };
         let mut digest = Hasher::new_keyed(key.as_bytes());
         digest.update(self.policy.as_bytes()).update(&id.0);
-        // A version comes again only after a backup was restored, and not at the same time.
+        // A version number can recur after a backup is restored, but not with the same timestamp.
         digest.update(&image.version.to_le_bytes());
         digest.update(&image.updated_at.0.to_le_bytes());
         for member in self.view.members(id)? {
@@ -80,7 +83,7 @@ impl Issuer {
         Ok(Some(digest.finalize()))
     }
 
-    /// The same as it stands in an answer.
+    /// Returns an image's ticket as a hex header value.
     pub(in crate::api) fn header(self, id: ImageId) -> Result<Option<HeaderValue>> {
         let ticket = self.ticket(id)?;
         Ok(ticket.and_then(|ticket| HeaderValue::from_str(&ticket.to_hex()).ok()))

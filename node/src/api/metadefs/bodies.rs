@@ -1,4 +1,4 @@
-//! Bodies of requests on metadata definitions, read and checked.
+//! Parses and validates the request bodies of the metadefs API.
 
 use std::sync::LazyLock;
 
@@ -19,34 +19,34 @@ use crate::{
     app::App,
 };
 
-/// What bodies are checked against.
+/// The schemas that request bodies are validated against.
 static SCHEMAS: LazyLock<MetadefBodies> = LazyLock::new(metadef_bodies);
 
-/// Characters of a name.
+/// Maximum length of a name, in characters.
 const NAME_LENGTH: usize = 80;
 
-/// What the service says of a namespace or an object, and nobody else.
+/// Read-only fields of namespaces and objects.
 const READ_ONLY: [&str; 4] = ["self", "schema", "created_at", "updated_at"];
 
-/// The same of what has no links.
+/// Read-only fields of the definitions that have no links.
 const READ_ONLY_TIMES: [&str; 2] = ["created_at", "updated_at"];
 
-/// A namespace with everything in it, as `POST` and `PUT` bring it.
+/// A namespace and its definitions, parsed from a `POST` or `PUT` body.
 pub(super) struct NewNamespace {
-    /// Its attributes; `owner`: that of the caller unless the request says otherwise.
+    /// The namespace's attributes. `owner` defaults to the caller's project.
     pub(super) attributes: NamespaceAttributes,
-    /// In the order in which they are made.
+    /// The namespace's definitions, in creation order.
     pub(super) definitions: Vec<NewDefinition>,
-    /// As they came, for the answer.
+    /// The definitions as the client sent them, to echo in the response.
     pub(super) children: Map<String, Value>,
-    /// What the body takes while the request lasts.
+    /// The body's memory reservation, held until the request ends.
     pub(super) _room: Room,
 }
 
-/// Reads a namespace.
+/// Parses a namespace from the request body.
 ///
 /// # Errors
-/// 400 for what does not match the schema, 403 for what is read-only.
+/// 400 if the body does not match the schema, 403 if it sets a read-only field.
 pub(super) async fn namespace(
     app: &App,
     request: Request<Body>,
@@ -64,10 +64,10 @@ pub(super) async fn namespace(
     })
 }
 
-/// Reads one definition of a kind. A tag has a name only.
+/// Parses one definition of the given kind from the request body. A tag has only a name.
 ///
 /// # Errors
-/// 400 for what does not match the schema, 403 for what is read-only.
+/// 400 if the body does not match the schema, 403 if it sets a read-only field.
 pub(super) async fn definition(
     app: &App,
     request: Request<Body>,
@@ -83,10 +83,10 @@ pub(super) async fn definition(
     named(kind, members)
 }
 
-/// Reads `{"tags": [{"name": ...}]}`.
+/// Parses a request body of the form `{"tags": [{"name": ...}]}`.
 ///
 /// # Errors
-/// 400 for what does not match the schema, 403 for what is read-only.
+/// 400 if the body does not match the schema, 403 if it sets a read-only field.
 pub(super) async fn tags(
     app: &App,
     request: Request<Body>,
@@ -95,10 +95,10 @@ pub(super) async fn tags(
     each(members.get("tags"), |tag| named(Kind::Tag, tag)).collect()
 }
 
-/// A tag of this name.
+/// Builds a tag definition from a name.
 ///
 /// # Errors
-/// 400 for a name that cannot be one.
+/// 400 if the name is invalid.
 pub(super) fn tag(name: &str) -> Result<NewDefinition, ApiError> {
     check_name(name)?;
     Ok(NewDefinition {
@@ -127,7 +127,7 @@ async fn read(
     Ok((members, room))
 }
 
-/// Takes the attributes out of a namespace.
+/// Removes the namespace's own attributes from the JSON object and returns them.
 fn attributes(
     members: &mut Map<String, Value>,
     project: Option<&str>,
@@ -148,7 +148,7 @@ fn attributes(
     Ok(attributes)
 }
 
-/// The definitions that a namespace brings with it, in the order in which they are made.
+/// Returns the definitions nested in a namespace body, in creation order.
 fn definitions(members: &mut Map<String, Value>) -> Result<Vec<NewDefinition>, ApiError> {
     let mut found = Vec::new();
     for (key, kind) in [
@@ -158,7 +158,8 @@ fn definitions(members: &mut Map<String, Value>) -> Result<Vec<NewDefinition>, A
     ] {
         if let Some(Value::Array(items)) = members.get_mut(key) {
             for item in items.iter_mut().filter_map(Value::as_object_mut) {
-                // They are there in what was read from another service.
+                // Drop read-only fields instead of rejecting them, because namespaces exported from another service
+                // contain them.
                 item.retain(|name, _| !READ_ONLY.contains(&name.as_str()));
             }
         }
@@ -176,7 +177,7 @@ fn definitions(members: &mut Map<String, Value>) -> Result<Vec<NewDefinition>, A
             });
         }
     }
-    // An empty list is not shown.
+    // Empty collections are omitted from the response.
     members.retain(|_, value| {
         value.as_array().is_none_or(|items| !items.is_empty())
             && value.as_object().is_none_or(|members| !members.is_empty())
@@ -192,8 +193,8 @@ fn each<T>(
     items.filter_map(move |item| item.as_object().cloned().map(&read))
 }
 
-/// The definition that a checked body says. Its name is kept apart, and in the body of a property
-/// besides, where lists show it (image-api 1.9).
+/// Converts a validated body into a definition. The name is stored separately from the body. A property also keeps it
+/// in the body, because lists show it there.
 fn named(kind: Kind, mut body: Map<String, Value>) -> Result<NewDefinition, ApiError> {
     let name = match kind {
         Kind::Property => body.get("name").cloned(),
@@ -213,7 +214,7 @@ fn named(kind: Kind, mut body: Map<String, Value>) -> Result<NewDefinition, ApiE
     })
 }
 
-/// Whether a name can be one: what is empty, or has a slash, could not be asked for by its path.
+/// Validates a name. Empty names and names with a slash are rejected, because no URL path could address them.
 fn check_name(name: &str) -> Result<(), ApiError> {
     attribute::narrow(name).map_err(|_: Invalid| {
         ApiError::bad_request("Name can't contain 4 byte unicode characters.")

@@ -1,4 +1,4 @@
-//! Objects, properties, tags and associations with types of resources.
+//! Handlers for the contents of a namespace: objects, properties, tags and resource type associations.
 
 use axum::{body::Body, response::Response};
 use glimpse_registry::{
@@ -19,7 +19,7 @@ use crate::{
     auth::Context,
 };
 
-/// The rules and words of one kind.
+/// The name used in error messages and the policy rules for one kind of definition.
 struct Words {
     what: &'static str,
     list: &'static str,
@@ -60,7 +60,7 @@ const fn words(kind: Kind) -> Words {
             list: "list_metadef_resource_types",
             get: "get_metadef_resource_type",
             add: "add_metadef_resource_type_association",
-            // No route changes or shows one.
+            // No route modifies or shows a single association.
             modify: "",
             remove: "remove_metadef_resource_type_association",
         },
@@ -78,7 +78,7 @@ pub(super) async fn list(
     let listing = match kind {
         Kind::Tag => Some(Listing::of_tags(query)?),
         Kind::Object => {
-            // All objects are shown, whatever the query says; it is checked all the same.
+            // The query is validated but otherwise ignored: all objects are returned.
             if Listing::of_tags(query)?.limit == 0 {
                 return Err(list_query::BadQuery::Limit("positive").into());
             }
@@ -99,7 +99,8 @@ pub(super) async fn list(
         };
         listing.page(&mut found, marker.as_ref());
     }
-    // The two lists whose items the policy hides one by one; all have the same target.
+    // Only these two lists are also filtered by a per-item rule. All items have the same policy target, so one check
+    // is enough.
     let hides = matches!(kind, Kind::Object | Kind::ResourceType);
     if hides && check(app, words(kind).get, context, &namespace).is_err() {
         found.clear();
@@ -114,7 +115,7 @@ fn list_of(namespace: &Namespace, kind: Kind, found: &[Definition]) -> Value {
             let objects: Value = objects
                 .map(|object| render::object(namespace, object, ""))
                 .collect();
-            // Without a slash in front, as clients know it.
+            // Clients expect this link without a leading slash.
             json!({"objects": objects, "schema": "v2/schemas/metadefs/objects"})
         }
         Kind::Property => json!({"properties": render::properties(found, "")}),
@@ -129,7 +130,7 @@ fn list_of(namespace: &Namespace, kind: Kind, found: &[Definition]) -> Value {
     }
 }
 
-/// `POST .../{part}`, but for tags.
+/// `POST .../{part}` for every kind except tags.
 pub(super) async fn add(
     app: &App,
     context: &Context,
@@ -170,8 +171,8 @@ pub(super) async fn add_tag(
         .map(created)
 }
 
-/// `POST .../tags`: replaces all tags, or adds to them where `X-Openstack-Append` says so. An empty
-/// list changes nothing, as in the reference.
+/// `POST .../tags`: replaces all tags, or appends to them if `X-Openstack-Append` is true. As in Glance, an empty list
+/// changes nothing.
 pub(super) async fn add_tags(
     app: &App,
     context: &Context,
@@ -197,8 +198,7 @@ pub(super) async fn add_tags(
     answer_json(app, &shown).map(created)
 }
 
-/// `GET .../{part}/{name}`. A property may be asked for by its name with the prefix of
-/// `?resource_type=`.
+/// `GET .../{part}/{name}`. With `?resource_type=`, a property's name must include that resource type's prefix.
 pub(super) async fn show(
     app: &App,
     context: &Context,
@@ -311,7 +311,7 @@ pub(super) async fn clear(
     Ok(images::no_content())
 }
 
-/// Proposes a change to one definition and shows what came of it.
+/// Proposes a change to one definition and responds with the resulting definition.
 async fn change(
     app: &App,
     namespace: &Namespace,

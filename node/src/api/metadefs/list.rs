@@ -1,5 +1,5 @@
-//! Queries of lists of metadata definitions, and their links: filters, order, marker by name
-//! (image-api 1.9). Nothing is indexed: how many there may be is bounded, and they are few.
+//! Filtering, sorting and pagination for metadefs lists. Markers are names. No index is needed, because the number of
+//! definitions is limited and small.
 
 use std::cmp::Ordering;
 
@@ -17,22 +17,22 @@ use crate::{
     config::Limits,
 };
 
-/// What lists are ordered by. The same in all pages of one list.
+/// The value of a sort key. All items of one list, across all its pages, use the same variant.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SortValue {
-    /// Null sorts first.
+    /// Text. Null sorts first.
     Text(Option<String>),
-    /// False first.
+    /// A boolean. False sorts first.
     Flag(bool),
-    /// Oldest first.
+    /// A timestamp. The oldest sorts first.
     Time(Timestamp),
 }
 
-/// What can be listed.
+/// An item that can be sorted and paginated.
 pub(super) trait Listed {
-    /// Its value of a sort key; `None`: there is no such key.
+    /// Returns the item's value for a sort key, or `None` if the key is unknown.
     fn value(&self, key: &str) -> Option<SortValue>;
-    /// When it was made: breaks ties, and is different for all.
+    /// Returns the item's creation time and position, which are unique within a list and break ties.
     fn age(&self) -> (Timestamp, u32);
 }
 
@@ -72,7 +72,7 @@ impl Listed for Definition {
     }
 }
 
-/// Keys by which namespaces are sorted.
+/// Valid sort keys for namespaces.
 const NAMESPACE_KEYS: [&str; 9] = [
     "namespace",
     "display_name",
@@ -85,31 +85,31 @@ const NAMESPACE_KEYS: [&str; 9] = [
     "id",
 ];
 
-/// Keys by which tags are sorted.
+/// Valid sort keys for tags.
 const TAG_KEYS: [&str; 4] = ["name", "created_at", "updated_at", "id"];
 
-/// Parameters of which only one counts.
+/// Parameters for which only the first occurrence applies.
 const ONCE: [&str; 4] = ["marker", "limit", "sort_key", "sort_dir"];
 
-/// A query string, read.
+/// A parsed metadefs list request.
 pub(super) struct Listing {
-    /// The name of the last one seen.
+    /// The name of the last item on the previous page.
     pub(super) marker: Option<String>,
-    /// How many at most.
+    /// Maximum number of items on the page.
     pub(super) limit: usize,
     key: String,
     descending: bool,
     visibility: Option<String>,
     resource_types: Option<Vec<String>>,
-    /// All parameters but the marker, in order, for the links.
+    /// All parameters except the marker, in their original order, for building pagination links.
     parameters: Vec<(String, String)>,
 }
 
 impl Listing {
-    /// Of `GET /v2/metadefs/namespaces`.
+    /// Parses the query string of `GET /v2/metadefs/namespaces`.
     ///
     /// # Errors
-    /// 400 for what cannot be read.
+    /// 400 if the query is invalid.
     pub(super) fn of_namespaces(query: &str, limits: &Limits) -> Result<Self, ApiError> {
         let listing = Self::parse(query, &NAMESPACE_KEYS, &["public", "private"])?;
         let limit = match listing.limit {
@@ -122,10 +122,10 @@ impl Listing {
         })
     }
 
-    /// Of `GET .../tags`: without a limit all are shown.
+    /// Parses the query string of `GET .../tags`. Without a `limit`, all tags are returned.
     ///
     /// # Errors
-    /// 400 for what cannot be read.
+    /// 400 if the query is invalid.
     pub(super) fn of_tags(query: &str) -> Result<Self, ApiError> {
         Self::parse(query, &TAG_KEYS, &["public", "private", "shared"])
     }
@@ -142,7 +142,7 @@ impl Listing {
             parameters: Vec::new(),
         };
         for (place, (name, value)) in parameters.iter().enumerate() {
-            // Of a repeated one the first counts, as in the reference.
+            // The first occurrence wins, as in Glance.
             let mut before = parameters.iter().take(place);
             if ONCE.contains(&name.as_str()) && before.any(|(known, _)| known == name) {
                 continue;
@@ -185,7 +185,7 @@ impl Listing {
         Ok(listing)
     }
 
-    /// Leaves the namespaces that the filters name.
+    /// Keeps only the namespaces that match the filters.
     pub(super) fn filter_namespaces(
         &self,
         view: &View,
@@ -210,7 +210,7 @@ impl Listing {
         Ok(())
     }
 
-    /// Orders what was found and leaves the page after `marker`.
+    /// Sorts `found` and reduces it to the page after `marker`.
     pub(super) fn page<T: Listed>(&self, found: &mut Vec<T>, marker: Option<&T>) {
         if let Some(marker) = marker {
             found.retain(|one| self.order(one, marker).is_gt());
@@ -227,7 +227,7 @@ impl Listing {
         }
     }
 
-    /// The link to this list, or to its next page.
+    /// Builds the link to the first page, or to the page after `marker`.
     pub(super) fn link(&self, path: &str, marker: Option<&str>) -> String {
         let mut out = path.as_bytes().to_vec();
         let mut separator = b'?';

@@ -1,4 +1,4 @@
-//! Namespaces: list, create, show, update, delete.
+//! Handlers for metadefs namespaces: list, create, show, update and delete.
 
 use axum::{body::Body, response::Response};
 use glimpse_registry::{
@@ -45,7 +45,7 @@ pub(super) async fn list(app: &App, context: &Context, query: &str) -> Result<Re
     found.retain(|namespace| metadef::sees(&app.policy, context, namespace));
     let (mut shown, mut bytes, mut last) = (Vec::new(), 0, None);
     for namespace in &found {
-        // A page ends early where its namespaces are large.
+        // End the page early if the namespaces are large.
         if bytes >= app.config.limits.page_bytes {
             full = true;
             break;
@@ -69,7 +69,8 @@ pub(super) async fn list(app: &App, context: &Context, query: &str) -> Result<Re
     answer_json(app, &answer)
 }
 
-/// `POST /v2/metadefs/namespaces`; `base` is the base of absolute URLs. All of it or nothing.
+/// `POST /v2/metadefs/namespaces`: atomically creates a namespace and its definitions. `base` is the base URL for the
+/// `Location` header.
 pub(super) async fn create(
     app: &App,
     context: &Context,
@@ -114,7 +115,7 @@ pub(super) async fn create(
     Ok(with_etag(response, made.version))
 }
 
-/// `GET /v2/metadefs/namespaces/{namespace}`: with everything in it.
+/// `GET /v2/metadefs/namespaces/{namespace}`: returns the namespace and all its definitions.
 pub(super) async fn show(
     app: &App,
     context: &Context,
@@ -157,7 +158,7 @@ pub(super) async fn show(
     answer_record(app, headers, namespace.version, &Value::Object(shown))
 }
 
-/// A namespace with everything in it; `prefix` goes before the names of properties.
+/// Renders a namespace with all its definitions, prepending `prefix` to property names.
 fn whole(view: &View, namespace: &Namespace, prefix: &str) -> Result<Map<String, Value>, ApiError> {
     let mut shown = render::namespace(namespace);
     let id = namespace.id;
@@ -194,8 +195,8 @@ fn add_associations(
     Ok(())
 }
 
-/// `PUT /v2/metadefs/namespaces/{namespace}`: its attributes. What else the body says is checked and
-/// not looked at, as in the reference.
+/// `PUT /v2/metadefs/namespaces/{namespace}`: updates the namespace's own attributes. As in Glance, the rest of the
+/// body is validated but ignored.
 pub(super) async fn update(
     app: &App,
     context: &Context,
@@ -220,7 +221,7 @@ pub(super) async fn update(
     Ok(with_etag(answer_json(app, &shown)?, updated.version))
 }
 
-/// `DELETE /v2/metadefs/namespaces/{namespace}`: with everything in it.
+/// `DELETE /v2/metadefs/namespaces/{namespace}`: deletes the namespace and all its definitions.
 pub(super) async fn delete(
     app: &App,
     context: &Context,

@@ -1,5 +1,5 @@
-//! Metadata definitions as JSON, as the reference shows them (image-api 1.9): what is not said is
-//! left out, links are relative to the server.
+//! Renders metadata definitions as JSON in Glance's format: unset fields are omitted, and links are relative to the
+//! server root.
 
 use glimpse_registry::{
     image::Timestamp,
@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 
 use crate::api::timestamp;
 
-/// A namespace without what is in it.
+/// Renders a namespace without its definitions.
 pub(super) fn namespace(namespace: &Namespace) -> Map<String, Value> {
     let attributes = &namespace.attributes;
     let mut shown = Map::new();
@@ -35,17 +35,17 @@ pub(super) fn namespace(namespace: &Namespace) -> Map<String, Value> {
     shown
 }
 
-/// The link to a namespace, as the reference writes it: nothing is escaped.
+/// Returns the link to a namespace. As in Glance, the name is not escaped.
 fn path(namespace: &Namespace) -> String {
     format!("/v2/metadefs/namespaces/{}", namespace.attributes.name)
 }
 
-/// An object as the answer to a change shows it: without what was not said.
+/// Renders an object for the response to a create or update, omitting the fields that the client did not send.
 pub(super) fn changed_object(of: &Namespace, definition: &Definition) -> Value {
     whole_object(of, definition, body(definition))
 }
 
-/// An object; `prefix` goes before the names of its properties.
+/// Renders an object, prepending `prefix` to its property names.
 pub(super) fn object(of: &Namespace, definition: &Definition, prefix: &str) -> Value {
     let mut shown = body(definition);
     let mut required = shown.remove("required").unwrap_or_else(|| json!([]));
@@ -74,40 +74,40 @@ fn whole_object(of: &Namespace, definition: &Definition, mut shown: Map<String, 
     Value::Object(shown)
 }
 
-/// A property by itself.
+/// Renders a single property.
 pub(super) fn property(definition: &Definition) -> Value {
     let mut shown = body(definition);
     shown.insert("name".to_owned(), definition.name.as_str().into());
     Value::Object(shown)
 }
 
-/// Properties by their names, with `prefix` before each.
+/// Renders properties as a map keyed by name, prepending `prefix` to each name.
 pub(super) fn properties(definitions: &[Definition], prefix: &str) -> Value {
     let each = definitions.iter();
     each.map(|one| (format!("{prefix}{}", one.name), Value::Object(body(one))))
         .collect()
 }
 
-/// A tag by itself.
+/// Renders a single tag.
 pub(super) fn tag(definition: &Definition) -> Value {
     let mut shown = Map::new();
     name_and_times(&mut shown, definition);
     Value::Object(shown)
 }
 
-/// Tags in a list.
+/// Renders a list of tags, with names only.
 pub(super) fn tags<'n>(names: impl Iterator<Item = &'n str>) -> Value {
     names.map(|name| json!({"name": name})).collect()
 }
 
-/// The association with a type of resource.
+/// Renders a resource type association.
 pub(super) fn association(definition: &Definition) -> Value {
     let mut shown = body(definition);
     name_and_times(&mut shown, definition);
     Value::Object(shown)
 }
 
-/// The prefix that an association asks for.
+/// Returns the property name prefix of a resource type association.
 pub(super) fn prefix(association: &Definition) -> Option<String> {
     match body(association).remove("prefix") {
         Some(Value::String(prefix)) => Some(prefix),
@@ -115,7 +115,7 @@ pub(super) fn prefix(association: &Definition) -> Option<String> {
     }
 }
 
-/// A type of resource.
+/// Renders a resource type.
 pub(super) fn resource_type(resource_type: &ResourceType) -> Value {
     let mut shown = Map::from_iter(updated(resource_type.updated_at));
     shown.insert("name".to_owned(), resource_type.name.as_str().into());
@@ -123,7 +123,7 @@ pub(super) fn resource_type(resource_type: &ResourceType) -> Value {
     Value::Object(shown)
 }
 
-/// Nothing of what `glance-manage` has loaded into a database and nobody has changed since.
+/// Returns the `updated_at` field, or `None` for a record that `glance-manage` loaded and that has never been updated.
 fn updated(at: Timestamp) -> Option<(String, Value)> {
     (at != Timestamp::NEVER).then(|| ("updated_at".to_owned(), time(at)))
 }
@@ -134,7 +134,7 @@ fn name_and_times(shown: &mut Map<String, Value>, definition: &Definition) {
     shown.extend(updated(definition.updated_at));
 }
 
-/// What was said of a definition: always an object, since only such are kept.
+/// Parses a definition's stored body. Only JSON objects are ever stored.
 fn body(definition: &Definition) -> Map<String, Value> {
     serde_json::from_str(&definition.body).unwrap_or_default()
 }

@@ -1,8 +1,8 @@
-//! `GET /openapi.json`: the API in OpenAPI 3.1, made once from the router's own table of paths, from what
-//! `operations` says of each method, and from the documents of `/v2/schemas`.
+//! `GET /openapi.json`: an OpenAPI 3.1 description of the API. It is generated once, from the router's path table, the
+//! method descriptions in `operations`, and the `/v2/schemas` documents.
 //!
-//! It needs no token, as the version documents do not: it says what this program can be asked, nothing
-//! of what is in it, and tools fetch it before they have one.
+//! Like the version documents, it needs no token. It describes only the interface, not any stored data, and tools fetch
+//! it before they authenticate.
 
 mod operation;
 mod operations;
@@ -21,14 +21,14 @@ use crate::{
     config::Config,
 };
 
-/// Where it is.
+/// The URL path of the OpenAPI document.
 pub(super) const PATH: &str = "/openapi.json";
 
-/// Statuses that every operation may have: no identity; more requests than a bound of the node
-/// allows, or something that it needs is not there.
+/// Error statuses that any operation can return: 401 if unauthenticated, and 503 if the node is overloaded or a
+/// dependency is unavailable.
 const ALWAYS: [u16; 2] = [401, 503];
 
-/// Makes the document for a node of this configuration.
+/// Generates the OpenAPI document for a node with this configuration.
 pub(super) fn document(config: &Config, schemas: &Schemas) -> Bytes {
     let mut paths = Map::new();
     for path in PATHS {
@@ -113,7 +113,7 @@ fn reference(name: &str) -> Value {
     json!({"$ref": format!("#/components/schemas/{name}")})
 }
 
-/// An error comes in the form that `Accept` asks for.
+/// Describes an error response in each format that `Accept` can select.
 fn failure(status: u16) -> Value {
     json!({
         "description": title(status),
@@ -144,7 +144,7 @@ fn parameter(parameter: &Parameter) -> Value {
     json!({"in": place, "name": name, "description": description, "schema": schema})
 }
 
-/// Those in braces.
+/// Describes the `{name}` parameters in a path template.
 fn path_parameters(path: &str) -> Value {
     let names = path
         .split('/')
@@ -159,7 +159,7 @@ fn path_parameters(path: &str) -> Value {
     shown.collect()
 }
 
-/// What lies beside `/v2/` and needs no identity.
+/// Adds the unauthenticated paths outside `/v2/`.
 fn unversioned(paths: &mut Map<String, Value>) {
     let versions = |status: u16| {
         json!({"get": {

@@ -1,56 +1,56 @@
-//! One line of the table of operations.
+//! The type and builder for entries in the OpenAPI operation table.
 
-/// What a method of a path takes and gives.
+/// The description of one method on one path.
 pub(super) struct Operation {
-    /// The method.
+    /// The HTTP method.
     pub(super) method: &'static str,
-    /// The path below `/v2/`, as the router's table has it.
+    /// The path below `/v2/`, exactly as in the router's table.
     pub(super) path: &'static str,
-    /// What it does.
+    /// A short description of the operation.
     pub(super) summary: &'static str,
-    /// The policy rule that allows it; empty: any authenticated caller.
+    /// The policy rule that governs the operation, or empty if any authenticated caller may use it.
     pub(super) rule: &'static str,
-    /// Parameters beside those of the path.
+    /// Query and header parameters.
     pub(super) parameters: &'static [Parameter],
-    /// The request's body.
+    /// The request body.
     pub(super) body: Body,
-    /// Answers of success, up to where the status is 0.
+    /// The successful responses. Unused slots have status 0.
     pub(super) answers: [(u16, Body); MAX_ANSWERS],
-    /// Statuses of failure, beside those that every operation may have.
+    /// Error statuses in addition to those that any operation can return.
     pub(super) failures: &'static [u16],
 }
 
 const MAX_ANSWERS: usize = 4;
 
-/// What a request or an answer carries.
+/// The content of a request or response body.
 #[derive(Clone, Copy)]
 pub(super) enum Body {
     /// No body.
     Nothing,
-    /// JSON of a schema among the components.
+    /// JSON that matches the named component schema.
     Json(&'static str),
-    /// A list of changes to an image.
+    /// A JSON patch for an image.
     Patch,
     /// Image data.
     Data,
-    /// Some of it.
+    /// One part of a resumable upload.
     Part,
-    /// Text that comes line by line.
+    /// Text streamed line by line.
     Lines,
 }
 
-/// A parameter, its name and meaning. None is required.
+/// An optional parameter, given as name and description.
 #[derive(Clone, Copy)]
 pub(super) enum Parameter {
-    /// In the query, text.
+    /// A string query parameter.
     Query(&'static str, &'static str),
-    /// In the query, a whole number from 0 on.
+    /// A non-negative integer query parameter.
     Integer(&'static str, &'static str),
-    /// In the head.
+    /// A request header.
     Header(&'static str, &'static str),
 }
 
-/// An operation that takes and gives nothing yet.
+/// Creates an operation with no parameters, body or responses.
 pub(super) const fn op(
     method: &'static str,
     path: &'static str,
@@ -70,19 +70,19 @@ pub(super) const fn op(
 }
 
 impl Operation {
-    /// Takes these parameters.
+    /// Sets the parameters.
     pub(super) const fn with(mut self, parameters: &'static [Parameter]) -> Self {
         self.parameters = parameters;
         self
     }
 
-    /// Takes this body.
+    /// Sets the request body.
     pub(super) const fn takes(mut self, body: Body) -> Self {
         self.body = body;
         self
     }
 
-    /// May answer so; four times at most, or it does not compile.
+    /// Adds a successful response. Adding more than four is a compile-time error.
     pub(super) const fn gives(mut self, status: u16, body: Body) -> Self {
         let mut at = 0;
         while self.answers[at].0 != 0 {
@@ -92,7 +92,7 @@ impl Operation {
         self
     }
 
-    /// May fail so.
+    /// Sets the error statuses.
     pub(super) const fn fails(mut self, statuses: &'static [u16]) -> Self {
         self.failures = statuses;
         self

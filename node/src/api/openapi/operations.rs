@@ -1,5 +1,5 @@
-//! What each method of each path of the router's table takes and gives (image-api 1.4 to 1.9). A method
-//! without a line here, or a line without a method, fails a test.
+//! The table that describes the parameters, bodies and statuses of each method on each routed path. A test fails if
+//! this table and the router's disagree.
 
 mod metadefs;
 
@@ -17,24 +17,24 @@ const PUT: &str = "PUT";
 const PATCH: &str = "PATCH";
 const DELETE: &str = "DELETE";
 
-/// On every write of an image and below it.
+/// Description of the `If-Match` header on writes to an image or its subresources.
 const IF_MATCH: &str = "Only if the record of the image has this tag";
 
-/// On reads of images.
+/// The header that allows stale image reads.
 const MAX_STALE: Parameter = Header(
     "Cache-Control",
     "max-stale=SECONDS: the answer may be that old, and says how old it is",
 );
 
-/// On what is about the cache.
+/// The query parameter that applies a cache request to all nodes.
 const EVERYWHERE: Parameter = Query("everywhere", "true: the caches of all nodes");
 
-/// Every one.
+/// Returns all operations.
 pub(super) fn all() -> impl Iterator<Item = &'static Operation> {
     OPERATIONS.iter().chain(metadefs::OPERATIONS)
 }
 
-/// Those of images, and all but metadata definitions, in the order of the router's table.
+/// All operations except those on metadata definitions, in the order of the router's table.
 const OPERATIONS: &[Operation] = &[
     op(GET, "images", "List images", "get_images")
         .with(&[

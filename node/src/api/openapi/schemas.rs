@@ -1,15 +1,16 @@
-//! The schemas that the description refers to: those of `/v2/schemas`, and what has no document there.
+//! The component schemas of the OpenAPI document: those served under `/v2/schemas`, plus schemas for the bodies that
+//! have none there.
 
 use serde_json::{Map, Value, json};
 
 use crate::api::schemas::Schemas;
 
-/// All of them by name; `metadefs/tag` is `metadefs.tag` here.
+/// Returns all component schemas by name. Slashes become dots, so `metadefs/tag` is `metadefs.tag`.
 pub(super) fn components(schemas: &Schemas) -> Value {
     let mut all = Map::new();
     for (name, document) in schemas.iter() {
         let name = name.replace('/', ".");
-        // What is defined in a document is referred to from its root.
+        // References are relative to the document root, so rewrite them to point into the embedded schema.
         let text = String::from_utf8_lossy(document);
         let text = text.replace(
             "\"#/definitions/",
@@ -254,7 +255,7 @@ fn others() -> Value {
     })
 }
 
-/// What `GET /v2/cache/explain/{id}` tells of each node.
+/// Returns the response schema of `GET /v2/cache/explain/{id}`.
 fn explained() -> Value {
     let chunks = json!({
         "type": "object",

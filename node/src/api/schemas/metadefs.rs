@@ -1,10 +1,10 @@
-//! The schemas of metadata definitions (image-api 1.9).
+//! The JSON schemas of metadata definitions.
 
 use serde_json::{Value, json};
 
 use super::collection;
 
-/// All documents by their names below `/v2/schemas/`.
+/// Returns all metadefs schema documents with their paths below `/v2/schemas/`.
 pub(super) fn documents() -> [(&'static str, Value); 10] {
     let namespace = closed("namespace", &["namespace"], namespace());
     let object = closed("object", &["name"], object());
@@ -50,24 +50,24 @@ pub(super) fn documents() -> [(&'static str, Value); 10] {
     ]
 }
 
-/// What bodies of requests must match: the documents, and what they leave open of what is nested is
-/// closed, since nothing could be made of it.
+/// The schemas that request bodies must match. They are stricter than the published documents: nested objects may not
+/// have unknown fields, since the service could not use them.
 pub(crate) struct MetadefBodies {
-    /// A namespace with everything in it.
+    /// The schema of a namespace with its nested definitions.
     pub(crate) namespace: Value,
-    /// An object.
+    /// The schema of an object.
     pub(crate) object: Value,
-    /// A property with its name.
+    /// The schema of a property, including its name.
     pub(crate) property: Value,
-    /// A tag.
+    /// The schema of a tag.
     pub(crate) tag: Value,
-    /// A list of tags.
+    /// The schema of a list of tags.
     pub(crate) tags: Value,
-    /// An association with a type of resource.
+    /// The schema of a resource type association.
     pub(crate) resource_type: Value,
 }
 
-/// Makes them.
+/// Builds the schemas for request bodies.
 pub(crate) fn bodies() -> MetadefBodies {
     let item = |required: &str, properties: Value| {
         json!({
@@ -113,7 +113,7 @@ pub(crate) fn bodies() -> MetadefBodies {
     }
 }
 
-/// A schema of exactly these properties.
+/// Builds a schema that allows no additional properties.
 fn closed(name: &str, required: &[&str], properties: Value) -> Value {
     json!({
         "name": name,
@@ -287,7 +287,7 @@ fn resource_type() -> Value {
     })
 }
 
-/// Definitions of a schema whose properties hold property definitions.
+/// Returns the `definitions` section for schemas that embed property definitions, namely namespaces and objects.
 fn object_definitions() -> Value {
     let mut definitions = numbers();
     definitions["stringArray"] =
@@ -303,7 +303,7 @@ fn object_definitions() -> Value {
     definitions
 }
 
-/// Definitions of the schema of one property definition.
+/// Returns the `definitions` section for the schema of a single property.
 fn property_definitions() -> Value {
     let mut definitions = numbers();
     definitions["stringArray"] = json!({

@@ -1,4 +1,4 @@
-//! Those of metadata definitions (image-api 1.9).
+//! The OpenAPI operation table for metadata definitions.
 
 use super::{DELETE, GET, POST, PUT};
 use crate::api::openapi::operation::{
@@ -8,7 +8,7 @@ use crate::api::openapi::operation::{
     op,
 };
 
-/// In the order of the router's table.
+/// The metadefs operations, in the order of the router's table.
 pub(super) const OPERATIONS: &[Operation] = &[
     op(
         GET,
