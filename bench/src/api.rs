@@ -1,4 +1,5 @@
-//! The few Image API calls that set the stage: one request per connection, std only.
+//! A minimal blocking client for the Image API calls that set up a benchmark. It uses only `std::net` and opens one
+//! connection per request.
 
 use std::{
     fs::File,
@@ -11,16 +12,17 @@ use std::{
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
-/// An HTTP endpoint on loopback, the Image API but for nginx, and who asks it.
+/// An HTTP endpoint on the loopback interface, with the credentials to send to it. It is usually an Image API, but can
+/// be another server such as nginx.
 #[derive(Clone, Copy)]
 pub(crate) struct Api {
     pub(crate) port: u16,
-    /// Lines of each request's head that say who asks, each with its CRLF.
+    /// Header lines that identify the caller, sent with every request. Each ends in CRLF.
     pub(crate) headers: &'static str,
 }
 
 impl Api {
-    /// Asked by nobody in particular.
+    /// Returns the endpoint on `port`, without credentials.
     pub(crate) const fn at(port: u16) -> Self {
         Self { port, headers: "" }
     }
@@ -29,7 +31,8 @@ impl Api {
         ([127, 0, 0, 1], self.port).into()
     }
 
-    /// The same endpoint, asked with these lines in each head. They are few, and kept for good.
+    /// Returns a copy of this endpoint that sends `headers` with every request. The string is leaked, which is
+    /// acceptable because there are few of them.
     pub(crate) fn with(self, headers: String) -> Self {
         Self {
             headers: headers.leak(),
@@ -37,12 +40,12 @@ impl Api {
         }
     }
 
-    /// Makes a queued raw image and returns its id.
+    /// Creates a queued raw image and returns its ID.
     pub(crate) fn create(self, name: &str) -> Result<String> {
         self.create_as(name, "raw")
     }
 
-    /// Makes a queued image of a disk format and returns its id.
+    /// Creates a queued image with the given disk format and returns its ID.
     pub(crate) fn create_as(self, name: &str, format: &str) -> Result<String> {
         let body =
             json!({"name": name, "disk_format": format, "container_format": "bare"}).to_string();
@@ -67,7 +70,7 @@ impl Api {
         self.call("GET", path, "", b"")
     }
 
-    /// A figure of a node's admin endpoint, by its name and labels.
+    /// Reads one metric from a node's admin endpoint. `name` includes the labels, if any.
     pub(crate) fn metric(self, name: &str) -> Result<f64> {
         let all = String::from_utf8(self.get_bytes("/metrics")?)?;
         let line = all
@@ -95,7 +98,7 @@ impl Api {
         answer(stream).map(drop)
     }
 
-    /// Has the image fetch its data from `url`, and waits until it is active.
+    /// Starts a `web-download` import from `url` and waits until the image is active.
     pub(crate) fn web_download(self, id: &str, url: &str) -> Result<()> {
         let body = json!({"method": {"name": "web-download", "uri": url}}).to_string();
         let path = format!("/v2/images/{id}/import");
@@ -107,7 +110,7 @@ impl Api {
             match last["status"].as_str() {
                 Some("active") => return Ok(()),
                 Some("importing") => std::thread::sleep(Duration::from_millis(5)),
-                // Not begun yet, or failed.
+                // An image is queued both before the import starts and after it fails.
                 Some("queued") if self.last_task(id)? != "failure" => {
                     std::thread::sleep(Duration::from_millis(5));
                 }
@@ -118,7 +121,7 @@ impl Api {
         bail!("the import did not end well: {last} {tasks}")
     }
 
-    /// How the image's task is.
+    /// Returns the status of the first task listed for the image, or an empty string if there is none.
     fn last_task(self, id: &str) -> Result<String> {
         let tasks = self.get(&format!("/v2/images/{id}/tasks"))?;
         let status = tasks["tasks"][0]["status"].as_str();
@@ -129,7 +132,8 @@ impl Api {
         Ok(self.exchange(method, path, kind, body)?.1)
     }
 
-    /// Head and body of an answer that is a success.
+    /// Sends a request and returns the response headers (with the status line) and body. Fails unless the status is
+    /// 2xx.
     pub(crate) fn exchange(
         self,
         method: &str,

@@ -1,7 +1,8 @@
-//! Keeps the processors from halting, as `idle=poll` does.
+//! Keeps the CPUs from halting, like the kernel option `idle=poll`, by running an idle-priority spinning thread on
+//! each.
 //!
-//! A virtual one that halts goes to another guest, and comes back milliseconds after it was needed. At a moderate load
-//! that happens all the time, and a high percentile then tells of the host and not of what is measured.
+//! When a virtual CPU halts, the host gives it to another guest and returns it milliseconds after it is needed. Under
+//! moderate load this happens constantly, so high percentiles would measure the host instead of the system under test.
 
 use std::{
     process::Command,
@@ -17,7 +18,7 @@ use rustix::thread::{CpuSet, gettid, sched_getaffinity, sched_setaffinity};
 
 use crate::process;
 
-/// For as long as there is one.
+/// A guard that keeps the CPUs from halting until it is dropped.
 pub(crate) struct Awake(Arc<AtomicBool>);
 
 impl Awake {
@@ -34,7 +35,7 @@ impl Awake {
             let (thread, mut only) = (told.recv()?, CpuSet::new());
             only.set(cpu);
             sched_setaffinity(Some(thread), &only)?;
-            // A processor that has nothing but such a thread counts as idle (sched(7)).
+            // A CPU that runs only a `SCHED_IDLE` thread counts as idle for the scheduler; see sched(7).
             let thread = thread.as_raw_nonzero().to_string();
             process::run(Command::new("chrt").args(["--idle", "--pid", "0", &thread]))?;
         }

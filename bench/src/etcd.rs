@@ -1,5 +1,5 @@
-//! The peer for the registry: etcd with three members, asked by gRPC over connections that are shared as its
-//! clients share them.
+//! The baseline for the registry benchmarks: a three-member etcd cluster. Requests use gRPC over shared connections, as
+//! etcd's own clients do.
 
 use std::{
     path::{Path, PathBuf},
@@ -19,22 +19,22 @@ use crate::{
     process::{self, Process},
 };
 
-/// Connections at most; more clients share them.
+/// Maximum number of connections. Additional clients share them.
 const CONNECTIONS: usize = 16;
 
-/// What is asked.
+/// The kind of request to send to etcd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ask {
     /// A put of a random key.
     Put,
-    /// A linearizable read of one.
+    /// A linearizable read of a random key.
     Get,
 }
 
-/// Three members.
+/// A running three-member etcd cluster.
 pub(crate) struct Etcd {
     members: Vec<Process>,
-    /// How each is started.
+    /// The command-line arguments of each member, kept for restarts.
     arguments: Vec<Vec<String>>,
     dir: PathBuf,
     ports: Vec<u16>,
@@ -43,7 +43,7 @@ pub(crate) struct Etcd {
 }
 
 impl Etcd {
-    /// Installs and starts them, with so many keys of that size.
+    /// Installs etcd, starts the cluster and fills it with `keys` keys whose values are `value` bytes long.
     pub(crate) fn start(dir: &Path, keys: u64, value: usize) -> Result<Self> {
         process::install("etcd", &["etcd-server", "etcd-client"])?;
         let dir = dir.join("etcd");
@@ -98,7 +98,7 @@ impl Etcd {
     #[tokio::main(flavor = "current_thread")]
     async fn fill(&self) -> Result<()> {
         let mut connections = self.connect(CONNECTIONS).await?;
-        // The first ones may wait for a leader.
+        // The first puts may have to wait for a leader election.
         let value = Bytes::from(vec![b'v'; self.value]);
         let mut running = JoinSet::new();
         for key in 0..self.keys {
@@ -129,7 +129,7 @@ impl Etcd {
         Ok(connections)
     }
 
-    /// The number of the member that leads.
+    /// Returns the index of the leader, waiting up to 60 seconds for one to be elected.
     pub(crate) fn leader(&self) -> Result<usize> {
         let urls = self.ports.iter().map(|port| format!("127.0.0.1:{port}"));
         let urls: Vec<String> = urls.collect();
@@ -164,7 +164,7 @@ impl Etcd {
         bail!("etcd has no leader")
     }
 
-    /// Its processes.
+    /// Returns the process IDs of the members.
     pub(crate) fn pids(&self) -> impl Iterator<Item = u32> {
         self.members.iter().map(Process::pid)
     }
@@ -173,7 +173,7 @@ impl Etcd {
         self.members[number].kill();
     }
 
-    /// Starts a member again that was killed.
+    /// Restarts a member that was killed.
     pub(crate) fn revive(&mut self, number: usize) -> Result<()> {
         let mut command = Command::new("etcd");
         command.args(&self.arguments[number]);
@@ -182,7 +182,8 @@ impl Etcd {
         self.members[number].wait_port(self.ports[number], Duration::from_secs(60))
     }
 
-    /// One put at a member. It has little time: one that went to a leader that is gone is never answered.
+    /// Sends one put to the given member. The timeout is short because a put that was forwarded to a dead leader never
+    /// gets a response.
     #[tokio::main(flavor = "current_thread")]
     pub(crate) async fn write(&self, number: usize) -> Result<()> {
         let stream = TcpStream::connect(("127.0.0.1", self.ports[number])).await?;
@@ -193,7 +194,8 @@ impl Etcd {
         tokio::time::timeout(Duration::from_millis(200), call).await?
     }
 
-    /// Has puts come at a rate of their own; each counts from when it was due.
+    /// Sends puts at a fixed rate without waiting for responses. Each latency is measured from the time the put was
+    /// due.
     #[tokio::main(flavor = "current_thread")]
     pub(crate) async fn paced(&self, rate: f64, seconds: f64) -> Result<Figures> {
         let connections = self.connect(CONNECTIONS).await?;
@@ -237,7 +239,8 @@ impl Etcd {
         members.map(|one| process::cpu_seconds(one.pid())).sum()
     }
 
-    /// Has so many clients ask for so long.
+    /// Runs `clients` concurrent clients for `seconds`. Each sends its next request as soon as the previous one
+    /// completes.
     #[tokio::main(flavor = "current_thread")]
     pub(crate) async fn load(&self, ask: Ask, clients: usize, seconds: f64) -> Result<Figures> {
         let connections = self.connect(clients.min(CONNECTIONS)).await?;
@@ -280,17 +283,17 @@ impl Etcd {
     }
 }
 
-/// `PutRequest`: key 1, value 2.
+/// Encodes a `PutRequest`. Field 1 is the key and field 2 the value.
 fn put(key: u64, value: &[u8]) -> Bytes {
     message(&[(1, format!("image/{key:016}").as_bytes()), (2, value)])
 }
 
-/// `RangeRequest`: key 1.
+/// Encodes a `RangeRequest`. Field 1 is the key.
 fn get(key: u64) -> Bytes {
     message(&[(1, format!("image/{key:016}").as_bytes())])
 }
 
-/// Fields of bytes, as gRPC frames a message.
+/// Encodes length-delimited protobuf fields as one framed gRPC message.
 fn message(fields: &[(u8, &[u8])]) -> Bytes {
     let mut body = BytesMut::new();
     for (number, value) in fields {

@@ -1,4 +1,4 @@
-//! Our own side: the binary under test on a data directory, and the filling of a large registry.
+//! Runs the Glimpse binary under test on a data directory, and fills large registries for it to serve.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,26 +28,26 @@ use crate::{
 pub(crate) struct Glimpse {
     pub(crate) process: Process,
     pub(crate) api: Api,
-    /// Where its figures are.
+    /// The admin endpoint, which serves the metrics.
     pub(crate) admin: Api,
     listen: Ipv4Addr,
     settings: String,
 }
 
 impl Glimpse {
-    /// Starts the binary on `data`, with every setting at its default but the addresses.
+    /// Starts a node on the directory `data`, with default settings apart from its name and addresses.
     pub(crate) fn start(options: &Options, data: &Path) -> Result<Self> {
         Self::start_with(options, data, "")
     }
 
-    /// The same with more settings, as lines of the configuration.
+    /// Starts a node on the directory `data`, with `settings` appended to its configuration file.
     pub(crate) fn start_with(options: &Options, data: &Path, settings: &str) -> Result<Self> {
         let glimpse = Self::listening(options, data, Ipv4Addr::LOCALHOST, settings)?;
         glimpse.api.get("/versions")?;
         Ok(glimpse)
     }
 
-    /// The same with its API on that address, as soon as it takes connections.
+    /// Starts a node whose API listens on `listen`, and returns as soon as it accepts connections.
     pub(crate) fn listening(
         options: &Options,
         data: &Path,
@@ -67,7 +67,7 @@ impl Glimpse {
         Ok(glimpse)
     }
 
-    /// Starts it again where it was, once it was killed.
+    /// Restarts a killed node with the same ports and settings.
     pub(crate) fn revive(&mut self, options: &Options, data: &Path) -> Result<()> {
         self.process = spawn(options, data, self.listen, self.ports(), &self.settings)?;
         self.process
@@ -78,8 +78,8 @@ impl Glimpse {
         [self.api.port, self.admin.port]
     }
 
-    /// Kills it, starts it again, and returns the seconds to the first correct answer: that `path`
-    /// holds what is `expected`.
+    /// Kills and restarts the node, and returns the seconds from the restart to the first response. Fails unless `GET
+    /// path` returns `expected`.
     pub(crate) fn restart(
         &mut self,
         options: &Options,
@@ -99,7 +99,8 @@ impl Glimpse {
     }
 }
 
-/// Writes the configuration of a node beside its data, by whose name it goes. `ports`: of API and admin.
+/// Writes a node's configuration file next to its data directory and returns the file's path. The node is named after
+/// the directory. `ports` holds the API port and the admin port.
 pub(crate) fn configure(data: &Path, ports: [u16; 2], settings: &str) -> Result<PathBuf> {
     configure_at(data, Ipv4Addr::LOCALHOST, ports, settings)
 }
@@ -117,10 +118,11 @@ fn configure_at(data: &Path, listen: Ipv4Addr, ports: [u16; 2], settings: &str) 
     Ok(config)
 }
 
-/// The program with these words and a configuration.
+/// Builds a command that runs the Glimpse binary with the arguments `words` and the given configuration file.
 pub(crate) fn command(options: &Options, words: &[&str], config: &Path) -> Command {
     let mut command = Command::new(&options.glimpse);
-    // The node refuses variables of its prefix that it does not know. Those of a section's key are meant for it.
+    // The node rejects unknown `GLIMPSE_` variables, so remove them. Those that contain `__` override a configuration
+    // key and are meant for the node.
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("GLIMPSE_") && !text.contains("__") {
@@ -143,16 +145,17 @@ fn spawn(
     Process::start(command, &data.with_extension("log"))
 }
 
-/// A data directory with `count` images, made through the registry itself (the same log and
-/// tables as a running node writes); kept for later runs.
+/// Returns a data directory with `count` images, creating it unless an earlier run already has. The images are written
+/// through the registry itself, so the log and tables are the same as those of a running node.
 pub(crate) fn filled(options: &Options, count: usize) -> Result<PathBuf> {
     filled_as(options, "glimpse", count, OWNERS)
 }
 
-/// Projects that images are spread over where a row does not say otherwise.
+/// The default number of projects that own the images of a filled registry.
 pub(crate) const OWNERS: usize = 100;
 
-/// The same under a name of its own, for a row that changes it, or has so many `owners`.
+/// Returns a filled data directory with its own `name`, for a benchmark that modifies it or needs a different number of
+/// `owners`.
 pub(crate) fn filled_as(
     options: &Options,
     name: &str,
@@ -166,7 +169,7 @@ pub(crate) fn filled_as(
     }
     println!("filling a registry with {count} images");
     let _ = std::fs::remove_dir_all(&data);
-    // A first start lays the directory out.
+    // Starting the node once initializes the directory.
     let mut node = Glimpse::start(options, &data)?;
     node.process.stop();
     fill(&data, count, |registry, id, i| async move {
@@ -179,10 +182,10 @@ pub(crate) fn filled_as(
     Ok(data)
 }
 
-/// Clients that wait for one group commit together.
+/// Number of concurrent writers that fill a registry, so that many writes share each group commit.
 const FILLERS: usize = 256;
 
-/// Has `make` put so many images, each by its id and number, into the registry of a node that does not run.
+/// Opens the registry of a stopped node and calls `make` `count` times, with a new image ID and the image's index.
 #[tokio::main(flavor = "multi_thread", worker_threads = 1)]
 pub(crate) async fn fill<F: Future<Output = Result<()>> + Send + 'static>(
     data: &Path,
@@ -231,10 +234,11 @@ pub(crate) async fn fill<F: Future<Output = Result<()>> + Send + 'static>(
     Ok(())
 }
 
-/// Images that carry all three of the marks that `list-flat` filters by.
+/// Number of images that match all three filters of the `list-flat` benchmark.
 pub(crate) const ALL_THREE: usize = 30;
 
-/// Image `i` of `count`: each of three marks is on one in ninety, all three on [`ALL_THREE`].
+/// Returns the attributes of image `i` of `count`. Each of the three filters matches about one image in 90, and
+/// [`ALL_THREE`] images match all of them.
 fn attributes(i: usize, count: usize, owners: usize) -> Attributes {
     let all = i.is_multiple_of(count / ALL_THREE) && i / (count / ALL_THREE) < ALL_THREE;
     let marked = |rest: usize| all || i % 90 == rest;
@@ -268,6 +272,6 @@ fn attributes(i: usize, count: usize, owners: usize) -> Attributes {
     }
 }
 
-/// The query that asks for all three marks.
+/// A list query that combines all three filters.
 pub(crate) const THREE_PREDICATES: &str =
     "/v2/images?tag=golden&os_distro=debian&hw_disk_bus=scsi&limit=25";

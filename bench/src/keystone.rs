@@ -1,5 +1,5 @@
-//! The identity service behind both sides: a real Keystone from the Python package index, one
-//! process over SQLite, with what its own bootstrap makes: user, project and role `admin`.
+//! The identity service that both Glimpse and Glance use in the benchmarks: a real Keystone from PyPI, running as one
+//! process on SQLite. It starts with only what its bootstrap creates: the user, project and role `admin`.
 
 use std::{path::Path, process::Command, time::Duration};
 
@@ -21,7 +21,7 @@ pub(crate) struct Keystone {
 }
 
 impl Keystone {
-    /// Installs and starts it; state is made anew.
+    /// Installs Keystone if necessary and starts it with fresh state.
     pub(crate) fn start(dir: &Path) -> Result<Self> {
         let venv = process::venv(dir, "venv-keystone", "keystone-manage", &PACKAGES)?;
         let bin = venv.join("bin");
@@ -92,7 +92,7 @@ impl Keystone {
         Ok(keystone)
     }
 
-    /// A new token of the admin.
+    /// Issues a new token for the admin user.
     pub(crate) fn token(&self) -> Result<String> {
         let domain = json!({"id": "default"});
         let body = json!({"auth": {
@@ -113,12 +113,12 @@ impl Keystone {
             .context("an answer without a token")
     }
 
-    /// The endpoint, asked with a new token.
+    /// Returns a copy of `api` that authenticates with a new admin token.
     pub(crate) fn asked(&self, api: Api) -> Result<Api> {
         Ok(api.with(format!("X-Auth-Token: {}\r\n", self.token()?)))
     }
 
-    /// Puts a service of a `kind` into the catalog.
+    /// Registers a service of type `kind` in the catalog, with `url` as its public endpoint.
     pub(crate) fn announce(&self, kind: &str, url: &str) -> Result<()> {
         let api = self.asked(self.api)?;
         let post = |path, body: Value| {
@@ -135,7 +135,7 @@ impl Keystone {
         post("/v3/endpoints", json!({"endpoint": endpoint})).map(drop)
     }
 
-    /// Our settings for it.
+    /// Returns the Glimpse settings for authenticating against this Keystone.
     pub(crate) fn of_glimpse(&self) -> String {
         format!(
             "[auth]\nmode = \"keystone\"\n[auth.keystone]\nauth_url = \"http://127.0.0.1:{}/v3\"
@@ -144,7 +144,7 @@ username = \"admin\"\npassword = \"{PASSWORD}\"\nproject_name = \"admin\"\n",
         )
     }
 
-    /// The reference's.
+    /// Returns the Glance settings for authenticating against this Keystone.
     pub(crate) fn of_reference(&self) -> String {
         let url = format!("http://127.0.0.1:{}", self.api.port);
         format!(

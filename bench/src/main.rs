@@ -1,10 +1,12 @@
-//! Two programs in one: the load harness for operators of image services (`harness`; `README.md` is its manual), and the
-//! side-by-side runs: Glimpse beside its peers on the same machine, interleaved, medians.
+//! `glimpse-bench` contains two tools.
 //!
-//! `glimpse-bench node` installs and starts the reference service and nginx itself, runs the rows
-//! of the table, prints it and writes `target/bench/node.json` (`node-rows.json` for some of them);
-//! `api` likewise, with a Keystone. A row whose peer did not run does not hold (`holds` is null), and
-//! the exit code is 1.
+//! The first is a load harness for operators of image services. Its code is in `harness` and its manual is `README.md`.
+//!
+//! The second is a set of side-by-side benchmarks that compare Glimpse with baseline systems on the same machine, using
+//! interleaved rounds and reporting medians. For example, `glimpse-bench node` installs and starts Glance and nginx,
+//! runs each benchmark (one row of the result table), prints the table and writes `target/bench/node.json`, or
+//! `node-rows.json` if only some rows were selected. `glimpse-bench api` does the same with a Keystone. If a row's
+//! baseline did not run, the row does not pass (`holds` is null) and the exit code is 1.
 
 mod api;
 mod awake;
@@ -91,17 +93,17 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// Seconds of one measurement.
+    /// Returns the duration of one measurement in seconds.
     fn seconds(&self) -> f64 {
         if self.quick { 1.0 } else { 3.0 }
     }
 
-    /// Images in the large registry.
+    /// Returns the number of images in the large registry.
     fn many(&self) -> usize {
         if self.quick { 100_000 } else { 1_000_000 }
     }
 
-    /// Bytes of the large object.
+    /// Returns the size of the large test image in bytes.
     fn object_bytes(&self) -> u64 {
         if self.quick { 256 << 20 } else { 1 << 30 }
     }
@@ -150,7 +152,7 @@ fn run(
     options.dir = options.dir.canonicalize()?;
     options.glimpse = options.glimpse.canonicalize()?;
     let results = rows(&options)?;
-    // A part of the table does not take the whole one's place.
+    // A partial run must not overwrite the results of a full run.
     let file = match options.row.is_empty() {
         true => format!("{table}.json"),
         false => format!("{table}-rows.json"),

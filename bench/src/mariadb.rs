@@ -1,4 +1,4 @@
-//! A MariaDB from Debian's packages, whose commits are durable.
+//! Runs a MariaDB server from Debian's packages, configured for durable commits.
 
 use std::{
     path::Path,
@@ -10,14 +10,14 @@ use anyhow::Result;
 
 use crate::process::{self, Process};
 
-/// One that runs.
+/// A running MariaDB server.
 pub(crate) struct MariaDb {
     pub(crate) process: Process,
     pub(crate) port: u16,
 }
 
 impl MariaDb {
-    /// With an empty database `glance`, and a buffer `pool` of that size.
+    /// Starts a server with an empty database named `glance`. `pool` is the size of the InnoDB buffer pool.
     pub(crate) fn start(dir: &Path, pool: &str) -> Result<Self> {
         process::install("mariadbd", &["mariadb-server"])?;
         let data = dir.join("database");
@@ -64,12 +64,12 @@ impl MariaDb {
         format!("mysql://glance:glance@127.0.0.1:{}/glance", self.port)
     }
 
-    /// Runs statements; what they give.
+    /// Runs SQL statements and returns their output.
     pub(crate) fn sql(&self, statements: &str) -> Result<String> {
         process::output(self.client("mariadb").args(["-N", "-e", statements]))
     }
 
-    /// Has all rows read, for nobody.
+    /// Dumps the whole database and discards the output, so that every row is read.
     pub(crate) fn dump(&self) -> Result<()> {
         process::run(
             self.client("mariadb-dump")

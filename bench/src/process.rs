@@ -1,4 +1,5 @@
-//! Processes: started in a group of their own, ended by that group only, and read through /proc.
+//! Manages child processes. Each runs in its own process group and is signalled only through that group. CPU and memory
+//! use are read from `/proc`.
 
 use std::{
     collections::HashMap,
@@ -13,13 +14,13 @@ use std::{
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, kill_process_group};
 
-/// A running peer; ended when dropped.
+/// A running child process, which is stopped on drop.
 pub(crate) struct Process {
     child: Child,
 }
 
 impl Process {
-    /// Starts `command` in its own process group, its output going to `log`.
+    /// Starts `command` in its own process group, with its output redirected to `log`.
     pub(crate) fn start(mut command: Command, log: &Path) -> Result<Self> {
         let out = File::create(log)?;
         let child = command
@@ -36,7 +37,7 @@ impl Process {
         self.child.id()
     }
 
-    /// Waits until the port takes connections.
+    /// Waits until `port` accepts connections. Fails if the process exits or the deadline passes first.
     pub(crate) fn wait_port(&mut self, port: u16, deadline: Duration) -> Result<()> {
         let end = Instant::now() + deadline;
         while Instant::now() < end {
@@ -46,19 +47,19 @@ impl Process {
             if let Some(status) = self.child.try_wait()? {
                 bail!("it ended before it listened on port {port}: {status}");
             }
-            // Short: it is an error of what is measured.
+            // Poll often, because the interval adds error to measured startup times.
             std::thread::sleep(Duration::from_micros(200));
         }
         bail!("port {port} did not open within {deadline:?}")
     }
 
-    /// kill -9 of the group.
+    /// Sends SIGKILL to the process group and waits for the child to exit.
     pub(crate) fn kill(&mut self) {
         self.signal(Signal::KILL);
         let _ = self.child.wait();
     }
 
-    /// SIGTERM, then kill -9 past a deadline.
+    /// Sends SIGTERM to the process group, followed by SIGKILL if the child has not exited after 15 seconds.
     pub(crate) fn stop(&mut self) {
         self.signal(Signal::TERM);
         let end = Instant::now() + Duration::from_secs(15);
@@ -71,7 +72,7 @@ impl Process {
         self.kill();
     }
 
-    /// Has it hang for as long as `meanwhile` takes.
+    /// Suspends the process group while `meanwhile` runs.
     pub(crate) fn paused<T>(&self, meanwhile: impl FnOnce() -> T) -> T {
         self.signal(Signal::STOP);
         let result = meanwhile();
@@ -94,7 +95,7 @@ impl Drop for Process {
     }
 }
 
-/// The process and all its descendants.
+/// Returns the PIDs of a process and all its descendants.
 fn tree(root: u32) -> Vec<u32> {
     let mut parents = HashMap::new();
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
@@ -113,7 +114,7 @@ fn tree(root: u32) -> Vec<u32> {
     all
 }
 
-/// Field of /proc/PID/stat, counted from the state (0) on.
+/// Returns a numeric field of `/proc/PID/stat`. Field 0 is the process state.
 fn stat_field(pid: u32, field: usize) -> Option<u64> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     text.rsplit_once(") ")?
@@ -124,23 +125,24 @@ fn stat_field(pid: u32, field: usize) -> Option<u64> {
         .ok()
 }
 
-/// User and system CPU seconds of the process and its descendants, by the scheduler's exact count.
+/// Returns the user and system CPU seconds of a process and its descendants, as accounted by the scheduler.
 pub(crate) fn cpu_seconds(root: u32) -> f64 {
     tree(root).into_iter().map(cpu_seconds_alone).sum()
 }
 
-/// The same without its descendants.
+/// Returns the user and system CPU seconds of a process, excluding its descendants.
 pub(crate) fn cpu_seconds_alone(pid: u32) -> f64 {
     let ticks = stat_field(pid, 11).unwrap_or(0) + stat_field(pid, 12).unwrap_or(0);
     ticks as f64 / rustix::param::clock_ticks_per_second() as f64
 }
 
-/// Anonymous resident bytes of the process and its descendants.
+/// Returns the anonymous resident memory of a process and its descendants, in bytes.
 pub(crate) fn rss_anon(root: u32) -> u64 {
     resident(root, "RssAnon:")
 }
 
-/// All resident bytes of them; pages that they share count for each.
+/// Returns the total resident memory of a process and its descendants, in bytes. Shared pages are counted once per
+/// process.
 pub(crate) fn rss(root: u32) -> u64 {
     resident(root, "VmRSS:")
 }
@@ -159,7 +161,7 @@ fn resident(root: u32, kind: &str) -> u64 {
     tree(root).into_iter().filter_map(of).sum()
 }
 
-/// Ties every thread of the process and its descendants to one CPU (`None`: to all).
+/// Pins every thread of a process and its descendants to one CPU, or allows all CPUs if `cpu` is `None`.
 pub(crate) fn pin(root: u32, cpu: Option<usize>) -> Result<()> {
     let mut set = rustix::thread::CpuSet::new();
     match cpu {
@@ -187,12 +189,12 @@ pub(crate) fn pin(root: u32, cpu: Option<usize>) -> Result<()> {
     Ok(())
 }
 
-/// Runs a command to its end; an error with its output when it fails.
+/// Runs a command to completion. If it fails, the error includes its output.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
     output(command).map(drop)
 }
 
-/// The same, for what it prints.
+/// Runs a command to completion and returns its standard output. If it fails, the error includes its output.
 pub(crate) fn output(command: &mut Command) -> Result<String> {
     let output = command
         .output()
@@ -208,8 +210,8 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// The environment of this name below `dir`, with these packages of the Python index; made unless
-/// `program` is in it.
+/// Returns the path of the Python virtual environment `name` in `dir`. Unless it already contains `program`, it is
+/// created and `packages` are installed from PyPI.
 pub(crate) fn venv(dir: &Path, name: &str, program: &str, packages: &[&str]) -> Result<PathBuf> {
     let venv = dir.join(name);
     let bin = venv.join("bin");
@@ -223,7 +225,7 @@ pub(crate) fn venv(dir: &Path, name: &str, program: &str, packages: &[&str]) -> 
     Ok(venv)
 }
 
-/// Installs Debian packages unless `program` is there.
+/// Installs Debian packages unless `program` is already installed.
 pub(crate) fn install(program: &str, packages: &[&str]) -> Result<()> {
     if ["/usr/bin", "/usr/sbin", "/usr/local/bin"]
         .iter()
@@ -240,7 +242,7 @@ pub(crate) fn install(program: &str, packages: &[&str]) -> Result<()> {
         .args(packages))
 }
 
-/// Two of them, for API and admin.
+/// Reserves two loopback ports, for a node's API and admin endpoints.
 pub(crate) fn free_ports() -> Result<[u16; 2]> {
     Ok([free_port()?, free_port()?])
 }

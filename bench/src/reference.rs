@@ -1,5 +1,5 @@
-//! The peer for the API: the reference image service from the Python package index, under uwsgi
-//! (two processes of four threads) over MariaDB, with the pipeline that asks nobody for a token.
+//! The baseline for the API benchmarks: Glance from PyPI, running under uWSGI (two processes with four threads each) on
+//! MariaDB. By default it uses the pipeline without authentication.
 
 use std::{
     path::Path,
@@ -25,19 +25,19 @@ const PACKAGES: [&str; 6] = [
     "setuptools",
 ];
 
-/// The name of its Python environment.
+/// The name of Glance's Python virtual environment.
 pub(crate) const VENV: &str = "venv-reference";
-/// The policy by which everybody may do everything.
+/// A policy that treats every caller as an admin.
 pub(crate) const ALL_ADMINS: &str = "\"context_is_admin\": \"@\"\n";
 
-/// The running reference service and its database.
+/// A running Glance service and its database.
 pub(crate) struct Reference {
     pub(crate) process: Process,
     pub(crate) api: Api,
     pub(crate) database: MariaDb,
 }
 
-/// Has a shell run `command` while the reference runs; the exit code is the command's.
+/// Runs a shell command while Glance is running, and returns the command's exit code.
 #[tokio::main]
 pub(crate) async fn beside(dir: &Path, command: &str) -> Result<ExitCode> {
     std::fs::create_dir_all(dir)?;
@@ -59,12 +59,13 @@ pub(crate) async fn beside(dir: &Path, command: &str) -> Result<ExitCode> {
 }
 
 impl Reference {
-    /// Installs and starts both, asking nobody for a token; state is made anew.
+    /// Installs Glance and its database if necessary, and starts them with fresh state and no authentication.
     pub(crate) fn start(dir: &Path) -> Result<Self> {
         Self::start_with(dir, "", ALL_ADMINS)
     }
 
-    /// The same with more settings, as sections of its configuration, and this policy.
+    /// Starts Glance and its database with fresh state, the given policy, and `settings` appended to Glance's
+    /// configuration file.
     pub(crate) fn start_with(dir: &Path, settings: &str, policy: &str) -> Result<Self> {
         let venv = process::venv(dir, VENV, "glance-manage", &PACKAGES)?;
         let bin = venv.join("bin");

@@ -1,24 +1,25 @@
-//! One row of a table: ours, the peer's, their ratio and the bar.
+//! The result table of the side-by-side benchmarks. Each row holds Glimpse's value, the baseline's value, their ratio
+//! and the target that must be met.
 
 use std::path::Path;
 
 use anyhow::Result;
 use serde::Serialize;
 
-/// Which way a ratio has to lie.
+/// The target that a row must meet to pass.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Bar {
-    /// `ours / peer` at least this.
+    /// `ours / peer` must be at least this ratio.
     AtLeast(f64),
-    /// `ours / peer` at most this.
+    /// `ours / peer` must be at most this ratio.
     AtMost(f64),
-    /// `ours` below so many of the row's units; the peer must have run all the same.
+    /// `ours` must be below this value, in the row's unit. The baseline must still have run.
     Below(f64),
-    /// Shown beside the row's other figure; any ratio will do, but the peer must have run.
+    /// The row is informational. Any ratio passes, but the baseline must have run.
     Shown,
 }
 
-/// One figure beside its peer's.
+/// One result of Glimpse, compared with that of a baseline (`peer`).
 #[derive(Debug, Serialize)]
 pub(crate) struct Row {
     id: &'static str,
@@ -32,7 +33,7 @@ pub(crate) struct Row {
 }
 
 impl Row {
-    /// A row from the rounds of both sides; medians. A side without rounds did not run.
+    /// Builds a row from the median of each side's rounds. An empty slice means that the side did not run.
     pub(crate) fn new(
         id: &'static str,
         what: impl Into<String>,
@@ -61,20 +62,20 @@ impl Row {
         }
     }
 
-    /// A row that could not be measured to its end: it does not hold.
+    /// Returns a failing row for a benchmark that ended with an error.
     pub(crate) fn broken(id: &'static str) -> Self {
         Self::new(id, "broken off; see above", "", &[], &[], Bar::Shown)
     }
 }
 
-/// The middle one.
+/// Returns the median, or `None` if there are no values. For an even count it is the upper of the two middle values.
 pub(crate) fn median(values: &[f64]) -> Option<f64> {
     let mut values = values.to_vec();
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied()
 }
 
-/// Prints the table and writes it as JSON; whether all rows hold.
+/// Prints the table, writes it to `file` as JSON, and returns whether every row passed.
 pub(crate) fn report(rows: &[Row], file: &Path) -> Result<bool> {
     println!(
         "\n{:<16} {:<62} {:>12} {:>12} {:<12} {:>9} {:>11}  holds",

@@ -1,5 +1,5 @@
-//! The peers for serving: servers of the files of a folder, and caches before an origin. Each has one worker,
-//! for the one CPU of a pinned run.
+//! The baseline HTTP servers for the serving benchmarks: static file servers, and caches in front of an origin. Each
+//! has one worker, since a pinned run has one CPU.
 
 use std::{
     fs,
@@ -16,39 +16,40 @@ use crate::{
     process::{self, Process},
 };
 
-/// Bytes a second.
+/// Per-connection rate limit of the origin's `/slow/` path, in bytes per second.
 const SLOW: u32 = 200_000_000;
 
-/// The size of nginx's slices, and that which has it keep objects whole.
+/// The nginx slice size. `NO_SLICES` makes nginx cache whole objects instead.
 pub(crate) const SLICE: &str = "4m";
 pub(crate) const NO_SLICES: &str = "0";
 
-/// Has nginx ask the upstream `o` over connections that it keeps.
+/// The nginx directives that proxy requests to the upstream `o` over keep-alive connections.
 const PASS: &str = "proxy_http_version 1.1; proxy_set_header Connection ''; proxy_pass http://o;";
 
-/// A running server of the web.
+/// A running HTTP server.
 pub(crate) struct Server {
     pub(crate) process: Process,
     pub(crate) api: Api,
-    /// One line for each answer: the bytes of its body.
+    /// The access log, which has one line per response with the size of its body. Only an origin writes it.
     log: PathBuf,
 }
 
 impl Server {
-    /// nginx over the files of a folder, which the kernel sends.
+    /// Starts nginx serving the files in `root` with `sendfile`.
     pub(crate) fn nginx(dir: &Path, root: &Path) -> Result<Self> {
         let server = format!("sendfile on; root {};", root.display());
         start_nginx(dir, "nginx", &server, "")
     }
 
-    /// The same, which reads them into buffers.
+    /// Starts nginx serving the files in `root` through buffers, without `sendfile`.
     pub(crate) fn nginx_buffered(dir: &Path, root: &Path) -> Result<Self> {
         let root = root.display();
         let server = format!("sendfile off; output_buffers 2 256k; root {root};");
         start_nginx(dir, "nginx-buffered", &server, "")
     }
 
-    /// nginx that counts what is read from it. Below `/slow/` a connection gets [`SLOW`] at most.
+    /// Starts nginx as an origin that logs the bytes it sends. Under `/slow/`, each connection is limited to [`SLOW`]
+    /// bytes per second.
     pub(crate) fn origin(dir: &Path, root: &Path) -> Result<Self> {
         let (log, root) = (log_of(dir, "origin"), root.display());
         let server = format!(
@@ -59,7 +60,8 @@ impl Server {
         start_nginx(dir, "origin", &server, "")
     }
 
-    /// nginx as a cache that fetches slices of that size, each once at a time, and keeps all whatever the origin says.
+    /// Starts nginx as a cache that fetches slices of the given size. It coalesces concurrent fetches of a slice, and
+    /// caches everything regardless of the origin's `Cache-Control` and `Vary` headers.
     pub(crate) fn nginx_slices(dir: &Path, origin: SocketAddr, slice: &str) -> Result<Self> {
         let name = format!("nginx-slices-{slice}");
         let http = format!(
@@ -67,7 +69,7 @@ impl Server {
   upstream o {{ server {origin}; keepalive 64; }}",
             dir.join(&name).join("kept").display(),
         );
-        // With `tcp_nopush` each range of 64 KiB from its cache waits 40 ms for an acknowledgement.
+        // With `tcp_nopush`, every cached 64 KiB range would wait 40 ms for an ACK.
         let server = format!(
             "sendfile on; tcp_nopush off; location / {{ slice {slice}; proxy_cache c; proxy_cache_key $uri$is_args$args$slice_range;
     proxy_set_header Range $slice_range; proxy_cache_valid 200 206 1h; proxy_ignore_headers Cache-Control Vary;
@@ -76,7 +78,7 @@ impl Server {
         start_nginx(dir, &name, &server, &http)
     }
 
-    /// nginx that passes all on, and keeps nothing but its connections.
+    /// Starts nginx as a non-caching proxy with keep-alive connections to the origin.
     pub(crate) fn nginx_proxy(dir: &Path, origin: SocketAddr) -> Result<Self> {
         let http = format!(
             "upstream o {{ server {origin}; keepalive 64; keepalive_requests 1000000000; }}"
@@ -89,7 +91,7 @@ impl Server {
         )
     }
 
-    /// Varnish, which keeps all in memory and streams what it fetches.
+    /// Starts Varnish, which caches everything in memory and streams responses while it fetches them.
     pub(crate) fn varnish(dir: &Path, origin: SocketAddr) -> Result<Self> {
         install_varnish()?;
         let (port, rules) = (process::free_port()?, dir.join("varnish.vcl"));
@@ -108,7 +110,7 @@ sub vcl_backend_response {{ set beresp.ttl = 1d; set beresp.do_stream = true; re
         start(dir, "varnish", command, port)
     }
 
-    /// lighttpd over the files of a folder.
+    /// Starts lighttpd serving the files in `root`.
     pub(crate) fn lighttpd(dir: &Path, root: &Path) -> Result<Self> {
         process::install("lighttpd", &["lighttpd"])?;
         let (port, config) = (process::free_port()?, dir.join("lighttpd.conf"));
@@ -123,7 +125,7 @@ server.feature-flags = (\"server.h2proto\" => \"disable\")\nmimetype.assign = (\
         start(dir, "lighttpd", command, port)
     }
 
-    /// Bytes of bodies that it has sent since it started; of an origin.
+    /// Returns the body bytes that the server has sent since it started. Fails unless the server is an origin.
     pub(crate) fn sent(&self) -> Result<u64> {
         let log = fs::read_to_string(&self.log).context("only an origin counts")?;
         let bytes = log.lines().map(str::parse::<u64>);
@@ -135,17 +137,17 @@ fn log_of(dir: &Path, name: &str) -> PathBuf {
     dir.join(name).join("sent")
 }
 
-/// Installs it where it is missing.
+/// Installs nginx if it is missing.
 pub(crate) fn install_nginx() -> Result<()> {
     process::install("nginx", &["nginx-light"])
 }
 
-/// The same.
+/// Installs Varnish if it is missing.
 pub(crate) fn install_varnish() -> Result<()> {
     process::install("varnishd", &["varnish"])
 }
 
-/// `server` and `http` are what stands in those blocks besides.
+/// Starts nginx with `server` and `http` as extra directives in the blocks of those names.
 fn start_nginx(dir: &Path, name: &str, server: &str, http: &str) -> Result<Server> {
     install_nginx()?;
     let own = dir.join(name);

@@ -1,9 +1,11 @@
-//! The load harness as operators use it: the program, a real node, and what it says of it.
+//! End-to-end tests of the load harness. They run the program against real nodes, as an operator would, and check what
+//! it reports.
 //!
-//! `GLIMPSE_BIN` names the node's program; `cargo xtask test --stage harness` builds it and sets it. A machine that is busy
-//! with other things slows both down: exit code 4 is then as good as 0, but for the proof that a stall is seen.
+//! `GLIMPSE_BIN` must point to the node binary; `cargo xtask test --stage harness` builds it and sets the variable. A
+//! busy machine slows down both the harness and the node, so exit code 4 (the load generator was the bottleneck) is
+//! accepted like 0, except in the self-check test.
 
-// Clippy's exemption covers test functions only, not what they call.
+// Clippy's exemption for tests covers only the test functions, not their helpers.
 #![allow(clippy::expect_used)]
 
 use std::{path::Path, process::Stdio};
@@ -12,10 +14,10 @@ use glimpse_tests::{Fault, Line, Node, Setup, Signal, eventually, free_port};
 use serde_json::Value;
 use tokio::process::{Child, Command};
 
-/// How often the proof that a stall is seen is tried on a busy machine, for 6 seconds each time.
+/// Maximum number of self-check attempts on a busy machine. Each takes 6 seconds.
 const ATTEMPTS: usize = 15;
 
-/// What came of a run of the program.
+/// The exit code and combined output of one run of the program.
 struct Ran {
     code: Option<i32>,
     output: String,
@@ -37,7 +39,7 @@ async fn ran(words: &[&str]) -> Ran {
 }
 
 impl Ran {
-    /// It could be made, and nothing was wrong but that this machine may be busy.
+    /// Asserts that the run succeeded, allowing for the exit code that reports a busy machine.
     fn well(self) -> Self {
         assert!(
             matches!(self.code, Some(0 | 4)),
@@ -49,7 +51,7 @@ impl Ran {
     }
 }
 
-/// A cluster whose nodes share a store.
+/// Starts a cluster of three nodes that share a store.
 async fn three_nodes(shared: &Path) -> [Node; 3] {
     let ports = [free_port(), free_port(), free_port()];
     let store = shared.join("images").display().to_string();
@@ -60,7 +62,8 @@ async fn three_nodes(shared: &Path) -> [Node; 3] {
     tokio::join!(member(0), member(1), member(2)).into()
 }
 
-/// A run of one small image in which one node stands for two, of which the first is stopped and started.
+/// Returns the arguments for a `node-kill` run with one small image. The same node is given as both endpoints, and the
+/// commands stop and start the first.
 fn node_kill<'w>(endpoint: &'w str, time: &'w str, stop: &'w str, start: &'w str) -> Vec<&'w str> {
     let mut words = vec!["run", "node-kill", "--images", "1", "--size", "1MiB"];
     words.extend(["--endpoint", endpoint, "--endpoint", endpoint]);
@@ -79,7 +82,7 @@ fn send(running: &Child, signal: Signal) {
     rustix::process::kill_process(pid.expect("an id"), signal).expect("it runs");
 }
 
-/// No image is left at the node.
+/// Returns whether the node has no images.
 async fn is_empty(node: &Node) -> bool {
     let images = node.client().get("/v2/images").await.expect(200).json();
     images["images"] == Value::Array(Vec::new())
@@ -118,7 +121,7 @@ async fn a_run_says_what_clients_saw_and_leaves_nothing() {
     ran(&words).await.well();
     let found = json(&outcome);
     let due = found["requests"]["due"].as_u64().unwrap();
-    // 200 expected, give or take 14.
+    // The expected count is 200, with a standard deviation of 14.
     assert!((120..280).contains(&due), "{due}");
     assert_eq!(found["requests"]["succeeded"], due, "{}", found["failures"]);
     assert_eq!(found["latencies"]["range.first-byte"]["count"], due);
@@ -135,7 +138,7 @@ async fn a_run_says_what_clients_saw_and_leaves_nothing() {
     assert!(!report.contains("secret") && !found.to_string().contains("secret"));
     assert!(is_empty(&node).await);
 
-    // The same seed asks the same, so that a run can be compared with one before.
+    // The same seed produces the same requests, so that runs can be compared.
     let again = folder.join("again.json").display().to_string();
     let words = words.map(|word| if word == files[0] { &again } else { word });
     ran(&words).await.well();
@@ -185,7 +188,7 @@ async fn a_trace_says_when_requests_come() {
         let values = values.as_array().unwrap().iter();
         counts[slice] += values.map(|value| value[1].as_u64().unwrap()).sum::<u64>();
     }
-    // By half seconds.
+    // Each slice covers half a second.
     assert_eq!(counts, [1, 2, 1, 0]);
 }
 
@@ -223,8 +226,8 @@ async fn every_scenario_of_one_endpoint_runs() {
 #[tokio::test]
 async fn one_wrong_bit_fails_a_run() {
     let node = Node::start().await;
-    // Past the upload and the first read of the only image: in the midst of a later download. They come one after the
-    // other, so that a connection has more than one.
+    // Flip a bit in the middle of a later download, after the upload and the first read of the only image. Downloads
+    // run one at a time, so that one connection carries several.
     let line = Line::start(node.address(), Fault::Flip, 9 << 20, 1).await;
     let outcome = node.folder().join("run.json").display().to_string();
     let ran = ran(&[
@@ -281,7 +284,7 @@ async fn thresholds_set_the_exit_code() {
 
 #[tokio::test]
 async fn a_store_that_counts_tells_the_amplification() {
-    // The node is configured as the manual says.
+    // Configure the node with the example from the manual.
     let manual = include_str!("../README.md");
     let mut blocks = manual.split("```\n");
     let config = blocks.find(|block| block.starts_with("[api]"));
@@ -314,7 +317,7 @@ async fn a_store_that_counts_tells_the_amplification() {
     ];
     ran(&words).await.well();
     let found = json(Path::new(&outcome));
-    // Two bursts of eight, each for an image of its own.
+    // There are two bursts of eight requests, and each burst reads its own image.
     assert_eq!(found["store"]["distinct_bytes"], 2 * (3 << 20));
     let amplification = found["store"]["amplification"].as_f64().unwrap();
     assert!((1.0..1.5).contains(&amplification), "{amplification}");
@@ -329,7 +332,8 @@ async fn a_killed_node_is_a_silence_and_other_nodes_are_asked() {
     let file = |name: &str| shared.path().join(name).display().to_string();
     let (wanted, started, outcome) = (file("wanted"), file("started"), file("run.json"));
     let stop = format!("test {{n}} = 1 && kill -9 {}", first.pid());
-    // The test starts it: it would outlive the test else.
+    // The start command only signals the test, which restarts the node. A node started by the command would outlive
+    // the test.
     let start = format!("touch {wanted}; until test -e {started}; do sleep 0.05; done");
     let words = [
         "run",
@@ -386,7 +390,7 @@ async fn a_rolling_restart_stops_one_node_after_the_other_and_fails_no_request()
         std::fs::write(file(&format!("pid-{number}")), node.pid().to_string()).expect("a file");
     }
     let stop = format!("kill $(cat {}{{n}})", file("pid-"));
-    // The test starts them, as above.
+    // The test restarts the nodes itself, so that they do not outlive it.
     let (wanted, started) = (file("wanted-"), file("started-"));
     let start = format!("touch {wanted}{{n}}; until test -e {started}{{n}}; do sleep 0.05; done");
     let endpoints = nodes
@@ -406,7 +410,8 @@ async fn a_rolling_restart_stops_one_node_after_the_other_and_fails_no_request()
             eventually("the wish for a start", exists).await;
             assert!(node.wait_for_exit().await.success(), "{}", node.log());
             if number == 1 {
-                // A restart can fit between two requests. This node stays down until one has failed on its port.
+                // A restart could fit between two requests, so keep this node down until a request to its port has
+                // failed.
                 let port = tokio::net::TcpListener::bind(node.address()).await.unwrap();
                 let request =
                     tokio::time::timeout(std::time::Duration::from_secs(60), port.accept());
@@ -447,7 +452,7 @@ async fn a_run_whose_images_cannot_be_removed_is_told_all_the_same() {
     let endpoint = format!("http://{}", node.address());
     let file = |name: &str| node.folder().join(name).display().to_string();
     let (outcome, report) = (file("run.json"), file("run.html"));
-    // Two thirds of the way it is gone for good.
+    // The start command, which runs two thirds of the way through, kills the node permanently.
     let start = format!("kill -9 {}", node.pid());
     let mut words = node_kill(&endpoint, "3s", "true", &start);
     words.extend(["--json", &outcome, "--html", &report]);
@@ -475,7 +480,7 @@ async fn what_would_spoil_a_run_is_said_before_images_are_made() {
         ("--metrics", &elsewhere, "neither process_cpu_seconds_total"),
     ] {
         let words = ["run", "metadata", "--endpoint", &endpoint, option, value];
-        // To make so many would take very long.
+        // Creating this many images would take very long, so the error must come first.
         let ran = ran(&[&words[..], &["--images", "1000000"]].concat()).await;
         assert_eq!(ran.code, Some(1), "{}", ran.output);
         assert!(ran.output.contains(why), "{}", ran.output);
@@ -537,7 +542,7 @@ async fn an_interrupted_run_removes_its_images_and_clean_those_of_a_killed_one()
 async fn a_server_that_stops_for_a_moment_is_seen() {
     for _ in 0..ATTEMPTS {
         let ran = ran(&["self-check"]).await;
-        // This machine added delays of its own: nothing is proven yet.
+        // The machine added its own delays, so this attempt is inconclusive.
         if ran.code == Some(4) {
             continue;
         }
@@ -547,7 +552,7 @@ async fn a_server_that_stops_for_a_moment_is_seen() {
             let value = line.and_then(|line| line.split_whitespace().next());
             value.expect("a figure").parse().expect("a number")
         };
-        // It stops for 200 ms in each second, which a hundredth of the requests meets at its beginning.
+        // The server stalls for 200 ms every second, and 1% of the requests arrive at the very start of a stall.
         let (open, closed) = ("p99 of the open loop", "p99 of a closed loop");
         assert!(milliseconds(open) > 180.0, "{}", ran.output);
         assert!(

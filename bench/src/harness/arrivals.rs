@@ -1,22 +1,24 @@
-//! When requests are due. All of it is known before a run begins: what comes next never waits for what came before, as
-//! with the clients of a real service.
+//! Computes when each request is due.
+//!
+//! The whole schedule is fixed before the run starts. As with the clients of a real service, a request never waits for
+//! an earlier one to finish.
 
 use std::{path::PathBuf, str::FromStr, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use glimpse_replication::random::Random;
 
-/// Requests of one run at most: the plan lies in memory.
+/// Maximum number of requests in one run. The whole schedule is held in memory.
 const MOST: f64 = 10e6;
 
-/// How requests come.
+/// The arrival pattern of requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Arrivals {
-    /// Each for itself, at random.
+    /// Requests arrive independently, at random times.
     Poisson,
-    /// Many at the same moment, in even distances.
+    /// Requests arrive in simultaneous groups, at regular intervals.
     Burst,
-    /// At the times that a file lists.
+    /// Requests arrive at the times listed in a file.
     Trace(PathBuf),
 }
 
@@ -43,27 +45,27 @@ impl std::fmt::Display for Arrivals {
     }
 }
 
-/// How many come, and for how long.
+/// The request rate and the duration of a run.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Pace {
-    /// Requests a second, on the average.
+    /// Average number of requests per second.
     pub(crate) rate: f64,
-    /// Requests of a burst.
+    /// Number of requests in each burst.
     pub(crate) burst: u32,
     pub(crate) duration: Duration,
 }
 
-/// One request to come.
+/// One scheduled request.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Arrival {
-    /// Since the beginning of the run.
+    /// When the request is due, relative to the start of the run.
     pub(crate) due: Duration,
-    /// Number of the burst; one that comes alone is one of its own.
+    /// Index of the request's burst. A request that arrives alone counts as its own burst.
     pub(crate) burst: u32,
 }
 
 impl Arrivals {
-    /// All of a run, in their order.
+    /// Generates all arrivals of a run, in time order.
     pub(crate) fn draw(&self, pace: &Pace, numbers: &mut Random) -> Result<Vec<Arrival>> {
         let seconds = pace.duration.as_secs_f64();
         if !matches!(self, Self::Trace(_)) {
@@ -111,7 +113,7 @@ impl Arrivals {
     }
 }
 
-/// Seconds, one number a line; `#` begins a remark.
+/// Parses a trace with one time in seconds per line. `#` starts a comment.
 fn parse_trace(text: &str) -> Result<Vec<f64>> {
     let mut all = Vec::new();
     for (number, line) in text.lines().enumerate() {
@@ -128,7 +130,7 @@ fn parse_trace(text: &str) -> Result<Vec<f64>> {
     Ok(all)
 }
 
-/// A number from 0 to 1, without 1.
+/// Returns a random number that is at least 0 and less than 1.
 pub(crate) fn part(numbers: &mut Random) -> f64 {
     (numbers.next_u64() >> 11) as f64 / (1_u64 << 53) as f64
 }
@@ -150,9 +152,9 @@ mod tests {
     fn poisson_arrivals_have_their_rate_and_spread_and_follow_from_the_seed() {
         let draw = |seed| Arrivals::Poisson.draw(&pace(1000.0, 1, 100), &mut Random::new(seed));
         let all = draw(1).unwrap();
-        // 100,000 expected, give or take 316.
+        // The expected count is 100,000, with a standard deviation of 316.
         assert!((98_000..102_000).contains(&all.len()), "{}", all.len());
-        // Gaps longer than the mean: 1 of e.
+        // The expected fraction of gaps longer than the mean is 1/e.
         let long = all
             .windows(2)
             .filter(|two| two[1].due - two[0].due > Duration::from_millis(1));

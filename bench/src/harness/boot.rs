@@ -1,4 +1,4 @@
-//! What a guest reads of its image while it boots, one read after the other.
+//! The sequence of reads that a guest makes from its image while it boots, either synthetic or loaded from a trace.
 
 use std::path::Path;
 
@@ -12,21 +12,21 @@ pub(crate) type Read = (u64, u64);
 
 const MIB: u64 = 1 << 20;
 
-/// Reads of the built-in boot that are scattered over the image.
+/// Number of scattered small reads in the built-in boot sequence.
 const SCATTERED: u32 = 150;
 
-/// Places of an image around which a boot reads: programs lie together.
+/// Number of regions in which the scattered reads cluster, since programs are stored close together on disk.
 const PLACES: u64 = 12;
 
-/// A boot as that of a small Linux guest looks from below: the partition table and loader, the kernel and its first file
-/// system in a row, then many small reads around a few places. Always the same for images of one size.
+/// Returns reads that resemble the boot of a small Linux guest: the partition table and boot loader, then the kernel
+/// and initial file system sequentially, then many small reads in a few regions. The result depends only on `size`.
 pub(crate) fn built_in(size: u64) -> Vec<Read> {
     let mut reads = vec![(0, MIB)];
     let kernel = size / 16 / MIB * MIB;
     reads.extend((0..size.div_ceil(16 * MIB).min(48)).map(|step| (kernel + step * MIB, MIB)));
     let mut numbers = Random::new(1);
     for _ in 0..SCATTERED {
-        // From 4 to 256 KiB, evenly over the orders of magnitude.
+        // A power of two from 4 to 256 KiB, each equally likely.
         let length = 4096 << (part(&mut numbers) * 7.0) as u32;
         let place = size / PLACES * numbers.below(PLACES);
         reads.push((
@@ -37,7 +37,7 @@ pub(crate) fn built_in(size: u64) -> Vec<Read> {
     within(reads, size)
 }
 
-/// Reads that were recorded: an offset and a length in bytes on each line; `#` begins a remark.
+/// Loads recorded reads from a file with an offset and a length in bytes on each line. `#` starts a comment.
 pub(crate) fn recorded(file: &Path, size: u64) -> Result<Vec<Read>> {
     let text = glimpse_text::read_at_most(file, 1 << 30);
     let text = text.with_context(|| format!("reading {}", file.display()))?;
@@ -71,7 +71,7 @@ fn parse(text: &str) -> Result<Vec<Read>> {
     Ok(reads)
 }
 
-/// Without what lies past the end.
+/// Clips the reads to an image of `size` bytes and drops those that become empty.
 fn within(reads: Vec<Read>, size: u64) -> Vec<Read> {
     let cut = |(offset, length): Read| (offset, length.min(size.saturating_sub(offset)));
     reads

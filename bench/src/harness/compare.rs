@@ -1,4 +1,4 @@
-//! Two runs beside each other: what became slower or faster.
+//! The `compare` command, which reports what became slower or faster between two runs.
 
 use std::{collections::BTreeSet, path::PathBuf, str::FromStr};
 
@@ -29,7 +29,7 @@ pub(crate) struct Options {
     fail: Vec<Limit>,
 }
 
-/// The most that a figure may grow.
+/// The maximum percentage by which a statistic may grow.
 #[derive(Debug, Clone, PartialEq)]
 struct Limit {
     figure: String,
@@ -50,7 +50,8 @@ impl FromStr for Limit {
 }
 
 impl Limit {
-    /// Where it was crossed. `alone`: figures of one run only, of which nobody knows how much they grew.
+    /// Returns a message for each statistic that exceeds this limit. `alone` names the statistics that only one run
+    /// has. They count as violations, because their growth is unknown.
     fn crossed(&self, rows: &[Row], alone: &[String]) -> Result<Vec<String>> {
         let suffix = format!(".{}", self.figure);
         let named = |figure: &str| figure == self.figure || figure.ends_with(&suffix);
@@ -71,7 +72,7 @@ impl Limit {
             let figure = &row.figure;
             let unknown = || format!("too little was measured to say how much {figure} grew");
             let (low, _) = row.interval.with_context(unknown)?;
-            // For sure: also at the lower end.
+            // Fail only if even the lower end of the confidence interval exceeds the limit.
             if low > self.percent {
                 crossed.push(format!("{figure} grew by more than {} %", self.percent));
             }
@@ -83,7 +84,7 @@ impl Limit {
 }
 
 impl Options {
-    /// Compares them; the exit code.
+    /// Compares the two runs, prints the result and returns the exit code.
     pub(crate) fn run(&self) -> Result<u8> {
         let (before, after) = (Outcome::read(&self.before)?, Outcome::read(&self.after)?);
         let rows = compare(&before.latencies, &after.latencies)?;
@@ -144,7 +145,7 @@ fn interval(row: &Row) -> String {
     }
 }
 
-/// In words.
+/// Summarizes the comparison in one sentence.
 fn verdict(rows: &[Row]) -> String {
     let count = |verdict: &str| rows.iter().filter(|row| row.verdict() == verdict).count();
     let all = rows.len();
@@ -159,7 +160,7 @@ fn verdict(rows: &[Row]) -> String {
     }
 }
 
-/// The other figures of both runs, for which there are no intervals.
+/// Returns the name, earlier value and later value of each statistic that has no confidence interval.
 fn beside(before: &Outcome, after: &Outcome) -> Vec<[String; 3]> {
     let (one, other) = (figures(before), figures(after));
     let mut names: Vec<&str> = Vec::new();
@@ -182,7 +183,7 @@ fn beside(before: &Outcome, after: &Outcome) -> Vec<[String; 3]> {
         .collect()
 }
 
-/// What makes a comparison worth less.
+/// Returns warnings about anything that makes the comparison less meaningful.
 fn remarks(before: &Outcome, after: &Outcome) -> Vec<String> {
     let mut all = Vec::new();
     if before.scenario != after.scenario {

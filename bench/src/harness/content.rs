@@ -1,5 +1,5 @@
-//! Data that proves itself: every byte follows from a key and its place, so that any part can be made and checked alone,
-//! at several GB/s, without a file to compare it with.
+//! Self-verifying test data. Every byte is derived from a key and its offset, so any range can be generated or verified
+//! on its own, at several GB/s and without a reference file.
 
 use std::{
     convert::Infallible,
@@ -15,21 +15,22 @@ use bytes::{Bytes, BytesMut};
 use glimpse_replication::random::Random;
 use http_body::{Body, Frame, SizeHint};
 
-/// What [`Random`] adds to its state for each number, by which its sequence can be entered anywhere.
+/// The amount that [`Random`] adds to its state for each number. Knowing it allows seeking to any position in the
+/// sequence.
 const STEP: u64 = 0x9E37_79B9_7F4A_7C15;
 
-/// Bytes that are compared at once: they stay in the first cache of a core.
+/// Number of bytes compared at a time, small enough to stay in a core's L1 cache.
 const PIECE: usize = 4 << 10;
 
-/// Bytes of one frame of a body.
+/// Maximum size of one HTTP body frame, in bytes.
 const FRAME: u64 = 256 << 10;
 
-/// The endless data of one key: the numbers of a random sequence, least byte first.
+/// An endless byte stream determined by a key: a pseudorandom sequence of 64-bit numbers in little-endian order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Content(pub(crate) u64);
 
 impl Content {
-    /// Writes what lies from `offset` on.
+    /// Fills `into` with the content that starts at `offset`.
     pub(crate) fn fill(self, offset: u64, into: &mut [u8]) {
         let mut numbers = Random::new(self.0.wrapping_add((offset / 8).wrapping_mul(STEP)));
         let skipped = (offset % 8) as usize;
@@ -49,7 +50,7 @@ impl Content {
         tail.copy_from_slice(&number[..tail.len()]);
     }
 
-    /// How many of these bytes are not what lies from `offset` on.
+    /// Counts the bytes of `data` that differ from the content that starts at `offset`.
     pub(crate) fn wrong(self, offset: u64, data: &[u8]) -> u64 {
         let (mut expected, mut at, mut wrong) = ([0; PIECE], offset, 0);
         for piece in data.chunks(PIECE) {
@@ -63,7 +64,7 @@ impl Content {
         wrong
     }
 
-    /// A part of it as the body of a request or an answer; what is sent is added to `sent`.
+    /// Returns a range of the content as a request or response body. The number of bytes sent is added to `sent`.
     pub(crate) fn body(self, part: std::ops::Range<u64>, sent: Arc<AtomicU64>) -> Sending {
         Sending {
             content: self,
@@ -73,7 +74,7 @@ impl Content {
     }
 }
 
-/// See [`Content::body`].
+/// An HTTP body that generates its data as it is sent. Created by [`Content::body`].
 pub(crate) struct Sending {
     content: Content,
     part: std::ops::Range<u64>,
@@ -140,7 +141,7 @@ mod tests {
             data[at] ^= 0x10;
         }
         assert_eq!(Content(7).wrong(11, &data), 4);
-        // Of another key, or from elsewhere, one of 256 is right by chance.
+        // With the wrong key or offset, only about one byte in 256 matches by chance.
         assert!(Content(8).wrong(11, &data) > 12_000);
         assert!(Content(7).wrong(12, &data) > 12_000);
     }

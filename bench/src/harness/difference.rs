@@ -1,8 +1,8 @@
-//! How much the times of two runs differ, and how sure that is.
+//! Estimates how much the latencies of two runs differ, with 95% confidence intervals.
 //!
-//! The intervals come from a bootstrap over the slices of both runs: they are put together anew, many times, from slices
-//! drawn at random, and the differences of those runs are looked at. Slices are drawn in rows of neighbours, since what
-//! slows one down often slows the next one down as well.
+//! The intervals come from a block bootstrap. Each run is rebuilt many times from randomly drawn time slices, and the
+//! rebuilt runs are compared. Slices are drawn in consecutive blocks, because whatever slows one slice often slows the
+//! next as well.
 
 use std::collections::BTreeMap;
 
@@ -11,33 +11,33 @@ use glimpse_replication::random::Random;
 
 use super::outcome::Latency;
 
-/// Runs that are put together anew.
+/// Number of bootstrap rounds.
 const ROUNDS: usize = 1000;
-/// Neighbours that are drawn together.
+/// Number of consecutive slices in one bootstrap block.
 const ROW: usize = 3;
-/// With fewer slices a run says nothing of its own spread,
+/// Minimum number of slices needed to estimate the variability of a run.
 const SLICES: usize = 8;
-/// and with fewer requests past a percentile nothing of that.
+/// Minimum number of requests beyond a percentile for that percentile to get a confidence interval.
 const PAST: f64 = 5.0;
-/// Differences that nobody would notice, in percent, are none.
+/// Differences up to this percentage are too small to notice and are treated as no difference.
 const LEAST: f64 = 1.0;
-/// What is compared of each histogram.
+/// The percentiles that are compared for each histogram.
 const PERCENTILES: [f64; 3] = [50.0, 90.0, 99.0];
 
-/// One figure of both runs.
+/// One statistic, compared between two runs.
 #[derive(Debug)]
 pub(crate) struct Row {
-    /// `download.first-byte.p99`
+    /// The name of the statistic, such as `download.first-byte.p99`.
     pub(crate) figure: String,
     pub(crate) before: f64,
     pub(crate) after: f64,
-    /// How much more it is, in percent, with the interval that holds 95 of 100 times. `None`: too little was measured.
+    /// The increase in percent. `interval` is its 95% confidence interval, or `None` if there are too few measurements.
     pub(crate) change: f64,
     pub(crate) interval: Option<(f64, f64)>,
 }
 
 impl Row {
-    /// In words.
+    /// Returns a short label that says whether the later run is slower or faster.
     pub(crate) fn verdict(&self) -> &'static str {
         match self.interval {
             None => "too short to tell",
@@ -48,10 +48,10 @@ impl Row {
     }
 }
 
-/// By operation and phase.
+/// Latencies, keyed by operation and phase.
 type Latencies = BTreeMap<String, Latency>;
 
-/// What both have, figure by figure.
+/// Compares every statistic that both runs have. Fails if they have none in common.
 pub(crate) fn compare(before: &Latencies, after: &Latencies) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for (name, earlier) in before {
@@ -91,7 +91,8 @@ pub(crate) fn compare(before: &Latencies, after: &Latencies) -> Result<Vec<Row>>
     Ok(rows)
 }
 
-/// Figures of kinds of requests that only one of them has. In the other all may have failed.
+/// Returns the names of the statistics that only one run has. In the other run, all requests of that kind may have
+/// failed.
 pub(crate) fn alone(before: &Latencies, after: &Latencies) -> Vec<String> {
     let both = before.keys().chain(after.keys());
     let alone = both.filter(|name| before.contains_key(*name) != after.contains_key(*name));
@@ -104,16 +105,16 @@ fn figure(name: &str, percent: f64) -> String {
     format!("{name}.p{percent}")
 }
 
-/// In percent.
+/// Returns the change from `before` to `after` in percent.
 fn change(before: f64, after: f64) -> f64 {
     (after / before.max(1e-3) - 1.0) * 100.0
 }
 
-/// The slices of a histogram, ready to be put together in many ways.
+/// The time slices of a latency histogram, prepared for repeated resampling.
 struct Slices {
-    /// Those in which there was anything.
+    /// Number of non-empty slices.
     count: usize,
-    /// Milliseconds, number of the slice, and how many requests; in the order of time.
+    /// Tuples of latency in milliseconds, slice index and request count, sorted by latency.
     values: Vec<(f64, usize, f64)>,
 }
 
@@ -130,7 +131,7 @@ impl Slices {
         Self { count, values }
     }
 
-    /// The percentiles of a run made of so many slices drawn at random.
+    /// Resamples the run from randomly drawn blocks of slices and returns its percentiles.
     fn drawn(&self, numbers: &mut Random) -> [f64; PERCENTILES.len()] {
         let mut times = vec![0.0; self.count];
         for _ in 0..self.count.div_ceil(ROW) {
@@ -162,7 +163,7 @@ mod tests {
     use super::*;
     use crate::harness::times::Times;
 
-    /// 40 slices of 100 requests around `micros`, each slice a little different.
+    /// Builds `slices` slices of 100 requests that take about one to two times `micros`. Each slice differs slightly.
     fn latency(micros: u64, seed: u64, slices: usize) -> Latency {
         let mut numbers = Random::new(seed);
         let slices = (0..slices).map(|_| {

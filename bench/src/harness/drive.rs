@@ -1,4 +1,5 @@
-//! The open loop: each request begins when it is due, whatever became of those before, and its times count from then.
+//! The open-loop load driver. Each request starts when it is due, regardless of earlier requests, and its latency is
+//! measured from that due time.
 
 use std::{
     sync::{
@@ -25,36 +26,39 @@ use super::{
     target::Target,
 };
 
-/// How long the thread that begins requests sleeps at most before it looks whether it should stop.
+/// The longest that the scheduling thread sleeps before it checks whether the run was stopped.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// A request and when it is due, since the beginning.
+/// A request and its due time, relative to the start of the run.
 pub(crate) type Due = (Duration, Ask);
 
-/// What requests need.
+/// The state shared by all requests of a run.
 pub(crate) struct Load {
     pub(crate) target: Arc<Target>,
     pub(crate) maker: Maker,
     pub(crate) images: Vec<Image>,
     pub(crate) boot: Vec<boot::Read>,
-    /// From when it was due, a request may take so long.
+    /// How long a request may take, measured from its due time.
     pub(crate) timeout: Duration,
     pub(crate) recorder: Recorder,
-    /// No further request is to begin.
+    /// Set to stop new requests from starting.
     pub(crate) stopped: AtomicBool,
-    /// One for each request that may run. Who waits until all have ended takes them one by one.
+    /// One permit for each request that may be in flight. To wait for all requests to finish, acquire the permits one
+    /// at a time.
     pub(crate) slots: Arc<Semaphore>,
-    /// Requests that run now.
+    /// Number of requests in flight.
     pub(crate) running: AtomicU64,
-    /// What is read is kept in mind, since somebody counts what it cost.
+    /// Whether to record the ranges that clients read, for comparison with the bytes that the service reads from the
+    /// origin.
     pub(crate) counted: bool,
 }
 
 impl Load {
-    /// Begins all requests of a plan, and returns when the last one has begun. Timers of the runtime are exact to a
-    /// millisecond only: this is for a thread of its own.
+    /// Starts every request of `plan` when it is due, and returns once the last one has started. Call this on a
+    /// dedicated thread: it uses blocking sleeps, because the runtime's timers have only millisecond resolution.
     pub(crate) fn begin(self: &Arc<Self>, plan: &[Due], begin: Instant, runtime: &Handle) {
-        // Until then all slots were taken. What was due by then waited for others, also where it gets a slot at once.
+        // The last time at which all permits were in use. A request that was due before then counts as held back by
+        // other requests, even if it gets a permit immediately.
         let mut full_until = begin;
         for (number, (after, ask)) in plan.iter().enumerate() {
             let due = begin + *after;
@@ -108,7 +112,7 @@ impl Load {
         self.recorder
             .ended(ask.name(), &watch, outcome, &self.reads(ask));
         if let Some(image) = made {
-            // Not of what is measured; what this leaves is removed at the end.
+            // This deletion is not measured. If it fails, the cleanup at the end of the run removes the image.
             let path = format!("/v2/images/{}", image.id);
             let gone = self.target.call(Method::DELETE, &path, None);
             drop(tokio::time::timeout(self.timeout, gone).await);
@@ -117,7 +121,7 @@ impl Load {
         drop(slot);
     }
 
-    /// Does what is asked; gives the image that was made for it.
+    /// Performs one request and returns the image that it created, if any.
     async fn perform(
         &self,
         number: usize,
@@ -165,7 +169,8 @@ impl Load {
         Ok(None)
     }
 
-    /// The parts of images that it reads.
+    /// Returns the image index, offset and length of each range that the request reads, or nothing if reads are not
+    /// being recorded.
     fn reads(&self, ask: Ask) -> Vec<(u32, u64, u64)> {
         match ask {
             _ if !self.counted => Vec::new(),
@@ -189,7 +194,7 @@ mod tests {
     #[tokio::test]
     async fn what_was_due_while_all_slots_were_taken_was_held_back_by_others() {
         const SLOTS: u32 = 4;
-        // Nobody answers there, which is soon known.
+        // Nothing listens on this port, so requests fail quickly.
         let nobody = Address::of("http://127.0.0.1:1".to_owned());
         let target = Arc::new(Target::new(&nobody).unwrap());
         let begin = Instant::now();
@@ -210,7 +215,8 @@ mod tests {
         let plan = [(Duration::ZERO, Ask::List); SLOTS as usize];
         let (runtime, driven) = (Handle::current(), Arc::clone(&load));
         let driver = tokio::task::spawn_blocking(move || driven.begin(&plan, begin, &runtime));
-        // Who waits for a slot holds on to them, besides the load and the others.
+        // A request that is waiting for a permit holds a third reference to the semaphore, in addition to those of
+        // `load` and `others`.
         let waits = async || (Arc::strong_count(&load.slots) >= 3).then_some(());
         glimpse_tests::eventually("a request that waits", waits).await;
         assert_eq!(
@@ -218,7 +224,7 @@ mod tests {
             0,
             "what has a slot need not run"
         );
-        // It may only be about to wait. All slots come free at once.
+        // The request may not have started waiting yet, so give it time. Then release all permits at once.
         tokio::time::sleep(Duration::from_millis(20)).await;
         drop(others);
         driver.await.unwrap();

@@ -1,4 +1,5 @@
-//! Whether the figures of a run say something of the service, or of the machine that asked it.
+//! Detects runs in which the load generator was the bottleneck, so that the results describe the client machine instead
+//! of the service.
 
 use std::collections::BTreeMap;
 
@@ -7,15 +8,15 @@ use super::{
     times::Times,
 };
 
-/// Requests that begin late by more than this part of the quickest times that were measured spoil them,
+/// A run is invalid if the p99 start delay exceeds this fraction of the lowest p99 latency that was measured.
 const SPOILT: f64 = 0.1;
-/// unless they are late by less than so many milliseconds: what any scheduler takes.
+/// Start delays up to this many milliseconds are normal for any scheduler and never invalidate a run.
 const USUAL: f64 = 2.0;
-/// Past this part of all cores, answers wait for the harness.
+/// If the harness uses more than this fraction of all cores, responses are assumed to be waiting for it.
 const BUSY: f64 = 0.9;
 
-/// Looks at how late requests began, and at the CPU time that the harness took while requests were due, which was for so
-/// many `seconds`.
+/// Decides whether the load generator was the bottleneck, based on how late requests started and on the harness's CPU
+/// use during the first `seconds` seconds, when requests were due.
 pub(crate) fn judge(
     lag: &Times,
     latencies: &BTreeMap<String, Latency>,
@@ -68,7 +69,7 @@ mod tests {
             generator_cpu_seconds: cpu_seconds,
             ..Sample::default()
         };
-        // The last request hung until it was given up.
+        // The second sample simulates a last request that hung until it timed out.
         let samples = [sample(9.9), sample(1e6)];
         let latencies = [("range.first-byte".to_owned(), latency)].into();
         judge(&times(lag), &latencies, &samples, 10.0).bottleneck

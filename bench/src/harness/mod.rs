@@ -1,8 +1,11 @@
-//! The load harness for operators: any Image API is asked as its clients ask it, and what they saw is told.
+//! The load harness for operators. It sends realistic client requests to any Image API and reports what the clients
+//! experienced.
 //!
-//! A run goes through the files in this order: `options` settle what is asked (`scenario`) and when (`arrivals`); `run` has
-//! the images made (`population`) of `content` that proves itself, and lets `drive` begin each request when it is due.
-//! `target` speaks HTTP, `recorder` and `sampler` keep what is found, and `outcome` is what is left of it.
+//! A run passes through the modules in this order:
+//! 1. `options` decides which requests are sent (`scenario`) and when (`arrivals`).
+//! 2. `run` creates the images (`population`) from self-verifying `content`.
+//! 3. `drive` starts each request when it is due, and `target` sends it over HTTP.
+//! 4. `recorder` and `sampler` collect the measurements, and `outcome` holds the final result.
 
 mod arrivals;
 mod boot;
@@ -40,11 +43,12 @@ pub(crate) use content::Content;
 pub(crate) use run::interrupted;
 use target::{Address, Target};
 
-/// The generator was the bottleneck: what was measured is itself.
+/// Exit code: the load generator was the bottleneck, so the results measure the generator itself.
 const BOTTLENECK: u8 = 4;
-/// A threshold was crossed.
+/// Exit code: a threshold was crossed.
 const CROSSED: u8 = 3;
-/// Wrong bytes, no outcome at all, or one that could not be written or cleaned up after.
+/// Exit code: the service returned wrong bytes, the run produced no result, or writing the result or cleaning up
+/// failed.
 const FAILED: u8 = 1;
 
 /// What an operator can ask for.
@@ -84,7 +88,7 @@ impl Command {
                 let html = options.html.iter();
                 let html = html.map(|file| report::write(&outcome, file));
                 let mut code = code(&outcome);
-                // What fails here keeps nothing else from being done.
+                // A failure in one of these steps does not prevent the others.
                 for error in json.chain(html).chain([removed]).filter_map(Result::err) {
                     eprintln!("bench: {error:#}");
                     code = FAILED;
@@ -107,7 +111,7 @@ impl Command {
     }
 }
 
-/// Says before a run what would lose its outcome. Nothing is changed there.
+/// Checks before a run that its result can be written to `file`. Leaves the file system unchanged.
 fn check_writable(file: &Path) -> Result<()> {
     let new = file.symlink_metadata().is_err();
     let opened = File::options().append(true).create(true).open(file);
@@ -118,7 +122,7 @@ fn check_writable(file: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The worst comes first.
+/// Returns the exit code for a run. If several apply, the most serious one wins.
 fn code(outcome: &outcome::Outcome) -> u8 {
     if outcome.wrong_bytes > 0 || outcome.requests.succeeded == 0 {
         FAILED

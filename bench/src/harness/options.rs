@@ -1,4 +1,4 @@
-//! What a run is told, and what follows from it: which requests come when.
+//! The command-line options of a run, and the request schedule derived from them.
 
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -83,19 +83,19 @@ pub(crate) struct Options {
     pub(crate) html: Option<PathBuf>,
 }
 
-/// A scenario with all that the command line leaves open.
+/// A scenario with every parameter resolved from the command line or the scenario's defaults.
 pub(crate) struct Settled {
     pub(crate) scenario: &'static Scenario,
     pub(crate) arrivals: Arrivals,
     pub(crate) pace: Pace,
     pub(crate) images: u32,
-    /// Bytes of each image; 0: records only.
+    /// Size of each image in bytes, or 0 if the images have only metadata.
     pub(crate) size: u64,
     pub(crate) plan: Arc<[Due]>,
 }
 
 impl Options {
-    /// Draws the plan of a run.
+    /// Validates the options, applies the defaults and generates the request schedule.
     pub(crate) fn settle(&self) -> Result<Settled> {
         let scenario = Scenario::find(&self.scenario).context("no such scenario")?;
         self.commands
@@ -166,7 +166,7 @@ impl Options {
         })
     }
 
-    /// Where the servers' CPU and memory are told.
+    /// Returns the sources from which the servers' CPU and memory use are read.
     pub(crate) fn sources(&self) -> Vec<Source> {
         let processes = self.pid.iter().cloned().map(Source::Process);
         processes
@@ -174,7 +174,8 @@ impl Options {
             .collect()
     }
 
-    /// For the report, in the words of the command line. No token or password is among them.
+    /// Returns the settings to show in the report, keyed by command-line option. They never include a token or
+    /// password.
     pub(crate) fn settings(&self, settled: &Settled) -> BTreeMap<String, String> {
         let mut all = BTreeMap::new();
         let mut add = |name: &str, value: String| drop(all.insert(name.to_owned(), value));

@@ -1,7 +1,7 @@
-//! A store of the web whose files are keyed content, and which counts what is read from it.
+//! An HTTP store that serves generated content and counts the bytes read from it.
 //!
-//! The name of a file says its key and size, so that there is nothing to keep. The files lie where the Image API has the
-//! data of images: who wants to know what the harness makes of a service that does as it is told asks this one.
+//! Each file's name encodes its content key and size, so the server stores nothing. The files use the Image API's
+//! download paths, so the server can also stand in for a well-behaved image service when the harness itself is tested.
 
 use std::{
     convert::Infallible,
@@ -27,18 +27,18 @@ use super::{
     request::Image,
 };
 
-/// The server; it runs as long as the program.
+/// The origin server. It runs until the program exits.
 pub(crate) struct Origin {
-    /// What the service under test reaches it by.
+    /// The base URL at which the service under test reaches this server.
     pub(crate) root: String,
-    /// Bytes of bodies so far.
+    /// Total number of body bytes sent.
     sent: Arc<AtomicU64>,
-    /// Who holds it for writing has all answers wait.
+    /// All responses are delayed while this lock is held for writing.
     pub(crate) gate: Arc<RwLock<()>>,
 }
 
 impl Origin {
-    /// Listens there.
+    /// Starts the server on `address`.
     pub(crate) async fn start(address: SocketAddr) -> Result<Arc<Self>> {
         ensure!(
             !address.ip().is_unspecified(),
@@ -55,7 +55,7 @@ impl Origin {
         tokio::spawn(async move {
             loop {
                 let Ok((stream, _)) = listener.accept().await else {
-                    // No more descriptors, say.
+                    // For example, the process is out of file descriptors.
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     continue;
                 };
@@ -70,26 +70,26 @@ impl Origin {
                 let connection = http1::Builder::new()
                     .timer(TokioTimer::new())
                     .serve_connection(TokioIo::new(stream), service);
-                // One that leaves is its own business.
+                // Ignore connection errors, such as a client that disconnects.
                 tokio::spawn(async move { drop(connection.await) });
             }
         });
         Ok(origin)
     }
 
-    /// Where the content of an image is.
+    /// Returns the URL of an image's content on this server.
     pub(crate) fn url(&self, image: &Image) -> String {
         let id = id(image.content, image.size);
         format!("{}/v2/images/{id}/file", self.root)
     }
 
-    /// Bytes that it has sent.
+    /// Returns the total number of body bytes sent.
     pub(crate) fn bytes(&self) -> u64 {
         self.sent.load(Relaxed)
     }
 }
 
-/// What the image of this content is called here.
+/// Returns the image ID under which the origin serves `size` bytes of `content`.
 pub(crate) fn id(content: Content, size: u64) -> String {
     format!("{:016x}-{size}", content.0)
 }
@@ -130,7 +130,7 @@ fn answer(request: &Request<Incoming>, sent: &Arc<AtomicU64>) -> Response<Sendin
     answer
 }
 
-/// What a path names.
+/// Extracts the content key and size from a request path.
 fn named(path: &str) -> Option<(Content, u64)> {
     let id = path.strip_prefix("/v2/images/")?.strip_suffix("/file")?;
     let (key, size) = id.split_once('-')?;
@@ -140,7 +140,8 @@ fn named(path: &str) -> Option<(Content, u64)> {
     ))
 }
 
-/// One range that can be had; for any other there is the whole.
+/// Parses a `Range` header with a single satisfiable range. Returns `None` for anything else, and the whole file is
+/// then served.
 fn part(text: &str, size: u64) -> Option<std::ops::Range<u64>> {
     let (first, last) = text.strip_prefix("bytes=")?.split_once('-')?;
     let range = match (first, last) {
@@ -151,7 +152,8 @@ fn part(text: &str, size: u64) -> Option<std::ops::Range<u64>> {
     (range.start < range.end).then_some(range)
 }
 
-/// Bytes of images that were read at least once. What an ideal cache before an empty store reads of it.
+/// Counts the distinct image bytes that `reads` cover. An ideal cache that starts empty would read exactly this much
+/// from the store.
 pub(crate) fn distinct(mut reads: Vec<(u32, u64, u64)>) -> u64 {
     reads.sort_unstable();
     let (mut sum, mut image, mut end) = (0, u32::MAX, 0);

@@ -1,4 +1,4 @@
-//! What a run found, as its JSON file has it. The manual (`bench/README.md`) says what each figure means.
+//! The result of a run, in the form in which it is saved as JSON. `bench/README.md` explains each value.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -7,28 +7,28 @@ use serde::{Deserialize, Serialize};
 
 use super::times::Times;
 
-/// Form of the file; another one is refused.
+/// Version of the file format. Files with any other version are rejected.
 const FORMAT: u32 = 1;
 
-/// All of a run. Times are milliseconds unless a name says otherwise.
+/// The complete result of a run. Times are in milliseconds unless the field name says otherwise.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Outcome {
     pub(crate) format: u32,
     pub(crate) scenario: String,
-    /// Seconds since the Unix epoch.
+    /// Start of the run, in seconds since the Unix epoch.
     pub(crate) began: u64,
-    /// How long requests were due, without the warm-up.
+    /// Length of the period in which requests were due, excluding the warm-up.
     pub(crate) seconds: f64,
-    /// What the run was told, in the words of the command line.
+    /// The settings of the run, keyed by command-line option.
     pub(crate) settings: BTreeMap<String, String>,
     pub(crate) requests: Requests,
-    /// Failed requests by what they met.
+    /// Number of failed requests for each kind of failure.
     pub(crate) failures: BTreeMap<String, u64>,
     pub(crate) wrong_bytes: u64,
     pub(crate) longest_silence_ms: f64,
-    /// By operation and phase, as `download.first-byte`.
+    /// Latencies keyed by operation and phase, such as `download.first-byte`.
     pub(crate) latencies: BTreeMap<String, Latency>,
-    /// Seconds of one slice of the latencies.
+    /// Length of one time slice of the latencies, in seconds.
     pub(crate) slice_seconds: f64,
     pub(crate) samples: Vec<Sample>,
     pub(crate) events: Vec<Event>,
@@ -39,22 +39,22 @@ pub(crate) struct Outcome {
     pub(crate) thresholds: Vec<Judged>,
 }
 
-/// How many there were.
+/// The request counts of a run.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct Requests {
     pub(crate) due: u64,
     pub(crate) succeeded: u64,
-    /// With those that were not started.
+    /// Failed requests, including those that never started.
     pub(crate) failed: u64,
-    /// Given up before they began, because too many others ran.
+    /// Requests that timed out before they could start, because too many others were in flight.
     pub(crate) not_started: u64,
-    /// Begun later than they were due for that reason.
+    /// Requests that started late because too many others were in flight.
     pub(crate) held: u64,
-    /// Times that another endpoint was asked after one had failed.
+    /// Number of times a request was retried at another endpoint after a failure.
     pub(crate) retries: u64,
 }
 
-/// Times of one phase of one operation.
+/// Latency statistics for one phase of one operation.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Latency {
     pub(crate) count: u64,
@@ -65,14 +65,14 @@ pub(crate) struct Latency {
     #[serde(rename = "p99.9")]
     pub(crate) p99_9: f64,
     pub(crate) max: f64,
-    /// `[microseconds, count]`.
+    /// The histogram of the whole run, serialized as `[microseconds, count]` pairs.
     pub(crate) histogram: Times,
-    /// The same for each slice of the time, by when requests were due.
+    /// One histogram for each time slice. A request belongs to the slice in which it was due.
     pub(crate) slices: Vec<Times>,
 }
 
 impl Latency {
-    /// Of the slices of a run.
+    /// Computes the statistics of a run from the histograms of its time slices.
     pub(crate) fn new(slices: Vec<Times>) -> Result<Self> {
         let mut all = Times::new()?;
         slices.iter().for_each(|slice| all.merge(slice));
@@ -90,7 +90,7 @@ impl Latency {
     }
 }
 
-/// How things stood at a moment. What grows, grows from the beginning of the run.
+/// A snapshot of a run's progress. Counters are cumulative from the start of the run.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct Sample {
     pub(crate) seconds: f64,
@@ -105,8 +105,8 @@ pub(crate) struct Sample {
 }
 
 impl Sample {
-    /// The one that was taken closest to that second. Rates are those until the end of a run, not until its last request
-    /// was given up.
+    /// Returns the sample taken closest to `seconds`. This is used to compute rates up to the scheduled end of a run,
+    /// instead of up to the moment when its last request timed out.
     pub(crate) fn nearest(samples: &[Self], seconds: f64) -> Self {
         let apart = |sample: &Self| (sample.seconds - seconds).abs();
         let nearest = samples
@@ -115,67 +115,68 @@ impl Sample {
         nearest.copied().unwrap_or_default()
     }
 
-    /// Image data that came and went, in MiB.
+    /// Returns the total image data received and sent, in MiB.
     pub(crate) fn mib(&self) -> f64 {
         (self.received_bytes + self.sent_bytes) as f64 / 1_048_576.0
     }
 }
 
-/// Something that was done to the service.
+/// An event during the run, such as a server being stopped or started.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Event {
     pub(crate) seconds: f64,
     pub(crate) what: String,
 }
 
-/// Bytes of images that came and went.
+/// The amount of image data received and sent.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct Volume {
     pub(crate) received_bytes: u64,
     pub(crate) sent_bytes: u64,
-    /// While requests were due.
+    /// Average throughput over the period in which requests were due.
     pub(crate) mib_per_second: f64,
 }
 
-/// What the run cost the service; what is not known is null.
+/// The resources that the service used during the run. Unknown values are null.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct Server {
     pub(crate) cpu_seconds: Option<f64>,
-    /// For each GiB that came or went.
+    /// CPU seconds per GiB of image data transferred in either direction.
     pub(crate) cpu_seconds_per_gib: Option<f64>,
-    /// The most that was seen.
+    /// The highest resident memory observed.
     pub(crate) resident_bytes: Option<u64>,
 }
 
-/// What the service read from the store of the harness.
+/// How much the service read from the harness's origin server.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Store {
     pub(crate) read_bytes: u64,
-    /// Of what clients read, each byte once.
+    /// Number of image bytes that clients read, counting each byte only once.
     pub(crate) distinct_bytes: u64,
-    /// The one by the other.
+    /// `read_bytes` divided by `distinct_bytes`.
     pub(crate) amplification: f64,
 }
 
-/// How the harness itself did.
+/// How well the load generator itself performed.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Generator {
-    /// How much later than due requests began, where nothing but this machine held them back.
+    /// Median delay between a request's due time and its start. The lag statistics exclude requests that were held back
+    /// by the in-flight limit.
     pub(crate) lag_p50: f64,
     pub(crate) lag_p99: f64,
     pub(crate) lag_max: f64,
     pub(crate) cpu_seconds: f64,
     pub(crate) cores: usize,
-    /// Why the figures say more of the harness than of the service.
+    /// If the load generator was the bottleneck, the reason for that conclusion.
     pub(crate) bottleneck: Option<String>,
 }
 
-/// A threshold and what came of it.
+/// A threshold and the result of checking it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Judged {
-    /// As it was written.
+    /// The threshold as the user wrote it.
     pub(crate) rule: String,
-    /// Null: nothing was measured that it speaks of, by which it counts as crossed.
+    /// The measured value, or null if there is none. A threshold without a value counts as crossed.
     pub(crate) value: Option<f64>,
     pub(crate) crossed: bool,
 }
@@ -201,7 +202,8 @@ impl Outcome {
         std::fs::write(file, text).with_context(|| format!("writing {}", file.display()))
     }
 
-    /// The times of a phase (`first-byte`) of all operations, or of one (`download.first-byte`).
+    /// Returns the histogram of a phase, either across all operations (`first-byte`) or for one
+    /// (`download.first-byte`). Returns `None` if it would be empty.
     pub(crate) fn times(&self, name: &str) -> Result<Option<Times>> {
         let mut all = Times::new()?;
         for (key, latency) in &self.latencies {

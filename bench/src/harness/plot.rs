@@ -1,5 +1,7 @@
-//! Plots as SVG inside a page. Their colours are the page's, so that they can be read in light and dark; the names of
-//! the lines stand below a plot, where they hide nothing.
+//! Draws plots as inline SVG for the HTML reports.
+//!
+//! Text and axes take their colours from the page, so plots are readable in both light and dark mode. The legend is
+//! placed below the plot, where it hides no data.
 
 use std::{fmt::Write as _, ops::Range};
 
@@ -21,7 +23,7 @@ use super::{
 
 const SIZE: (u32, u32) = (900, 300);
 
-/// Told apart also by those who do not see all colours (Okabe and Ito), and readable on white and on black.
+/// Line colours based on the colour-blind-safe palette of Okabe and Ito. They are readable on both white and black.
 const COLORS: [RGBColor; 8] = [
     RGBColor(0, 114, 178),
     RGBColor(213, 94, 0),
@@ -33,43 +35,43 @@ const COLORS: [RGBColor; 8] = [
     RGBColor(150, 100, 60),
 ];
 
-/// What happened stands in so many rows, each so many pixels high.
+/// Number of rows of event labels above a plot. `ROW` is the height of each in pixels.
 const ROWS: i32 = 3;
 const ROW: i32 = 14;
 
-/// So few points of a line are drawn themselves, too.
+/// A line with at most this many points also gets a marker at each point.
 const FEW: usize = 20;
 
 /// Percentiles are drawn up to 99.999.
 const NINES: f64 = 5.0;
 
-/// What a line shows.
+/// One data series of a plot.
 pub(crate) struct Line {
     pub(crate) name: String,
-    /// In the order of x.
+    /// The points, sorted by x.
     pub(crate) points: Vec<(f64, f64)>,
 }
 
-/// A plot of some lines.
+/// A line chart with one or more series.
 pub(crate) struct Plot<'a> {
     pub(crate) title: &'a str,
     pub(crate) x: Axis,
-    /// Each ten times more is as far as the next ten times.
+    /// Whether the y axis is logarithmic.
     pub(crate) logarithmic: bool,
     pub(crate) lines: Vec<Line>,
-    /// Moments that are marked, where x is seconds.
+    /// Events to mark on the plot. Only meaningful if the x axis is time.
     pub(crate) marks: &'a [Event],
 }
 
-/// What lies along x.
+/// The quantity shown on the x axis.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Axis {
     Seconds,
-    /// The share of the requests, as how many nines it has, so that the slowest are not squeezed into the last pixel.
+    /// The percentile, scaled by its number of nines so that the slowest requests are not squeezed into the last pixel.
     Share,
 }
 
-/// Shares that have a label: half of all, and then one nine more each.
+/// Positions and labels of the ticks on a percentile axis.
 const SHARES: [(f64, &str); 7] = [
     (0.0, "0 %"),
     (std::f64::consts::LOG10_2, "50 %"),
@@ -89,7 +91,7 @@ impl Axis {
     }
 }
 
-/// An axis from 0 on, with its labels.
+/// An x axis that starts at 0 and formats its own labels.
 struct Scale(Axis, RangedCoordf64);
 
 impl Ranged for Scale {
@@ -123,14 +125,14 @@ impl ValueFormatter<f64> for Scale {
     }
 }
 
-/// A number without zeros that say nothing.
+/// Formats a number with at most three decimals and no trailing zeros.
 fn plain_label(x: f64) -> String {
     format!("{}", (x * 1000.0).round() / 1000.0)
 }
 
-/// A histogram as times over percentiles.
+/// Converts a histogram into a line of latency against percentile.
 pub(crate) fn by_percentile(name: &str, times: &Times) -> Line {
-    // Past that one request is more than the rest of the percentile.
+    // Stop where less than one request would remain above the percentile.
     let most = (times.count() as f64).log10().clamp(1.0, NINES);
     let steps = (0..=100).map(|step| f64::from(step) / 100.0 * most);
     let points = steps.map(|x| (x, times.percentile(100.0 - 100.0 / 10_f64.powf(x))));
@@ -140,7 +142,7 @@ pub(crate) fn by_percentile(name: &str, times: &Times) -> Line {
     }
 }
 
-/// A percentile of the requests of each slice.
+/// Returns a line that shows the given latency percentile for each time slice.
 pub(crate) fn over_time(name: String, latency: &Latency, slice: f64, percent: f64) -> Line {
     let slices = latency.slices.iter().enumerate();
     let points = slices.filter(|(_, times)| times.count() > 0);
@@ -152,7 +154,7 @@ pub(crate) fn over_time(name: String, latency: &Latency, slice: f64, percent: f6
 }
 
 impl Plot<'_> {
-    /// The plot as a part of a page; nothing if there is nothing to see.
+    /// Renders the plot as an HTML fragment, or as an empty string if no line has a positive value.
     pub(crate) fn html(mut self) -> Result<String> {
         self.lines
             .retain(|line| line.points.iter().any(|point| point.1 > 0.0));
@@ -166,14 +168,14 @@ impl Plot<'_> {
             true => {
                 let least = points().map(|point| point.1).filter(|y| *y > 0.0);
                 let least = least.fold(top.max(1e-3), f64::min);
-                // Whole powers of ten, so that there are at least two lines to read by.
+                // Round outward to powers of ten, so that there are at least two grid lines.
                 let from = 10_f64.powf(least.log10().floor());
                 let to = 10_f64.powf(top.max(1e-3).log10().floor() + 1.0);
                 self.draw(&mut svg, right, (from..to).log_scale())?;
             }
             false => self.draw(&mut svg, right, 0.0..(top * 1.1).max(1e-3))?,
         }
-        // The page gives the width.
+        // Remove the fixed size so that the page determines the width.
         let (width, height) = SIZE;
         let fixed = format!("width=\"{width}\" height=\"{height}\" ");
         let svg = svg.replacen(&fixed, "role=\"img\" ", 1);
@@ -196,7 +198,7 @@ impl Plot<'_> {
         Y: AsRangedCoord<Value = f64>,
         Y::CoordDescType: ValueFormatter<f64>,
     {
-        // The errors of the library borrow what they speak of.
+        // The plotting library's errors borrow from the drawing, so convert them to text.
         let told = |error: &dyn std::fmt::Display| anyhow!("drawing {:?}: {error}", self.title);
         let area = SVGBackend::with_string(svg, SIZE).into_drawing_area();
         let mut chart = ChartBuilder::on(&area)
@@ -206,7 +208,7 @@ impl Plot<'_> {
             } else {
                 14 + ROWS * ROW
             })
-            // For half of the last label.
+            // Leave room for the right half of the last label.
             .margin_right(30)
             .x_label_area_size(38)
             .y_label_area_size(58)
@@ -229,7 +231,8 @@ impl Plot<'_> {
         for (number, mark) in self.marks.iter().enumerate() {
             let at = mark.seconds.min(right);
             let line = PathElement::new([(at, bottom), (at, top)], RGBColor(128, 128, 128));
-            // Above the plot, where no line crosses it, and in rows, since what belongs together lies close together.
+            // Put the labels above the plot, where no line crosses them. Stagger them in rows, because related events
+            // are close in time.
             let row = number as i32 % ROWS;
             let side = match at < right * 0.9 {
                 true => HPos::Left,

@@ -1,4 +1,5 @@
-//! The images of a run: made through the plain Image API, known by their tags, removed at the end.
+//! Creates the images of a run through the standard Image API and removes them afterwards. The images are identified by
+//! their tags.
 
 use std::{
     sync::Arc,
@@ -18,22 +19,22 @@ use super::{
     target::Target,
 };
 
-/// What every image of this program is tagged with.
+/// The tag on every image that the harness creates.
 pub(crate) const TAG: &str = "glimpse-bench";
 
-/// Images that are made, read or removed at once.
+/// Number of images that are created, read or removed concurrently.
 const AT_ONCE: usize = 4;
 
-/// Bytes a second of an upload or download before the run; what is slower has failed.
+/// Minimum speed of a setup upload or download, in bytes per second. Slower transfers time out.
 const SLOWEST: u64 = 1 << 20;
 
-/// How long a short call, or the start of a long one, may take.
+/// Timeout for a short request, and the base timeout for a transfer.
 const CALL: Duration = Duration::from_secs(60);
 
-/// Makes the records of images, with the tags of one run.
+/// Creates images that carry the tags of one run.
 #[derive(Clone)]
 pub(crate) struct Maker {
-    /// Tag of the images of this run alone.
+    /// The tag that is unique to this run.
     pub(crate) tag: String,
     seed: u64,
     target: Arc<Target>,
@@ -41,7 +42,7 @@ pub(crate) struct Maker {
 
 impl Maker {
     pub(crate) fn new(target: &Arc<Target>, seed: u64) -> Self {
-        // Another one each time, whatever the seed: it names what is removed.
+        // The tag selects the images to remove, so it must differ between runs even if the seed is the same.
         let run = uuid::Uuid::new_v4().simple().to_string();
         Self {
             tag: format!("{TAG}-{}", &run[..12]),
@@ -50,7 +51,7 @@ impl Maker {
         }
     }
 
-    /// A new record. Its content follows from the seed and the number.
+    /// Creates an image record without data. The image's content is derived from the seed and `number`.
     pub(crate) async fn create(&self, number: u64, size: u64) -> Result<Image, Failure> {
         let body = json!({
             "name": format!("{}-{number}", self.tag),
@@ -75,7 +76,8 @@ impl Maker {
         })
     }
 
-    /// All images of a run: records, uploaded, or with their data at `origin`.
+    /// Creates all images of a run. If `size` is 0 they get no data. Otherwise each gets a location at `origin` if
+    /// there is one, or else its data is uploaded.
     pub(crate) async fn populate(
         &self,
         count: u32,
@@ -102,13 +104,13 @@ impl Maker {
         Ok(all.into_iter().map(|(_, image)| image).collect())
     }
 
-    /// Removes what this run has made.
+    /// Removes all images that this run created.
     pub(crate) async fn remove_all(&self) -> Result<()> {
         remove(&self.target, &self.tag).await.map(drop)
     }
 }
 
-/// Reads every image once, and checks it.
+/// Reads and verifies every image once.
 pub(crate) async fn read_all(target: &Arc<Target>, images: &[Image]) -> Result<()> {
     let bar = progress::steps("reading them once", images.len() as u64);
     each(images.to_vec(), |image| {
@@ -126,15 +128,15 @@ pub(crate) async fn read_all(target: &Arc<Target>, images: &[Image]) -> Result<(
     Ok(())
 }
 
-/// How many images of this program there are.
+/// Counts the existing images that the harness created, up to one page of 1000.
 pub(crate) async fn left(target: &Target) -> Result<usize> {
     Ok(listed(target, TAG).await?.len())
 }
 
-/// Removes all images with a tag; how many.
+/// Removes all images with `tag` and returns how many were removed.
 pub(crate) async fn remove(target: &Arc<Target>, tag: &str) -> Result<usize> {
     let mut removed = 0;
-    // Page by page: the next one is what the first has left.
+    // Always fetch the first page: deleting its images makes room for the next ones.
     loop {
         let ids = listed(target, tag).await?;
         if ids.is_empty() {
@@ -147,7 +149,7 @@ pub(crate) async fn remove(target: &Arc<Target>, tag: &str) -> Result<usize> {
                 let path = format!("/v2/images/{id}");
                 let done = timeout(CALL, target.call(Method::DELETE, &path, None)).await?;
                 bar.inc(1);
-                // One that is gone already is as good.
+                // An image that is already gone counts as removed.
                 anyhow::Ok(done.err().filter(|failure| failure.kind != "status 404"))
             }
         });
@@ -155,7 +157,7 @@ pub(crate) async fn remove(target: &Arc<Target>, tag: &str) -> Result<usize> {
         bar.finish_and_clear();
         let tried = outcomes.len();
         let failures: Vec<Failure> = outcomes.into_iter().flatten().collect();
-        // What failed is tried again with the next page, as long as there is progress.
+        // Failed deletions are retried with the next page, as long as some deletions succeed.
         if let Some(failure) = failures.first()
             && failures.len() == tried
         {
@@ -173,7 +175,8 @@ async fn listed(target: &Target, tag: &str) -> Result<Vec<String>> {
     Ok(ids.map(str::to_owned).collect())
 }
 
-/// Gives an image the data at a URL, by the older call where it is allowed and the newer one else.
+/// Adds `url` as the image's location and waits until the image is active. Tries the older `PATCH` call first and falls
+/// back to the newer `POST` to `locations`.
 async fn locate(target: &Target, image: &Image, url: &str) -> Result<()> {
     let path = format!("/v2/images/{}", image.id);
     let value = json!({"url": url, "metadata": {}});
@@ -203,7 +206,7 @@ fn patience(size: u64) -> Duration {
     CALL + Duration::from_secs(size / SLOWEST)
 }
 
-/// Does it for each, a few at once; the first error ends it.
+/// Runs `work` on every item with limited concurrency, and stops at the first error.
 async fn each<I, T, F>(items: impl IntoIterator<Item = I>, work: impl Fn(I) -> F) -> Result<Vec<T>>
 where
     T: Send + 'static,

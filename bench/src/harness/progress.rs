@@ -1,16 +1,16 @@
-//! Progress on standard error, where that is a terminal.
+//! Progress bars, shown on standard error if it is a terminal.
 
 use std::{borrow::Cow, time::Duration};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// So many steps of one kind.
+/// Returns a progress bar for `count` steps.
 pub(crate) fn steps(what: impl Into<Cow<'static, str>>, count: u64) -> ProgressBar {
     let bar = ProgressBar::new(count).with_message(what);
     styled(bar, "{msg} [{bar:30}] {pos} of {len}, {eta} left")
 }
 
-/// The time of a run, with a message beside it.
+/// Returns a progress bar that shows the elapsed time of a run and a status message.
 pub(crate) fn run(duration: Duration) -> ProgressBar {
     styled(
         ProgressBar::new(duration.as_secs()),

@@ -1,4 +1,4 @@
-//! Where requests leave what came of them while a run goes on.
+//! Collects the results of requests while a run is in progress.
 
 use std::{
     collections::BTreeMap,
@@ -14,42 +14,42 @@ use super::{
     times::Times,
 };
 
-/// Slices of a run, for its course and for comparisons.
+/// Number of time slices into which a run is divided, for plots over time and for comparisons.
 const SLICES: u32 = 60;
-/// None is shorter.
+/// Minimum length of a time slice.
 const SHORTEST: Duration = Duration::from_millis(500);
 
-/// The phases whose times are taken.
+/// The phases of a request whose latency is measured.
 pub(crate) const PHASES: [&str; 3] = ["first-byte", "first-mib", "completion"];
 
-/// See the module.
+/// A thread-safe collector of request results. It ignores requests that were due during the warm-up.
 pub(crate) struct Recorder {
-    /// When the first request that counts is due.
+    /// The start of the measured period, after any warm-up.
     pub(crate) begin: Instant,
     duration: Duration,
-    /// Length of a slice.
+    /// Length of one time slice.
     pub(crate) slice: Duration,
     slices: usize,
     none: Times,
     found: Mutex<Found>,
 }
 
-/// What was found.
+/// The measurements collected so far.
 pub(crate) struct Found {
     times: BTreeMap<(&'static str, &'static str), Vec<Times>>,
     pub(crate) requests: Requests,
     pub(crate) failures: BTreeMap<String, u64>,
-    /// When a request succeeded last, and the longest time between two of those.
+    /// When a request last succeeded. `silence` is the longest gap between two successes.
     last: Duration,
     pub(crate) silence: Duration,
-    /// How late requests began that nothing held back but this machine.
+    /// The start delays of requests that were not held back by the in-flight limit.
     pub(crate) lag: Times,
-    /// Image, offset and length of each part that was read.
+    /// Image index, offset and length of each range that was read.
     pub(crate) reads: Vec<(u32, u64, u64)>,
 }
 
 impl Recorder {
-    /// For requests that are due within `duration` from `begin` on.
+    /// Creates a recorder for the requests that are due within `duration` after `begin`.
     pub(crate) fn new(begin: Instant, duration: Duration) -> Result<Self> {
         let slice = (duration / SLICES).max(SHORTEST);
         let slices = duration.as_micros().div_ceil(slice.as_micros());
@@ -63,7 +63,7 @@ impl Recorder {
         })
     }
 
-    /// A request begins. `held`: others had to end before.
+    /// Records the start of a request. `held` is true if it had to wait for other requests to finish.
     pub(crate) fn began(&self, due: Instant, held: bool) {
         let late = due.elapsed();
         if due >= self.begin {
@@ -75,7 +75,7 @@ impl Recorder {
         }
     }
 
-    /// It has come to its end.
+    /// Records the result of a finished request.
     pub(crate) fn ended(
         &self,
         operation: &'static str,
@@ -112,7 +112,7 @@ impl Recorder {
         }
     }
 
-    /// One that was given up before it began.
+    /// Records a request that timed out before it could start.
     pub(crate) fn not_started(&self, operation: &'static str, due: Instant) {
         if due >= self.begin {
             self.found.lock().requests.not_started += 1;
@@ -121,16 +121,16 @@ impl Recorder {
         self.ended(operation, &Watch::since(due), Err(failure), &[]);
     }
 
-    /// How many succeeded and failed so far.
+    /// Returns the numbers of successful and failed requests so far.
     pub(crate) fn so_far(&self) -> (u64, u64) {
         let found = self.found.lock();
         (found.requests.succeeded, found.requests.failed)
     }
 
-    /// All of it, once nobody records any more.
+    /// Takes all measurements out of the recorder. Call this after every request has finished.
     pub(crate) fn take(&self) -> Result<(Found, BTreeMap<String, Latency>)> {
         let mut found = std::mem::replace(&mut *self.found.lock(), Found::new()?);
-        // A service that never came back is silent to the end.
+        // If the service never recovered, the gap lasts until the end of the run.
         found.silence = found.silence.max(self.duration.saturating_sub(found.last));
         let latencies = std::mem::take(&mut found.times).into_iter();
         let latencies = latencies.map(|((operation, phase), slices)| {

@@ -1,4 +1,4 @@
-//! A run as a page for people: one file, without anything from elsewhere.
+//! Renders the result of a run as a single, self-contained HTML page.
 
 use std::{fmt::Write as _, path::Path};
 
@@ -10,7 +10,7 @@ use super::{
     summary::{figures, number},
 };
 
-/// Lines in one plot at most that can be told apart.
+/// Maximum number of lines that a reader can tell apart in one plot.
 const LINES: usize = 6;
 
 const STYLE: &str = "
@@ -58,7 +58,7 @@ pub(crate) fn write(outcome: &Outcome, file: &Path) -> Result<()> {
     )
 }
 
-/// What one has to know before any figure.
+/// Renders the warnings and threshold results that the reader should see before any numbers.
 fn verdict(outcome: &Outcome) -> Result<String> {
     let mut html = String::new();
     let mut say = |bad: bool, text: &str| {
@@ -140,7 +140,7 @@ fn latencies(html: &mut String, outcome: &Outcome) -> Result<()> {
 }
 
 fn plots(html: &mut String, outcome: &Outcome) -> Result<()> {
-    // Of many operations only how long they took as a whole.
+    // If there are too many lines, plot only the completion times.
     let all = outcome.latencies.iter();
     let few = outcome.latencies.len() <= LINES;
     let chosen: Vec<(&String, &Latency)> = all
@@ -198,7 +198,8 @@ fn plots(html: &mut String, outcome: &Outcome) -> Result<()> {
         let pairs = outcome.samples.windows(2);
         let points = pairs.filter_map(|pair| {
             let time = pair[1].seconds - pair[0].seconds;
-            // The last look may follow the one before soon, and say little.
+            // Skip short intervals: the final sample may follow the previous one too closely to give a meaningful
+            // rate.
             let change = value(&pair[1])? - value(&pair[0])?;
             (time > outcome.slice_seconds / 2.0).then(|| (pair[1].seconds, change / time))
         });
@@ -265,7 +266,7 @@ fn table(html: &mut String, rows: impl IntoIterator<Item = (String, String)>) ->
     Ok(())
 }
 
-/// Writes a page that stands alone.
+/// Writes a self-contained HTML page.
 pub(crate) fn page(file: &Path, title: &str, body: &str) -> Result<()> {
     let title = escape(title);
     let text = format!(
@@ -276,7 +277,7 @@ pub(crate) fn page(file: &Path, title: &str, body: &str) -> Result<()> {
     std::fs::write(file, text).with_context(|| format!("writing {}", file.display()))
 }
 
-/// Text that is nothing but text in HTML.
+/// Escapes text for use in HTML.
 pub(crate) fn escape(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for letter in text.chars() {

@@ -1,4 +1,4 @@
-//! What is known of one request to an image service: the image, the times, and why it failed.
+//! Types that describe a request to an image service: its image, its timings and its cause of failure.
 
 use std::{
     sync::{Arc, atomic::AtomicU64},
@@ -7,10 +7,10 @@ use std::{
 
 use super::content::Content;
 
-/// A first answer this long into an image has its time taken as well.
+/// The number of bytes that must have arrived to complete the `first-mib` phase.
 const FIRST_PART: u64 = 1 << 20;
 
-/// An image with content of ours.
+/// An image whose content the harness generates and can verify.
 #[derive(Debug, Clone)]
 pub(crate) struct Image {
     pub(crate) id: String,
@@ -21,9 +21,9 @@ pub(crate) struct Image {
 /// Why a request failed.
 #[derive(Debug)]
 pub(crate) struct Failure {
-    /// In few words, the same for the same cause: failures are counted by it.
+    /// A short description that is always the same for the same cause. Failures are counted by it.
     pub(crate) kind: String,
-    /// Another endpoint may do better.
+    /// Whether the request may succeed at another endpoint.
     pub(crate) elsewhere: bool,
 }
 
@@ -35,7 +35,7 @@ impl Failure {
         }
     }
 
-    /// One that another endpoint may not have.
+    /// Creates a failure after which the request may be retried at another endpoint.
     pub(crate) fn elsewhere(kind: impl Into<String>) -> Self {
         Self {
             kind: kind.into(),
@@ -61,12 +61,12 @@ impl std::fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// Times of one request, from when it was due.
+/// The timings of one request, measured from its due time.
 #[derive(Debug)]
 pub(crate) struct Watch {
     pub(crate) due: Instant,
     pub(crate) first_byte: Option<Duration>,
-    /// Until [`FIRST_PART`] was there.
+    /// Time until the first [`FIRST_PART`] bytes had arrived.
     pub(crate) first_mib: Option<Duration>,
 }
 
@@ -79,7 +79,7 @@ impl Watch {
         }
     }
 
-    /// So many bytes of the image are there.
+    /// Updates the timings, given that `bytes` bytes have arrived in total.
     pub(crate) fn saw(&mut self, bytes: u64) {
         if bytes > 0 && self.first_byte.is_none() {
             self.first_byte = Some(self.due.elapsed());
@@ -90,15 +90,15 @@ impl Watch {
     }
 }
 
-/// What went back and forth since the start.
+/// Cumulative traffic counters of the harness.
 #[derive(Debug, Default)]
 pub(crate) struct Traffic {
-    /// Bytes of images that came.
+    /// Bytes of image data received.
     pub(crate) received: AtomicU64,
-    /// Bytes of images that were sent.
+    /// Bytes of image data sent.
     pub(crate) sent: Arc<AtomicU64>,
-    /// Bytes that were not those of the image.
+    /// Received bytes that did not match the image's content.
     pub(crate) wrong: AtomicU64,
-    /// Requests that went to another endpoint because one had failed.
+    /// Number of times a request was retried at another endpoint after a failure.
     pub(crate) retries: AtomicU64,
 }

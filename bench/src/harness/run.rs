@@ -1,4 +1,4 @@
-//! One run from its options to its outcome.
+//! Executes one run: creates the images, applies the load, computes the result and cleans up.
 
 use std::{
     pin::pin,
@@ -34,19 +34,21 @@ use super::{
     usage::Usage,
 };
 
-/// From when all is ready to the first request. In the midst of it the samples begin.
+/// Delay between the end of the setup and the first request. Without a warm-up, sampling starts halfway through this
+/// delay.
 const READY: Duration = Duration::from_millis(100);
 
-/// What was seen beside the requests themselves.
+/// The observations of a run other than the results of its requests.
 struct Seen {
     events: Vec<Event>,
     samples: Vec<Sample>,
-    /// Bytes that the origin sent; `None`: there was none.
+    /// Bytes that the origin server sent, or `None` if the run had no origin.
     sent: Option<u64>,
 }
 
 impl Options {
-    /// Makes the images, lets the load loose, removes them, and says what was found; beside that, why images are left.
+    /// Creates the images, applies the load and removes the images. Returns the result of the run and, separately, the
+    /// result of the cleanup.
     pub(crate) async fn run(&self) -> Result<(Outcome, Result<()>)> {
         let settled = self.settle()?;
         let target = Arc::new(Target::new(&self.address)?);
@@ -64,7 +66,7 @@ impl Options {
         };
         let mut removed = Ok(());
         if !self.keep {
-            // Some senders send a signal twice at once, and mean it once.
+            // A second signal aborts the cleanup. Wait a second first, because some senders deliver one signal twice.
             let again = async {
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 interrupted().await;
@@ -94,7 +96,7 @@ impl Options {
             Some(address) => Some(Origin::start(address).await?),
             None => None,
         };
-        // What may be wrong with these is said before images are made.
+        // Validate the boot trace and the usage sources before any image is created.
         let boot = match &self.boot_trace {
             Some(file) => boot::recorded(file, self.size)?,
             None => boot::built_in(self.size),
@@ -125,7 +127,7 @@ impl Options {
         self.conclude(settled, &load, began, seen)
     }
 
-    /// Lets the load loose and looks at it until the last request has ended.
+    /// Applies the load and takes samples until the last request has finished.
     async fn watch(
         &self,
         settled: &Settled,
@@ -136,7 +138,7 @@ impl Options {
         let begin = load.recorder.begin;
         let (commands, target) = (self.commands.clone(), Arc::clone(&load.target));
         let (trouble, duration) = (settled.scenario.trouble, self.duration);
-        // It ends with this function, however that ends.
+        // Dropping the set aborts the task, so it never outlives this function.
         let mut troubles = JoinSet::new();
         troubles.spawn(async move { commands.make(trouble, &target, begin, duration).await });
         let (runtime, plan, driven) = (
@@ -147,7 +149,7 @@ impl Options {
         let driver = spawn_blocking(move || driven.begin(&plan, start, &runtime));
         let requests = async {
             driver.await?;
-            // All slots are free again: every request has ended, in time or not.
+            // Once all permits are free, every request has finished or timed out.
             drop(load.slots.acquire_many(self.in_flight).await?);
             anyhow::Ok(())
         };
@@ -234,7 +236,7 @@ impl Options {
     }
 }
 
-/// No request begins any more once a run is over, or was given up.
+/// A guard that stops new requests from starting once a run has finished or been aborted.
 struct StopOnDrop(Arc<Load>);
 
 impl Drop for StopOnDrop {
@@ -244,7 +246,7 @@ impl Drop for StopOnDrop {
     }
 }
 
-/// Ctrl-C, or the signal by which services are ended.
+/// Waits for Ctrl-C or SIGTERM.
 pub(crate) async fn interrupted() {
     let Ok(mut ended) = signal(SignalKind::terminate()) else {
         return std::future::pending().await;

@@ -1,4 +1,4 @@
-//! The course of a run: what came and went, and what it cost, looked at again and again.
+//! Takes periodic samples of traffic and resource use during a run.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -8,12 +8,12 @@ use std::{
 use super::{drive::Load, origin::Origin, outcome::Sample, usage::Usage};
 use crate::process;
 
-/// See the module.
+/// Collects the samples of one run.
 pub(crate) struct Sampler {
     usage: Usage,
     origin: Option<Arc<Origin>>,
     samples: Vec<Sample>,
-    /// What the origin had sent at the first one.
+    /// Bytes that the origin had already sent when the first sample was taken.
     sent_before: u64,
 }
 
@@ -27,7 +27,7 @@ impl Sampler {
         }
     }
 
-    /// Looks at everything. The first time counts as the beginning.
+    /// Takes a sample. The first sample is the baseline for the others.
     pub(crate) async fn take(&mut self, load: &Load, begin: Instant) -> Sample {
         self.usage.look().await;
         if self.samples.is_empty() {
@@ -54,7 +54,7 @@ impl Sampler {
         self.origin.as_ref().map_or(0, |origin| origin.bytes())
     }
 
-    /// How it goes, in a line.
+    /// Returns a one-line status for the progress bar.
     pub(crate) fn say(&self) -> String {
         let speed = match self.samples.as_slice() {
             [.., before, now] => {
@@ -71,7 +71,8 @@ impl Sampler {
         format!("{succeeded} done, {failed} failed, {running} in flight, {speed:.0} MiB/s")
     }
 
-    /// All samples, with what grows counted from the first one; and the bytes that an origin sent since.
+    /// Returns all samples, with byte and CPU counters relative to the first one, and the bytes that the origin has
+    /// sent since then.
     pub(crate) fn since_the_first(self) -> (Vec<Sample>, Option<u64>) {
         let sent = self.origin.as_ref().map(|_| self.sent() - self.sent_before);
         let first = self.samples.first().copied().unwrap_or_default();

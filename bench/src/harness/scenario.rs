@@ -1,34 +1,34 @@
-//! The scenarios by name: what is asked, and how it comes unless the command line says otherwise.
+//! The named scenarios. Each defines a mix of requests and the defaults for their arrival pattern and images.
 
 use glimpse_replication::random::Random;
 
 use super::arrivals::{Arrival, part};
 
-/// One request.
+/// One operation to perform. A `u32` field is the index of an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ask {
-    /// All of an image.
+    /// Downloads a whole image.
     Download(u32),
-    /// The same, by somebody who reads every image once.
+    /// Downloads a whole image as part of a scan that reads every image once.
     Scan(u32),
-    /// A part of one: its number, offset and length.
+    /// Reads a range, given as image index, offset and length.
     Range(u32, u64, u64),
-    /// What a guest reads of one while it boots.
+    /// Replays the reads that a guest makes while it boots from an image.
     Boot(u32),
-    /// A new image with its data, which is deleted after that.
+    /// Creates an image and uploads its data. The image is deleted afterwards.
     Upload,
-    /// A page of the list.
+    /// Fetches one page of the image list.
     List,
-    /// The record of one.
+    /// Fetches the metadata of an image.
     Show(u32),
-    /// A new value of a property of one.
+    /// Changes a property of an image.
     Update(u32),
-    /// A new image without data, which is deleted after that.
+    /// Creates an image without data. The image is deleted afterwards.
     Create,
 }
 
 impl Ask {
-    /// The name under which its times are kept.
+    /// Returns the name under which this operation's latencies are recorded.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Download(_) => "download",
@@ -43,73 +43,75 @@ impl Ask {
         }
     }
 
-    /// All those names.
+    /// The names of all operations.
     pub(crate) const NAMES: [&'static str; 9] = [
         "download", "scan", "range", "boot", "upload", "list", "show", "update", "create",
     ];
 }
 
-/// What happens to the servers meanwhile, by the operator's commands.
+/// The fault that is injected during a run, using the operator's stop and start commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Trouble {
     None,
-    /// The first one is stopped after a third of the time and started after two.
+    /// The first server is stopped after one third of the run and restarted after two thirds.
     Kill,
-    /// One after the other is stopped and started again.
+    /// Each server in turn is stopped and restarted.
     Rolling,
 }
 
-/// Which images there are before the run.
+/// The images that are created before the run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Images {
-    /// So many.
+    /// The given number of images with data.
     Some(u32),
-    /// One for each burst, so that each is new to the service when it is read.
+    /// One image per burst, so that every burst reads an image that the service has not cached.
     OneForEachBurst,
-    /// So many records without data.
+    /// The given number of images without data.
     Records(u32),
 }
 
-/// A scenario.
+/// A named workload and its default parameters.
 pub(crate) struct Scenario {
     pub(crate) name: &'static str,
-    /// For `glimpse-bench scenarios`.
+    /// The description that `glimpse-bench scenarios` prints.
     pub(crate) what: &'static str,
-    /// Whether requests come in bursts, and not each for itself.
+    /// Whether requests arrive in bursts instead of independently.
     pub(crate) bursts: bool,
     pub(crate) rate: f64,
     pub(crate) burst: u32,
     pub(crate) images: Images,
-    /// Every image is read before the run.
+    /// Whether every image is read once before the run, to warm the caches.
     pub(crate) warm: bool,
-    /// In the second third of the time every image is read once besides, one after the other.
+    /// Whether a scan also reads every image once, in order, during the middle third of the run.
     pub(crate) scan: bool,
     pub(crate) trouble: Trouble,
     ask: fn(&mut Choice<'_>) -> Ask,
 }
 
-/// From what a request is chosen.
+/// The inputs from which a scenario chooses a request.
 pub(crate) struct Choice<'a> {
     pub(crate) arrival: Arrival,
     pub(crate) images: u32,
-    /// Bytes of each image.
+    /// Size of each image in bytes.
     pub(crate) size: u64,
     pub(crate) numbers: &'a mut Random,
 }
 
 impl Choice<'_> {
-    /// Any image, all alike.
+    /// Picks an image uniformly at random.
     fn any(&mut self) -> u32 {
         self.numbers.below(self.images.into()) as u32
     }
 
-    /// Few images often, most seldom: by Zipf's law with exponent 1, as its continuous inverse has it.
+    /// Picks an image by Zipf's law with exponent 1, so that a few images get most requests. Uses the inverse of the
+    /// continuous distribution function.
     fn popular(&mut self) -> u32 {
         let all = f64::from(self.images) + 1.0;
         (all.powf(part(self.numbers)) - 1.0) as u32 % self.images
     }
 
-    /// A part of any image, so long or as long as that, at a multiple of its length.
+    /// Picks a range of a random image. It is `length` bytes long, or the whole image if that is shorter, and is
+    /// aligned to its length.
     fn range(&mut self, length: u64) -> Ask {
         let length = length.min(self.size);
         let offset = self.numbers.below(self.size / length) * length;
@@ -118,12 +120,12 @@ impl Choice<'_> {
 }
 
 impl Scenario {
-    /// The next request.
+    /// Chooses the next request.
     pub(crate) fn ask(&self, choice: &mut Choice<'_>) -> Ask {
         (self.ask)(choice)
     }
 
-    /// The one of that name.
+    /// Looks up a scenario by name.
     pub(crate) fn find(name: &str) -> Option<&'static Self> {
         SCENARIOS.iter().find(|scenario| scenario.name == name)
     }
@@ -288,7 +290,7 @@ mod tests {
         };
         let mut counts = [0_u32; 100];
         (0..100_000).for_each(|_| counts[choice.popular() as usize] += 1);
-        // ln 2 / ln 101 and ln (11 / 10) / ln 101.
+        // The expected shares are ln 2 / ln 101 and ln (11 / 10) / ln 101.
         assert!((14_500..15_500).contains(&counts[0]), "{}", counts[0]);
         assert!((1_900..2_230).contains(&counts[9]), "{}", counts[9]);
     }

@@ -1,6 +1,8 @@
-//! Proof that the harness sees what it should: a server stops for 200 ms again and again, so that the true times of all
-//! requests are known by arithmetic. The open loop has to say the same; a closed loop beside it, which asks again only
-//! when it was answered, hides nearly all of it.
+//! The `self-check` command, which verifies that the harness does not hide server stalls (coordinated omission).
+//!
+//! A local server stalls for 200 ms every second, so the true latency of every request can be calculated. The open-loop
+//! driver must report the same p99. For contrast, a closed-loop client runs alongside it; it sends a request only after
+//! the previous response, and so hides nearly all of the stalls.
 
 use std::{
     process::ExitCode,
@@ -37,15 +39,15 @@ use super::{
 
 const DURATION: Duration = Duration::from_secs(6);
 const STALL: Duration = Duration::from_millis(200);
-/// From the beginning of one to that of the next.
+/// Time from the start of one stall to the start of the next.
 const APART: Duration = Duration::from_secs(1);
 const RATE: f64 = 300.0;
-/// What the open loop may be beside the truth.
+/// The relative error allowed between the open loop's p99 and the true p99.
 const TOLERANCE: f64 = 0.05;
-/// The client of the closed loop rests for so long, or it would leave no core to the others.
+/// Pause between the closed-loop client's requests. Without it, that client would starve the other tasks of CPU.
 const REST: Duration = Duration::from_millis(1);
 
-/// Runs it and says what came of it.
+/// Runs the self-check, prints the result and returns the exit code.
 pub(crate) async fn run() -> Result<ExitCode> {
     let origin = Origin::start(([127, 0, 0, 1], 0).into()).await?;
     let target = Arc::new(Target::new(&Address::of(origin.root.clone()))?);
@@ -121,7 +123,8 @@ enum Verdict {
     Hidden,
 }
 
-/// A busy machine adds to times, and takes nothing away.
+/// Compares the three p99 values. A busy machine can only increase latencies, so a value that is too low means that the
+/// harness hides stalls.
 fn judge(truth: f64, open: f64, closed: f64) -> Verdict {
     if open < truth * (1.0 - TOLERANCE) {
         Verdict::Hidden
@@ -132,7 +135,7 @@ fn judge(truth: f64, open: f64, closed: f64) -> Verdict {
     }
 }
 
-/// Has the server stop, and says when it really did.
+/// Stalls the server periodically and returns the actual start and end of each stall.
 async fn stall(origin: &Origin, begin: Instant) -> Vec<(Instant, Instant)> {
     let mut stalls = Vec::new();
     let mut next = begin + APART / 2;
@@ -148,13 +151,13 @@ async fn stall(origin: &Origin, begin: Instant) -> Vec<(Instant, Instant)> {
     stalls
 }
 
-/// How long a request that is due then waits for the end of a stall.
+/// Returns how long a request that is due at `due` must wait for a stall to end.
 fn waited(due: Instant, stalls: &[(Instant, Instant)]) -> Duration {
     let stall = stalls.iter().find(|(from, to)| (*from..*to).contains(&due));
     stall.map_or(Duration::ZERO, |(_, to)| *to - due)
 }
 
-/// Asks again and again, and counts from when it could ask.
+/// Runs the closed-loop client, which measures each latency from the moment it sends the request.
 async fn closed(target: &Target, image: &Image, begin: Instant) -> Result<Times> {
     let mut times = Times::new()?;
     sleep_until(begin.into()).await;

@@ -1,11 +1,11 @@
-//! What a run found, on the terminal.
+//! Prints the result of a run, and the list of scenarios, to the terminal.
 
 use super::{
     outcome::Outcome,
     scenario::{Images, SCENARIOS},
 };
 
-/// Prints the figures that one looks at first.
+/// Prints the most important results of a run.
 pub(crate) fn print(outcome: &Outcome) {
     let requests = &outcome.requests;
     println!(
@@ -43,7 +43,7 @@ pub(crate) fn print(outcome: &Outcome) {
     }
 }
 
-/// What is said in a line each, here and in the report.
+/// Returns the labelled one-line results that both the terminal summary and the HTML report show.
 pub(crate) fn figures(outcome: &Outcome) -> Vec<(&'static str, String)> {
     let unknown = || "unknown".to_owned();
     let mut all = vec![(
@@ -109,7 +109,7 @@ pub(crate) fn figures(outcome: &Outcome) -> Vec<(&'static str, String)> {
     all
 }
 
-/// Three digits or all before the point.
+/// Formats a number with about three significant digits, always keeping the whole integer part.
 pub(crate) fn number(value: f64) -> String {
     match value.abs() {
         0.0 => "0".to_owned(),
@@ -120,7 +120,7 @@ pub(crate) fn number(value: f64) -> String {
     }
 }
 
-/// Explains each scenario.
+/// Prints the description and defaults of each scenario.
 pub(crate) fn print_scenarios() {
     for scenario in &SCENARIOS {
         let come = match scenario.bursts {

@@ -1,4 +1,5 @@
-//! An image service as its clients see it: one or several endpoints, of which the next is asked where one does not answer.
+//! The HTTP client for the service under test. It spreads requests over the endpoints round-robin, and fails over to
+//! the next endpoint when one is unavailable.
 
 use std::{
     path::PathBuf,
@@ -18,7 +19,7 @@ use serde_json::Value;
 
 use super::request::{Failure, Image, Traffic, Watch};
 
-/// Bytes of a short answer at most.
+/// Maximum size of a JSON response body, in bytes.
 const ANSWER: usize = 64 << 20;
 
 /// Where the service is, and who asks it.
@@ -36,7 +37,7 @@ pub(crate) struct Address {
 }
 
 impl Address {
-    /// One endpoint that wants no token.
+    /// Returns the address of a single endpoint that needs no token.
     pub(crate) fn of(endpoint: String) -> Self {
         Self {
             endpoints: vec![endpoint],
@@ -45,7 +46,7 @@ impl Address {
         }
     }
 
-    /// What speaks to servers at these URLs.
+    /// Returns an HTTP client builder configured for the servers at `urls`.
     pub(crate) fn client(&self, urls: &[String]) -> Result<ClientBuilder> {
         glimpse_node::tls::use_ring();
         let builder = Client::builder()
@@ -53,14 +54,14 @@ impl Address {
             .redirect(reqwest::redirect::Policy::none())
             .no_proxy()
             .http1_only()
-            // Sooner than servers do it, whose end might meet a request that is on its way.
+            // Close idle connections before the server does. Otherwise its close could race with a new request.
             .pool_idle_timeout(Duration::from_secs(5))
             .connect_timeout(Duration::from_secs(5));
         Ok(if let Some(path) = &self.ca_cert {
             let text = glimpse_text::read(path).with_context(|| path.display().to_string())?;
             builder.tls_certs_only(reqwest::Certificate::from_pem_bundle(text.as_bytes())?)
         } else if urls.iter().all(|url| url.starts_with("http:")) {
-            // The system's are neither needed nor read.
+            // Plain HTTP needs no certificates, so skip loading the system's.
             builder.tls_certs_only([])
         } else {
             builder
@@ -68,18 +69,18 @@ impl Address {
     }
 }
 
-/// A URL for people to read: without the user and password that may be in it.
+/// Formats a URL for display, without any user name or password.
 pub(crate) fn shown(url: &str) -> String {
     let Ok(mut url) = Url::parse(url) else {
         return "no URL".to_owned();
     };
-    // An error says that such a URL has neither.
+    // These calls fail only for URLs that cannot contain credentials.
     let _ = url.set_username("");
     let _ = url.set_password(None);
     url.as_str().trim_end_matches('/').to_owned()
 }
 
-/// The service.
+/// A client for the service under test, with its traffic counters.
 pub(crate) struct Target {
     client: Client,
     endpoints: Vec<String>,
@@ -88,7 +89,7 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// Connects to nobody yet.
+    /// Creates the client without opening any connection.
     pub(crate) fn new(address: &Address) -> Result<Self> {
         let mut headers = HeaderMap::new();
         let token = address.token.clone();
@@ -113,12 +114,12 @@ impl Target {
         })
     }
 
-    /// How many endpoints there are.
+    /// Returns the number of endpoints.
     pub(crate) fn endpoints(&self) -> usize {
         self.endpoints.len()
     }
 
-    /// Whether this endpoint answers the Image API.
+    /// Returns whether the given endpoint responds to an image list request with status 200.
     pub(crate) async fn answers(&self, endpoint: usize) -> bool {
         let url = format!("{}/v2/images?limit=1", self.endpoints[endpoint]);
         let answer = self.client.get(url).timeout(Duration::from_secs(5));
@@ -128,7 +129,7 @@ impl Target {
             .is_ok_and(|answer| answer.status() == 200)
     }
 
-    /// Endpoints for one request, from the next one on.
+    /// Returns the endpoints to try for one request, starting with the next one in round-robin order.
     fn turns(&self) -> Turns<'_> {
         Turns {
             target: self,
@@ -137,7 +138,7 @@ impl Target {
         }
     }
 
-    /// A call with a short answer; without one it is null.
+    /// Sends a request and returns its JSON response, or null if the body is empty.
     pub(crate) async fn call(
         &self,
         method: Method,
@@ -198,7 +199,8 @@ impl Target {
         }
     }
 
-    /// Reads a part of an image (offset and length), or all of it as a request without a range does, and checks each byte.
+    /// Reads an image and verifies every byte. `part` is the offset and length of a range; without it, the whole image
+    /// is requested with no `Range` header.
     pub(crate) async fn read(
         &self,
         image: &Image,
@@ -237,7 +239,7 @@ impl Target {
             got += piece.len() as u64;
             watch.saw(got);
             self.traffic.received.fetch_add(piece.len() as u64, Relaxed);
-            // What is too much is wrong, too.
+            // Surplus bytes also count as wrong.
             if got > length {
                 wrong += got - length;
                 break;
@@ -251,7 +253,7 @@ impl Target {
         }
     }
 
-    /// Says what is wrong with the address before anything else is tried.
+    /// Checks that every endpoint serves the Image API, so that a bad address is reported before the run starts.
     pub(crate) async fn greet(&self) -> Result<()> {
         for (number, endpoint) in self.endpoints.iter().enumerate() {
             let answer = self.client.get(format!("{endpoint}/v2/images?limit=1"));
@@ -267,7 +269,7 @@ impl Target {
     }
 }
 
-/// See [`Target::turns`].
+/// The endpoints that one request has not tried yet. Created by [`Target::turns`].
 struct Turns<'a> {
     target: &'a Target,
     next: usize,
@@ -283,7 +285,7 @@ impl<'a> Turns<'a> {
         endpoint
     }
 
-    /// Whether the next endpoint is to be asked after that.
+    /// Returns whether the request should be retried at the next endpoint, and counts the retry if so.
     fn go_on<T>(&self, done: &Result<T, Failure>) -> bool {
         let again = self.left > 0 && done.as_ref().is_err_and(|failure| failure.elsewhere);
         if again {
@@ -293,7 +295,7 @@ impl<'a> Turns<'a> {
     }
 }
 
-/// Sends it; only an answer that is a success is one.
+/// Sends a request and treats any status other than 2xx as a failure.
 async fn send(request: RequestBuilder) -> Result<Response, Failure> {
     let answer = request.send().await?;
     let status = answer.status();

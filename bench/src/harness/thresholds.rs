@@ -1,4 +1,4 @@
-//! Thresholds: `first-byte.p99 > 50ms` fails a run in which that holds.
+//! Parses and checks thresholds. A threshold such as `first-byte.p99 > 50ms` fails the run if the condition is true.
 
 use std::{str::FromStr, time::Duration};
 
@@ -11,10 +11,10 @@ use super::{
     scenario::Ask,
 };
 
-/// A name, what it is counted in, and where it stands.
+/// A statistic's name, its unit and the function that reads it from a result.
 type Figure = (&'static str, Unit, fn(&Outcome) -> Option<f64>);
 
-/// Figures besides the times of requests.
+/// The statistics that a threshold can refer to, apart from latencies.
 const FIGURES: [Figure; 9] = [
     ("failed", Unit::Number, |o| Some(o.requests.failed as f64)),
     ("failed-share", Unit::Number, |o| {
@@ -41,17 +41,17 @@ const FIGURES: [Figure; 9] = [
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Unit {
-    /// In milliseconds.
+    /// A time in milliseconds.
     Time,
-    /// In bytes.
+    /// A size in bytes.
     Size,
     Number,
 }
 
-/// One threshold.
+/// A parsed threshold: a statistic, a comparison and a limit.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Threshold {
-    /// As it was written.
+    /// The threshold as the user wrote it.
     rule: String,
     figure: String,
     above: bool,
@@ -113,13 +113,13 @@ fn unit(figure: &str) -> Option<Unit> {
     known.then_some(Unit::Time)
 }
 
-/// What is asked of a histogram.
+/// A statistic computed from a histogram.
 enum Statistic {
     Mean,
     Percentile(f64),
 }
 
-/// The name of a histogram, and what is asked of it.
+/// Splits a name such as `first-byte.p99` into the histogram's name and the statistic.
 fn statistic(figure: &str) -> Option<(&str, Statistic)> {
     if let Some(name) = figure.strip_suffix(".mean") {
         return Some((name, Statistic::Mean));
@@ -151,7 +151,7 @@ impl Threshold {
     }
 }
 
-/// Which of them were crossed.
+/// Checks each threshold against the result of a run. A threshold whose value was not measured counts as crossed.
 pub(crate) fn judge(thresholds: &[Threshold], outcome: &Outcome) -> Result<Vec<Judged>> {
     let judged = thresholds.iter().map(|threshold| {
         let value = threshold.value(outcome)?;

@@ -1,5 +1,7 @@
-//! A histogram of times (HdrHistogram, three digits). In JSON it is plain: `[[microseconds, count], ...]`, which any
-//! program reads, and which is as exact as the histogram itself.
+//! A latency histogram, backed by HdrHistogram with three significant digits.
+//!
+//! It is serialized as plain JSON, `[[microseconds, count], ...]`, which any program can read and which keeps the
+//! histogram's full precision.
 
 use std::time::Duration;
 
@@ -7,12 +9,12 @@ use anyhow::Result;
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
-/// Times in microseconds.
+/// A histogram of durations, stored in microseconds.
 #[derive(Debug, Clone)]
 pub(crate) struct Times(Histogram<u32>);
 
 impl Times {
-    /// None yet. It grows with what is added.
+    /// Creates an empty histogram that grows as values are added.
     pub(crate) fn new() -> Result<Self> {
         Ok(Self(Histogram::new(3)?))
     }
@@ -22,12 +24,12 @@ impl Times {
     }
 
     fn add_many(&mut self, micros: u64, count: u32) {
-        // Past an hour all is the same; bounded, a histogram that grows takes everything.
+        // Clamp to at most an hour. The histogram resizes itself, so recording a clamped value cannot fail.
         let _ = self.0.record_n(micros.clamp(1, 3_600_000_000), count);
     }
 
     pub(crate) fn merge(&mut self, other: &Self) {
-        // It grows, and refuses nothing.
+        // The histogram resizes itself, so this cannot fail.
         let _ = self.0.add(&other.0);
     }
 
@@ -35,12 +37,12 @@ impl Times {
         self.0.len()
     }
 
-    /// Milliseconds in which so many of a hundred came to their end.
+    /// Returns the given percentile in milliseconds.
     pub(crate) fn percentile(&self, percent: f64) -> f64 {
         self.0.value_at_percentile(percent) as f64 / 1e3
     }
 
-    /// Milliseconds and how many requests took so long, from the shortest on.
+    /// Iterates over the recorded values in ascending order, as milliseconds and request count.
     pub(crate) fn recorded(&self) -> impl Iterator<Item = (f64, u32)> {
         let values = self.0.iter_recorded();
         values.map(|value| {
@@ -51,7 +53,7 @@ impl Times {
         })
     }
 
-    /// Milliseconds.
+    /// Returns the mean in milliseconds.
     pub(crate) fn mean(&self) -> f64 {
         self.0.mean() / 1e3
     }

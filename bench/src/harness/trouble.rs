@@ -1,4 +1,4 @@
-//! Servers that are stopped and started in the midst of a run, by commands of the operator.
+//! Fault injection: stops and restarts servers during a run, using shell commands that the operator supplies.
 
 use std::{
     future::ready,
@@ -11,7 +11,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use super::{outcome::Event, scenario::Trouble, target::Target};
 
-/// How long a command, or a server's start, may take.
+/// Timeout for a command to finish, or for a restarted server to respond.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// The operator's commands; `{n}` stands for the number of the endpoint, from 1 on.
@@ -27,7 +27,7 @@ pub(crate) struct Commands {
 }
 
 impl Commands {
-    /// Makes the trouble of a scenario over `duration` from `begin` on, and says what happened when.
+    /// Injects a scenario's faults during the `duration` that follows `begin`, and returns a timeline of the events.
     pub(crate) async fn make(
         &self,
         trouble: Trouble,
@@ -67,7 +67,7 @@ impl Commands {
         Ok(events.all)
     }
 
-    /// Says before a run what is missing.
+    /// Checks before a run that the scenario has the endpoints and commands that it needs.
     pub(crate) fn check(&self, trouble: Trouble, endpoints: usize) -> Result<()> {
         if trouble != Trouble::None {
             ensure!(
@@ -80,7 +80,8 @@ impl Commands {
         Ok(())
     }
 
-    /// Stops the server of an endpoint, and starts it again after a `pause`, or when the run is given up meanwhile.
+    /// Stops an endpoint's server and restarts it once `pause` completes. The server is also restarted if the run is
+    /// aborted in between.
     async fn outage(
         &self,
         endpoint: usize,
@@ -103,7 +104,8 @@ impl Commands {
     }
 }
 
-/// Runs a command to its end. It has no part in the output of the harness, which a server that it starts would keep open.
+/// Runs a shell command to completion. It does not inherit the harness's standard output, because a server that it
+/// starts would keep that open.
 async fn run(command: &str) -> Result<()> {
     let child = tokio::process::Command::new("sh")
         .args(["-c", command])
@@ -117,7 +119,8 @@ async fn run(command: &str) -> Result<()> {
     Ok(())
 }
 
-/// The command that starts a server which is stopped now. No run leaves one behind.
+/// A guard that holds the start command of a stopped server and runs it on drop, so that a run never leaves a server
+/// stopped.
 struct Down(Option<String>);
 
 impl Drop for Down {

@@ -1,4 +1,4 @@
-//! What the service needs of its machines: from /proc where it runs here, else from its metrics.
+//! Measures the CPU and memory use of the service, from `/proc` for local processes or from its metrics endpoint.
 
 use std::{path::Path, time::Duration};
 
@@ -7,32 +7,32 @@ use anyhow::{Context, Result, ensure};
 use super::target::{Address, shown};
 use crate::process;
 
-/// Where one server's figures are.
+/// Where one server's CPU and memory use is read from.
 #[derive(Debug, Clone)]
 pub(crate) enum Source {
-    /// A process of this machine with its descendants, by its id or by the file that holds it.
+    /// A local process and its descendants, given as a PID or as the path of a PID file.
     Process(String),
-    /// The URL of metrics in the text format of Prometheus.
+    /// The URL of metrics in the Prometheus text format.
     Metrics(String),
 }
 
-/// Names of a metric, the usual one first.
+/// The metric names to look for, with the standard name first.
 const CPU: [&str; 1] = ["process_cpu_seconds_total"];
 const RESIDENT: [&str; 2] = ["process_resident_memory_bytes", "process_resident_bytes"];
 
-/// Follows the servers.
+/// Tracks the combined CPU and memory use of the servers.
 pub(crate) struct Usage {
     sources: Vec<Source>,
     client: reqwest::Client,
-    /// CPU seconds of each when it was looked at last.
+    /// The CPU seconds of each source at its last reading.
     last: Vec<Option<f64>>,
-    /// What all used since the start; `None`: nobody says it.
+    /// Total CPU seconds used since the first reading, or `None` if no source reports CPU time.
     pub(crate) cpu_seconds: Option<f64>,
     pub(crate) resident_bytes: Option<u64>,
 }
 
 impl Usage {
-    /// Looks at them a first time; each has to say something. `address` tells whose certificates are taken.
+    /// Takes a first reading, and fails if any source cannot be read. `address` supplies the trusted CA certificates.
     pub(crate) async fn of(sources: Vec<Source>, address: &Address) -> Result<Self> {
         let urls = sources.iter().filter_map(|source| match source {
             Source::Metrics(url) => Some(url.clone()),
@@ -55,11 +55,11 @@ impl Usage {
         Ok(usage)
     }
 
-    /// Looks at them again. A server that was started anew begins at 0.
+    /// Takes a new reading. If a CPU counter has decreased, the server is assumed to have restarted from 0.
     pub(crate) async fn look(&mut self) {
         let mut resident = None;
         for (source, last) in self.sources.iter().zip(&mut self.last) {
-            // It may be down for a while.
+            // The server may be down temporarily.
             let Ok((cpu, bytes)) = source.read(&self.client).await else {
                 continue;
             };
@@ -77,7 +77,7 @@ impl Usage {
 }
 
 impl Source {
-    /// CPU seconds and resident bytes; one of them at least.
+    /// Returns the CPU seconds and resident bytes. At least one of them is present.
     async fn read(&self, client: &reqwest::Client) -> Result<(Option<f64>, Option<f64>)> {
         match self {
             Self::Process(name) => {
@@ -109,7 +109,7 @@ impl std::fmt::Display for Source {
     }
 }
 
-/// The id of a process that runs, or that a file holds.
+/// Resolves a PID or the path of a PID file, and checks that the process exists.
 fn process_id(name: &str) -> Result<u32> {
     let pid = match name.parse() {
         Ok(pid) => pid,
@@ -123,7 +123,7 @@ fn process_id(name: &str) -> Result<u32> {
     Ok(pid)
 }
 
-/// The value of the first of these names that is there, without labels.
+/// Returns the value of the first of `names` that appears in `text` without labels.
 fn metric(text: &str, names: &[&str]) -> Option<f64> {
     names.iter().find_map(|name| {
         let mut lines = text.lines();

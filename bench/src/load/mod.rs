@@ -1,8 +1,8 @@
-//! The load generator: one thread, one epoll set, keep-alive connections (opened again when the
-//! server closes them), bounded in time.
+//! The load generator for the side-by-side benchmarks. It runs for a limited time on one thread with one epoll set, and
+//! uses keep-alive connections that it reopens when the server closes them.
 //!
-//! Bodies are taken with `recv(MSG_TRUNC)`: the kernel drops the data without copying it, so the
-//! client costs little and the figure is the server's.
+//! Bodies are read with `recv(MSG_TRUNC)`, which makes the kernel discard the data without copying it. The client
+//! therefore uses little CPU, and the results reflect the server.
 
 pub(crate) mod once;
 
@@ -18,29 +18,29 @@ use rustix::{event::epoll, net::RecvFlags};
 
 use crate::{api::Api, process};
 
-/// What to ask, again and again.
+/// The request that a load sends repeatedly.
 pub(crate) enum Ask {
-    /// The same request.
+    /// `GET` of the same path every time.
     Same(String),
     /// `GET` of random aligned ranges of `len` bytes within `size`.
     Ranges { path: String, len: u64, size: u64 },
-    /// One of these paths by turns.
+    /// `GET` of one of these paths, chosen at random.
     Paths(Vec<String>),
-    /// `POST` of this body to a path, as JSON.
+    /// `POST` of a JSON body to a path.
     Post { path: String, body: String },
-    /// A change of one property of one of these images.
+    /// `PATCH` of one property of a random image. The strings are the images' paths.
     Patch(Vec<String>),
 }
 
-/// What came of it.
+/// The measurements from one load.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Figures {
-    /// CPU seconds of the server.
+    /// CPU seconds that the servers used.
     pub(crate) server_cpu: f64,
     pub(crate) requests: u64,
     pub(crate) bytes: u64,
     pub(crate) seconds: f64,
-    /// Milliseconds in which 99 of 100 were answered.
+    /// The 99th percentile latency in milliseconds.
     pub(crate) p99: f64,
 }
 
@@ -64,10 +64,10 @@ impl Figures {
 
 struct Connection {
     stream: TcpStream,
-    /// Which server's.
+    /// Index of the server at the other end.
     server: usize,
     asked: Instant,
-    /// Bytes of the body still to come; `None`: the head has not come.
+    /// Body bytes still expected, or `None` until the response headers have arrived.
     left: Option<u64>,
     closes: bool,
 }
@@ -86,7 +86,8 @@ impl Connection {
     }
 }
 
-/// Loads `api` over `connections` for `seconds`, counting the CPU of `server` (a pid).
+/// Sends requests to `api` back to back on `connections` connections for `seconds`, and measures the CPU time of the
+/// process with PID `server`.
 pub(crate) fn load(
     server: u32,
     api: Api,
@@ -97,7 +98,8 @@ pub(crate) fn load(
     spread(&[(server, api)], connections, seconds, ask)
 }
 
-/// Requests that come at a `rate` of their own, whatever the servers do; each counts from when it was due.
+/// Sends requests at a fixed `rate`, regardless of how fast the servers respond. Each latency is measured from the time
+/// the request was due.
 pub(crate) fn paced(
     servers: &[(u32, Api)],
     connections: usize,
@@ -108,7 +110,7 @@ pub(crate) fn paced(
     Ok(run(servers, connections, seconds, ask, Some(rate))?.0)
 }
 
-/// The milliseconds of each of them, in the order of their ends.
+/// Sends requests at a fixed `rate` and returns each latency in milliseconds, in order of completion.
 pub(crate) fn paced_times(
     servers: &[(u32, Api)],
     connections: usize,
@@ -119,7 +121,7 @@ pub(crate) fn paced_times(
     Ok(run(servers, connections, seconds, ask, Some(rate))?.1)
 }
 
-/// The same over several servers.
+/// Sends requests back to back for `seconds`, with the connections spread over several servers.
 pub(crate) fn spread(
     servers: &[(u32, Api)],
     connections: usize,
@@ -140,7 +142,7 @@ fn run(
     let mut asker = Asker {
         ask,
         apis: servers.iter().map(|(_, api)| *api).collect(),
-        // Another one each time: a change that finds what it writes costs less.
+        // Use a new seed for each load, because an update that writes the existing value is cheaper.
         state: uuid::Uuid::new_v4().as_u64_pair().0 | 1,
     };
     let mut took = Vec::new();
@@ -148,7 +150,8 @@ fn run(
     let all = (0..connections).map(|index| open(&poll, index, &asker));
     let mut all = all.collect::<Result<Vec<_>>>()?;
     let (mut requests, mut bytes) = (0u64, 0u64);
-    // Of a rate: those that wait for the next one, and how many have come. All at once would be another rate.
+    // For a paced load: the idle connections and the number of requests sent so far. Starting on all connections at
+    // once would exceed the rate.
     let (mut idle, mut come) = (VecDeque::from_iter(0..connections), 0);
     let (cpu, begin) = (cpu_of_all(servers), Instant::now());
     if rate.is_none() {
@@ -208,17 +211,18 @@ fn run(
     Ok((figures, took))
 }
 
-/// What came of many who ask for one thing at once.
+/// The measurements from many clients that download the same path at once.
 pub(crate) struct FanIn {
-    /// Milliseconds until half of them had the first byte of the body.
+    /// Median time to the first body byte, in milliseconds.
     pub(crate) first: f64,
-    /// Seconds until the last had the last one.
+    /// Seconds until the last client had received its last byte.
     pub(crate) last: f64,
-    /// CPU seconds of the server.
+    /// CPU seconds that the servers used.
     pub(crate) server_cpu: f64,
 }
 
-/// So many clients `GET` one path at the same moment, once, each from the next server.
+/// Makes `clients` clients each `GET` the same path once, simultaneously. The clients are spread over the servers
+/// round-robin.
 pub(crate) fn fan_in(
     servers: &[(u32, Api)],
     clients: usize,
@@ -273,7 +277,7 @@ pub(crate) fn fan_in(
     })
 }
 
-/// So many clients ask for one path and take nothing, for as long as `meanwhile` takes.
+/// Runs `meanwhile` while `clients` clients have requested `path` but read nothing of the response.
 pub(crate) fn stalled<T>(
     api: Api,
     clients: usize,
@@ -315,7 +319,7 @@ fn send(connection: &mut Connection, asker: &mut Asker<'_>, due: Instant) -> Res
     Ok(connection.stream.write_all(request.as_bytes())?)
 }
 
-/// That of so many in a hundred; 0 of nothing.
+/// Sorts `values` and returns the given percentile, or 0 if there are none.
 pub(crate) fn percentile(values: &mut [f64], percent: usize) -> f64 {
     values.sort_by(f64::total_cmp);
     let at = (values.len() * percent / 100).min(values.len().saturating_sub(1));
@@ -340,12 +344,12 @@ struct Took {
     finished: bool,
 }
 
-/// Takes what has come; `None` when nothing has.
+/// Consumes response data that has arrived. Returns `None` if the headers are not complete yet.
 fn advance(connection: &mut Connection, scratch: &mut [u8]) -> Result<Option<Took>> {
     let mut left = match connection.left {
         Some(left) => left,
         None => {
-            // Peek, so that exactly the head is taken and the body stays for MSG_TRUNC.
+            // Peek first, so that only the headers are consumed and the body is left for `MSG_TRUNC`.
             let room = scratch.len().min(16 << 10);
             let got = match connection.stream.peek(&mut scratch[..room]) {
                 Ok(0) => bail!("the server closed a connection before it answered"),

@@ -1,5 +1,7 @@
-//! Loads that ask for nothing twice, as what is to be cold must: they end when all was answered, and count each
-//! answer's bytes. A thread for each connection, which is kept alive.
+//! Loads that request each piece of data only once, for cold-cache measurements.
+//!
+//! A load ends when every request has completed, and checks the length of each response. It uses one thread for each
+//! keep-alive connection.
 
 use std::{
     io::Write,
@@ -12,25 +14,26 @@ use anyhow::{Result, anyhow, ensure};
 use super::{Connection, advance};
 use crate::api::Api;
 
-/// Bytes of a range.
+/// Length of each range request, in bytes.
 pub(crate) const RANGE: u64 = 1 << 20;
-/// For one answer.
+/// Timeout for one response.
 const DEADLINE: Duration = Duration::from_secs(300);
 
-/// Milliseconds until the first and the last byte of each body.
+/// Milliseconds until the first byte and until the last byte of each response body.
 pub(crate) struct Times {
     pub(crate) first: Vec<f64>,
     pub(crate) last: Vec<f64>,
 }
 
-/// All `size` bytes of a path.
+/// Downloads `path` and checks that it is `size` bytes long.
 pub(crate) fn whole(api: Api, path: &str, size: u64) -> Result<()> {
     Client::open(api)?
         .get(path, "", size, Instant::now())
         .map(drop)
 }
 
-/// The ranges that begin at `starts`: as fast as they come, or at a `rate`, and then each counts from when it was due.
+/// Reads the ranges that begin at `starts`. Without a `rate`, requests are sent as fast as possible. With one, each
+/// latency is measured from the time the request was due.
 pub(crate) fn ranges(
     api: Api,
     path: &str,
@@ -86,7 +89,8 @@ impl Client {
         })
     }
 
-    /// Milliseconds from `due` to the first and the last of `length` bytes.
+    /// Sends a `GET`, checks that the body is `length` bytes long, and returns the milliseconds from `due` to its first
+    /// and last byte.
     fn get(&mut self, path: &str, range: &str, length: u64, due: Instant) -> Result<(f64, f64)> {
         let Api { port, headers } = self.api;
         let head = format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\n{headers}{range}\r\n");

@@ -1,16 +1,17 @@
-//! What a day does to the disks of a node whose store is on one of them, by what its pool takes in.
+//! Simulates how the disk cache's admission rule affects a day of disk traffic on a node whose store is on a local
+//! disk.
 
 use glimpse_cache::Replay;
 
 use super::{SLOTS, Trace};
 
-/// Chunks that fit into memory, as many for those of the pool as by default.
+/// Capacity of the memory cache in chunks. Its ratio to the disk cache is the same as in the default configuration.
 const MEMORY: u32 = SLOTS / 40;
 
-/// Whether the pool takes in what had to be read from the store.
+/// An admission rule. It decides whether a chunk that was read from the store is written to the disk cache.
 type Rule = fn(&mut Replay, u64) -> bool;
 
-/// By name; the second is the one that serves.
+/// The admission rules by name. The second is the one that Glimpse uses.
 pub(crate) const RULES: [(&str, Rule); 3] = [
     ("at the first read", |_, _| true),
     ("at the second read", |pool, name| {
@@ -19,18 +20,18 @@ pub(crate) const RULES: [(&str, Rule); 3] = [
     ("never", |_, _| false),
 ];
 
-/// Chunks.
+/// Disk traffic, counted in chunks.
 #[derive(Default)]
 pub(crate) struct Traffic {
-    /// Read from the store's disk.
+    /// Chunks read from the store's disk.
     pub(crate) store: usize,
-    /// Read from the pool.
+    /// Chunks read from the disk cache.
     pub(crate) pool: usize,
-    /// Written to the pool.
+    /// Chunks written to the disk cache.
     pub(crate) written: usize,
 }
 
-/// Replays a trace through memory and pool, as a node reads.
+/// Replays a trace through the memory cache and the disk cache, following a node's read path.
 pub(crate) fn traffic(trace: &Trace, takes_in: Rule) -> Traffic {
     let (mut memory, mut pool) = (Replay::new(MEMORY), Replay::new(SLOTS));
     let mut traffic = Traffic::default();

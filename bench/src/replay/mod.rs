@@ -1,4 +1,5 @@
-//! Traces of reads, replayed through the pool's own choice of who leaves and through others, which have nothing but names.
+//! Replays traces of chunk reads through the disk cache's real eviction policy and through other policies for
+//! comparison. The simulated caches track only chunk identifiers and hold no data.
 
 mod admission;
 mod plot;
@@ -11,19 +12,19 @@ pub(crate) use plot::draw;
 pub(crate) use policies::{POLICIES, fetched_images, offline};
 pub(crate) use traces::{SHAPES, SLOTS, Trace};
 
-/// One chunk that is read.
+/// One read of one chunk.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Read {
     pub(crate) image: u32,
     pub(crate) chunk: u32,
-    /// Each reads one image, or a part of it.
+    /// The client that makes the read. Each client reads one image, or a part of one.
     pub(crate) client: u32,
 }
 
 impl Read {
-    /// Of the chunk.
+    /// Returns the number that stands in for the chunk's digest.
     pub(crate) fn name(self) -> u64 {
-        // Names are hashes.
+        // Real digests are hashes, so scramble the bits.
         Random::new(u64::from(self.image) << 32 | u64::from(self.chunk)).next_u64()
     }
 }

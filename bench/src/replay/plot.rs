@@ -1,4 +1,4 @@
-//! The outcome of a replay as a picture.
+//! Draws the results of a replay as an SVG bar chart.
 
 use std::path::Path;
 
@@ -16,7 +16,8 @@ const COLORS: [RGBColor; 7] = [
     RGBColor(60, 60, 60),
 ];
 
-/// Draws a group of bars for each shape, one for each policy, from 0 to 1.
+/// Draws one group of bars for each workload in `shapes`, with one bar for each policy. The values are fractions from 0
+/// to 1.
 pub(crate) fn draw(path: &Path, shapes: &[&str], policies: &[(&str, &[f64])]) -> Result<()> {
     let area = SVGBackend::new(path, SIZE).into_drawing_area();
     area.fill(&WHITE)?;
@@ -28,7 +29,7 @@ pub(crate) fn draw(path: &Path, shapes: &[&str], policies: &[(&str, &[f64])]) ->
         .margin(12)
         .x_label_area_size(30)
         .y_label_area_size(45)
-        // The names of the colors stand beside the bars.
+        // Leave room for the legend to the right of the bars.
         .build_cartesian_2d(0.0..shapes.len() as f64 + 0.8, 0.0..100.0)?;
     chart
         .configure_mesh()

@@ -1,4 +1,5 @@
-//! Who decides what leaves: ours, and others to compare it with. Each tells how many reads find nothing.
+//! Cache eviction policies: the one that Glimpse uses, and others for comparison. Each replays a trace and returns the
+//! number of misses.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 
@@ -6,10 +7,10 @@ use glimpse_cache::Replay;
 
 use super::{Read, SLOTS, Trace};
 
-/// Replays a trace: how many reads found nothing.
+/// A function that replays a trace and returns the number of cache misses.
 type Policy = fn(&Trace) -> usize;
 
-/// By name; the first is the one that serves.
+/// The policies by name. The first is the one that Glimpse uses.
 pub(crate) const POLICIES: [(&str, Policy); 6] = [
     ("Glimpse", ours),
     ("LRU by image", lru_images),
@@ -28,7 +29,7 @@ fn ours(trace: &Trace) -> usize {
     misses(trace, |read| pool.read(read.name()))
 }
 
-/// The one that was read the longest ago leaves.
+/// Evicts the least recently used chunk.
 fn lru(trace: &Trace) -> usize {
     let (mut times, mut by_time, mut now) = (HashMap::new(), BTreeMap::new(), 0_u64);
     misses(trace, |read| {
@@ -46,18 +47,20 @@ fn lru(trace: &Trace) -> usize {
     })
 }
 
-/// The same with whole images, as the reference has them: who finds none there reads from the store, and has it fetched.
-/// What is fetched beyond what that client reads is not counted.
+/// Evicts the least recently used whole image, as Glance's cache does. A client that misses reads from the store and
+/// causes the image to be cached. Chunks fetched beyond those that this client reads are not counted.
 fn lru_images(trace: &Trace) -> usize {
     replay_images(trace).0
 }
 
-/// All chunks that [`lru_images`] reads from stores, which are those of whole images.
+/// Returns the total number of chunks that [`lru_images`] fetches from stores, given that it always fetches whole
+/// images.
 pub(crate) fn fetched_images(trace: &Trace) -> usize {
     replay_images(trace).1
 }
 
-/// Reads that found nothing, and chunks that were fetched: all of an image, once for a client that begins to read it.
+/// Replays a trace through an LRU cache of whole images and returns the numbers of misses and of fetched chunks. An
+/// image is fetched in full when a client starts to read it while it is not cached.
 fn replay_images(trace: &Trace) -> (usize, usize) {
     let (mut held, mut by_time, mut now, mut taken) = (HashMap::new(), BTreeMap::new(), 0_u64, 0);
     let (mut fetched, mut reading) = (0, HashMap::new());
@@ -92,7 +95,7 @@ fn replay_images(trace: &Trace) -> (usize, usize) {
     (missed, fetched)
 }
 
-/// The one that came first leaves.
+/// Evicts the chunk that was inserted first.
 fn fifo(trace: &Trace) -> usize {
     let (mut held, mut queue) = (HashSet::new(), VecDeque::new());
     misses(trace, |read| {
@@ -109,8 +112,8 @@ fn fifo(trace: &Trace) -> usize {
     })
 }
 
-/// Zhang et al., NSDI 2024: a hand goes from the oldest to the newest, and takes the first that was not read since it
-/// passed.
+/// SIEVE (Zhang et al., NSDI 2024): a hand moves from the oldest chunk to the newest, and evicts the first one that has
+/// not been read since the hand last passed it.
 fn sieve(trace: &Trace) -> usize {
     let mut visited: HashMap<u64, bool> = HashMap::new();
     let (mut queue, mut hand, mut now) = (BTreeMap::new(), 0_u64, 0_u64);
@@ -140,7 +143,7 @@ fn sieve(trace: &Trace) -> usize {
     })
 }
 
-/// The one that was read least often while it was there leaves, of several the oldest.
+/// Evicts the chunk with the fewest reads since it was cached. Ties go to the least recently read.
 fn lfu(trace: &Trace) -> usize {
     let mut now = 0;
     by_rank(trace, |_, before| {
@@ -150,19 +153,21 @@ fn lfu(trace: &Trace) -> usize {
     })
 }
 
-/// The best that anybody could do who knows the future: the one that is read again last leaves (Belady, 1966).
+/// The optimal policy, which needs to know the future: it evicts the chunk whose next read is furthest away (Belady,
+/// 1966).
 pub(crate) fn offline(trace: &Trace) -> usize {
     let mut again = vec![0; trace.reads.len()];
     let mut seen = HashMap::new();
     for (at, read) in trace.reads.iter().enumerate().rev() {
-        // Later is lower; never again is 0.
+        // A later next read gets a lower rank, and a chunk that is never read again gets 0.
         let next = seen.insert(read.name(), at);
         again[at] = next.map_or(0, |next| (trace.reads.len() - next) as u64);
     }
     by_rank(trace, |at, _| (again[at], 0))
 }
 
-/// What is read gets a rank, by which number of the trace it is and by its last one; the lowest leaves.
+/// Simulates a cache that evicts the chunk with the lowest rank, and returns the number of misses. On each read, `rank`
+/// receives the read's index in the trace and the chunk's previous rank, if it is cached.
 fn by_rank(trace: &Trace, mut rank: impl FnMut(usize, Option<(u64, u64)>) -> (u64, u64)) -> usize {
     let (mut held, mut order, mut numbers) = (HashMap::new(), BTreeSet::new(), 0..);
     misses(trace, |read| {

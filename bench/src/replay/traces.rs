@@ -1,36 +1,36 @@
-//! What is replayed: four days of a cloud, each from these parameters and one seed. They were fixed before any policy was
-//! tuned by them.
+//! Generates the synthetic traces that are replayed: four kinds of day in a cloud, each determined by its parameters
+//! and a seed. The parameters were fixed before any policy was tuned against them.
 
 use glimpse_replication::random::Random;
 
 use super::Read;
 
-/// Chunks that fit.
+/// Capacity of the simulated cache in chunks.
 pub(crate) const SLOTS: u32 = 4_000;
-/// Clients that read at the same time, a chunk each by turns.
+/// Number of concurrent clients. They take turns reading one chunk each.
 const AT_ONCE: usize = 8;
-/// Of the reads of an image so many in a hundred are boots, which want a quarter of it, always the same; the others want
-/// all of it.
+/// Percentage of image reads that are boots. A boot always reads the same quarter of the image; every other read covers
+/// the whole image.
 const BOOTS: u64 = 70;
 const BOOT_SHARE: u32 = 4;
 
-/// The parameters of one.
+/// The parameters of one synthetic workload.
 pub(crate) struct Shape {
     pub(crate) name: &'static str,
     images: u32,
-    /// Chunks of an image, from and to, evenly over the orders of magnitude.
+    /// Minimum and maximum image size in chunks. Sizes are distributed log-uniformly.
     size: (f64, f64),
-    /// Exponent of Zipf's law over the images.
+    /// Exponent of the Zipf distribution of image popularity.
     skew: f64,
-    /// Reads of images.
+    /// Number of image reads in the trace.
     reads: usize,
-    /// After so many a scan reads every image whole; 0: never.
+    /// Number of image reads between scans that read every image in full, or 0 for no scans.
     scan: usize,
-    /// After so many a new image becomes the most popular one; 0: never.
+    /// Number of image reads between releases of a new image that becomes the most popular, or 0 for no releases.
     release: usize,
 }
 
-/// All of them.
+/// The workloads that are replayed.
 pub(crate) const SHAPES: [Shape; 4] = [
     Shape {
         name: "boots",
@@ -70,14 +70,14 @@ pub(crate) const SHAPES: [Shape; 4] = [
     },
 ];
 
-/// Reads in their order.
+/// A sequence of chunk reads.
 pub(crate) struct Trace {
     pub(crate) reads: Vec<Read>,
-    /// Chunks of each image.
+    /// Size of each image in chunks.
     pub(crate) sizes: Vec<u32>,
 }
 
-/// A client that reads each `step`th of these chunks.
+/// A simulated client that reads every `step`th chunk in `chunks`.
 struct Client {
     number: u32,
     image: u32,
@@ -85,7 +85,7 @@ struct Client {
     step: u32,
 }
 
-/// From 0 to 1.
+/// Returns a random number that is at least 0 and less than 1.
 fn part(numbers: &mut Random) -> f64 {
     (numbers.next_u64() >> 11) as f64 / (1_u64 << 53) as f64
 }
@@ -96,7 +96,7 @@ impl Trace {
         let (least, most) = shape.size;
         let size = |numbers: &mut Random| (least * (most / least).powf(part(numbers))) as u32;
         let mut sizes: Vec<u32> = (0..shape.images).map(|_| size(&mut numbers)).collect();
-        // The most popular first.
+        // The images in order of popularity, most popular first.
         let mut ranks: Vec<u32> = (0..shape.images).collect();
         let weights = (1..=shape.images).map(|rank| f64::from(rank).powf(-shape.skew));
         let mut sum = 0.0;
@@ -147,7 +147,7 @@ impl Trace {
     }
 }
 
-/// The first few read a chunk each; who has none left goes.
+/// Lets each active client at the front of the queue read one chunk, and removes the clients that have finished.
 fn turn(at_work: &mut Vec<Client>, reads: &mut Vec<Read>) {
     for client in at_work.iter_mut().take(AT_ONCE) {
         reads.push(Read {

@@ -1,4 +1,5 @@
-//! The table `cluster`: three nodes beside three members of etcd, all on this machine, one side at work at a time.
+//! The `cluster` benchmark suite compares three Glimpse nodes with three etcd members. All run on this machine, and
+//! only one side is under load at a time.
 
 use anyhow::Result;
 
@@ -12,13 +13,14 @@ use crate::{
 
 use super::{failover, large, nodes::Nodes};
 
-/// Images and keys.
+/// Number of images in Glimpse, and of keys in etcd.
 const IMAGES: usize = 100_000;
 
-/// Bytes of a value of etcd: what the log keeps of a changed image.
+/// Size of an etcd value in bytes. It matches what Glimpse's log stores for one image update.
 const VALUE: usize = 256;
 
-/// Clients at once, and the bars of writes and reads.
+/// For each load: the IDs of its write and read rows, the number of concurrent clients, and the target ratios for
+/// writes and reads.
 const LOADS: [(&str, &str, usize, f64, Option<f64>); 4] = [
     ("put-1", "", 1, 1.0, None),
     ("put-16", "", 16, 1.0, None),
@@ -26,7 +28,7 @@ const LOADS: [(&str, &str, usize, f64, Option<f64>); 4] = [
     ("put-256", "read-256", 256, 1.2, Some(2.0)),
 ];
 
-/// Runs it.
+/// Runs the `cluster` suite and returns its rows.
 pub(crate) fn cluster(options: &Options) -> Result<Vec<Row>> {
     let is_large = ["memory", "catch-up"].map(|row| options.wants(row));
     let mut rows = match options.row.is_empty() || !is_large.contains(&true) {
@@ -39,7 +41,7 @@ pub(crate) fn cluster(options: &Options) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// What is measured with few images.
+/// Runs the benchmarks that use the smaller registry.
 fn small(options: &Options) -> Result<Vec<Row>> {
     let mut nodes = Nodes::filled(options, IMAGES)?;
     let servers = nodes.servers();
@@ -116,7 +118,7 @@ fn small(options: &Options) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// As many writes as there are images: etcd has had one of each key.
+/// Makes at least as many writes as there are images, because etcd has already had one write per key.
 fn write_all(servers: &[(u32, Api)], paths: &[String]) -> Result<()> {
     let ask = Ask::Patch(paths.to_vec());
     let mut written = 0;
@@ -126,7 +128,7 @@ fn write_all(servers: &[(u32, Api)], paths: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Writes that come at a rate of their own, half of what the slower side can take.
+/// Measures the p99 latency of writes that arrive at a fixed rate: half of the slower side's peak throughput.
 fn p99(
     options: &Options,
     servers: &[(u32, Api)],

@@ -1,4 +1,4 @@
-//! `create`: durable creates per second.
+//! The `create` benchmark: durable image creations per second, compared with Glance.
 
 use anyhow::Result;
 

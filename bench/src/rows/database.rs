@@ -1,4 +1,5 @@
-//! The table `database`: a node on SQL, beside the reference on the same MariaDB, and each on a file of SQLite.
+//! The `database` benchmark suite compares a node that uses a SQL backend with Glance, first on a shared MariaDB and
+//! then on separate SQLite files. It also runs the migration benchmarks.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +17,8 @@ use crate::{
 };
 
 const CONNECTIONS: usize = 8;
-/// Answers for each client that make a round, and seconds after which that is given up.
+/// Minimum number of responses per client for a round to count. `LONGEST` is the round length, in seconds, at which the
+/// benchmark gives up on reaching it.
 const FEWEST: u64 = 3;
 const LONGEST: f64 = 100.0;
 const PAGE: &str = "/v2/images?limit=25";
@@ -42,7 +44,7 @@ pub(crate) fn database(options: &Options) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// A node on a database that is made ready for it.
+/// Migrates the database at `url` and starts a node on it.
 fn node(options: &Options, kind: &str, url: &str) -> Result<(Process, Api)> {
     let data = fresh(options, &format!("glimpse-{kind}"))?;
     let settings = format!("[registry]\ntype = {kind:?}\nurl = {url:?}\n");
@@ -61,7 +63,7 @@ fn node(options: &Options, kind: &str, url: &str) -> Result<(Process, Api)> {
         Api::at(ports[0]),
     );
     process.wait_port(api.port, Duration::from_secs(60))?;
-    // It takes connections while it takes the images over, and answers after.
+    // The node accepts connections while it takes over the existing images, but responds only afterwards.
     while api.get("/versions").is_err() {
         ensure!(
             begun.elapsed() < Duration::from_secs(1800),
@@ -76,7 +78,7 @@ fn node(options: &Options, kind: &str, url: &str) -> Result<(Process, Api)> {
     Ok((process, api))
 }
 
-/// The rounds of ours and of the reference, in turns.
+/// Measures Glimpse and Glance in interleaved rounds.
 fn both(
     options: &Options,
     sides: [(u32, Api); 2],
@@ -87,7 +89,8 @@ fn both(
     for _ in 0..options.rounds {
         for ((pid, api), rounds) in sides.iter().zip(&mut all) {
             let mut seconds = options.seconds();
-            // The reference takes seconds for a page among so many: a round without answers is no figure.
+            // With this many images, Glance needs seconds for one page. Lengthen the round until it has enough
+            // responses.
             let figures = loop {
                 let figures = load::load(*pid, *api, clients, seconds, ask)?;
                 if figures.requests >= FEWEST * clients as u64 {
@@ -96,7 +99,7 @@ fn both(
                 ensure!(seconds < LONGEST, "hardly any answer in {seconds} s");
                 seconds *= 4.0;
             };
-            // What it still works on would count against the next round.
+            // Wait for leftover requests to finish, or they would slow the next round.
             api.get("/versions")?;
             rounds.push(figures);
         }
@@ -110,7 +113,8 @@ fn of(rounds: &[Vec<Figures>; 2], figure: impl Fn(&Figures) -> f64) -> [Vec<f64>
         .map(|side| side.iter().map(&figure).collect())
 }
 
-/// So many images with three properties and a tag each, one a minute.
+/// Inserts `count` images into Glance's database, with creation times one minute apart. Each has three properties and
+/// one tag.
 fn fill(reference: &Reference, count: usize) -> Result<()> {
     let statements = format!(
         "INSERT INTO images (id, name, status, created_at, updated_at, deleted, min_disk, min_ram, visibility, owner, disk_format, \
@@ -164,7 +168,8 @@ fn on_mariadb(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     Ok(())
 }
 
-/// For each request of a lone client, as the server counts them: what an idle node asks is among them.
+/// Returns the average number of SQL statements per request from a single client, as counted by the database. This
+/// includes the background queries of an idle node.
 fn statements(reference: &Reference, api: Api, path: &str) -> Result<f64> {
     const REQUESTS: u32 = 20;
     let count = || -> Result<f64> {
@@ -181,7 +186,7 @@ fn statements(reference: &Reference, api: Api, path: &str) -> Result<f64> {
     for _ in 0..REQUESTS {
         api.get(path)?;
     }
-    // Less what counting takes.
+    // Subtract the statements that the counting itself causes.
     Ok((count()? - before - (before - first)) / f64::from(REQUESTS))
 }
 

@@ -1,4 +1,4 @@
-//! `failover`: the leader is killed, and the next write is awaited at another node.
+//! The `failover` benchmark kills the leader and measures the time until another node accepts a write.
 
 use std::{
     path::Path,
@@ -15,10 +15,10 @@ use crate::{
     row::{Bar, Row},
 };
 
-/// A side that takes no write for so long has not failed over.
+/// Failover counts as failed if no write succeeds within this time.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Kills the leader of each side by turns.
+/// Kills the leaders of Glimpse and etcd alternately, and reports the median and worst failover times.
 pub(super) fn run(
     options: &Options,
     nodes: &mut [Glimpse],
@@ -58,7 +58,7 @@ pub(super) fn run(
     ])
 }
 
-/// Milliseconds until a write is taken.
+/// Retries `write` until it succeeds and returns the milliseconds taken.
 fn until(write: impl Fn() -> Result<()>) -> Result<f64> {
     let begun = Instant::now();
     while begun.elapsed() < PATIENCE {
@@ -70,7 +70,7 @@ fn until(write: impl Fn() -> Result<()>) -> Result<f64> {
     bail!("no write was taken in time")
 }
 
-/// The number of the node that leads, once all are heard and have the log.
+/// Waits until every node is reachable and has caught up with the log, then returns the index of the leader.
 fn settled(options: &Options, data: &Path) -> Result<usize> {
     let begun = Instant::now();
     while begun.elapsed() < PATIENCE {

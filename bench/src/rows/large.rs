@@ -1,5 +1,5 @@
-//! `memory` and `catch-up` of the cluster: what a large registry takes on each node, and how soon a new node has it in
-//! the place of one that is lost, while writes go on.
+//! The `memory` and `catch-up` benchmarks of the `cluster` suite. They measure how much memory a large registry needs
+//! on each node, and how quickly the replacement for a lost node catches up while writes continue.
 
 use std::time::{Duration, Instant};
 
@@ -18,14 +18,15 @@ use crate::{
     row::{Bar, Row, median},
 };
 
-/// A node that does not vote after so long has not caught up.
+/// Maximum time for a replacement node to catch up and become a voter.
 const PATIENCE: Duration = Duration::from_secs(600);
 
-/// Measurements before each time that a node is lost. At such a rate the tables are written half of the time, for some
-/// 15 s: so many of 3 s have as much of that in them as those meanwhile.
+/// Number of baseline measurements before each node loss. At this write rate, the tables are being written to disk
+/// about half of the time, for some 15 s at a stretch. Six measurements of 3 s include about the same share of that as
+/// those taken during the catch-up.
 const BEFORE: u32 = 6;
 
-/// Both, on nodes of their own.
+/// Runs both benchmarks on a dedicated cluster. `value` is the size of an etcd value in bytes.
 pub(super) fn run(options: &Options, value: usize) -> Result<Vec<Row>> {
     let count = options.many();
     let mut nodes = Nodes::filled(options, count)?;
@@ -73,7 +74,8 @@ fn anonymous(pid: u32) -> f64 {
     process::rss_anon(pid) as f64 / 1e6
 }
 
-/// The last node is lost with its disk, again and again.
+/// Repeatedly replaces the last node as if it had been lost with its disk. Measures the time to catch up and the write
+/// latency during that time.
 fn catch_up(options: &Options, nodes: &mut Nodes, ask: &Ask) -> Result<Vec<Row>> {
     let seconds = options.seconds();
     let left = nodes.servers()[..2].to_vec();
@@ -127,11 +129,12 @@ fn catch_up(options: &Options, nodes: &mut Nodes, ask: &Ask) -> Result<Vec<Row>>
     ])
 }
 
-/// Loses the last node and begins another one in its place; says when.
+/// Kills the last node and starts an empty replacement. Returns the time at which the replacement began.
 fn replace_last(options: &Options, nodes: &mut Nodes, round: usize) -> Result<Instant> {
     let data = nodes.datas[2].clone();
     nodes.all[2].process.kill();
-    // To remove it would keep the disk busy that the others share here, and do not elsewhere.
+    // Rename the directory instead of deleting it. Deletion would load the disk, which these nodes share and real
+    // nodes do not.
     std::fs::rename(&data, data.with_extension(format!("lost-{round}")))?;
     let begun = Instant::now();
     let config = glimpse::configure(&data, process::free_ports()?, &nodes.settings[2])?;

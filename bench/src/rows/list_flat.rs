@@ -1,4 +1,4 @@
-//! `list-flat`: a page costs the same among many images as among few.
+//! The `list-flat` benchmark checks that listing a page costs about the same in a large registry as in a small one.
 
 use anyhow::Result;
 
@@ -78,8 +78,8 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     Ok(())
 }
 
-/// Pages after markers spread over the whole registry: walks it by large pages and keeps an id of
-/// each.
+/// Returns list queries whose markers are spread over the whole registry. It walks the registry in large pages and
+/// picks a random image ID from each.
 fn random_markers(node: &Glimpse) -> Result<Vec<String>> {
     let mut paths = Vec::new();
     let mut next = Some("/v2/images?limit=1000".to_owned());

@@ -1,4 +1,4 @@
-//! `memory`: what stays resident with a large registry after it was listed whole.
+//! The `memory` benchmark: the resident memory of a node with a large registry, after all images have been listed.
 
 use anyhow::Result;
 
@@ -30,7 +30,7 @@ pub(super) fn run(options: &Options, reference: &[f64], rows: &mut Vec<Row>) -> 
     Ok(())
 }
 
-/// Anonymous resident megabytes after the whole listing was read, several times over.
+/// Lists all images three times and returns the anonymous resident memory, in MB, after each pass.
 pub(super) fn after_listing(api: Api, pid: u32, expected: usize) -> Result<Vec<f64>> {
     let mut samples = Vec::new();
     for _ in 0..3 {

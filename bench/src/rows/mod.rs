@@ -1,4 +1,5 @@
-//! The rows of each table, one file a row or a family of rows.
+//! The side-by-side benchmarks, grouped into suites. Each suite produces one result table, and each file implements one
+//! row or a family of rows. This module also holds the `node` suite and shared helpers.
 
 mod api;
 mod cache;
@@ -35,11 +36,11 @@ use anyhow::Result;
 
 use crate::{Options, api::Api, glimpse::Glimpse, reference::Reference, row::Row};
 
-/// The CPU that server and client share in serving rows: on loopback, two CPUs contend for one
-/// socket, and rankings flip with it.
+/// The CPU that the server and the client share in the serving benchmarks. On loopback, two CPUs would contend for one
+/// socket, which can reverse the ranking.
 const PINNED: Option<usize> = Some(0);
 
-/// The table `node`.
+/// Runs the `node` suite and returns its rows.
 pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
     let (mut rows, mut failed) = (Vec::new(), Vec::new());
     let needs_reference = ["show", "list", "create", "upload", "download", "memory"]
@@ -53,7 +54,7 @@ pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
         None
     };
     let reference = reference.as_ref();
-    // While both hold a thousand images and nothing else.
+    // Measure Glance's memory while it holds 1,000 images and nothing else.
     let mut reference_memory = Vec::new();
     if let Some(reference) = reference {
         fill(reference.api)?;
@@ -82,7 +83,7 @@ pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// What one row trips over takes no figure from the others.
+/// Prints and records a benchmark's error, so that the other benchmarks can still run.
 fn tell(failed: &mut Vec<&'static str>, id: &'static str, result: Result<()>) {
     if let Err(error) = result {
         eprintln!("{id}: {error:#}");
@@ -90,7 +91,7 @@ fn tell(failed: &mut Vec<&'static str>, id: &'static str, result: Result<()>) {
     }
 }
 
-/// Images on both sides in the rows that do not say otherwise.
+/// The default number of images on each side.
 const IMAGES: usize = 1000;
 
 fn fill(api: Api) -> Result<()> {
@@ -100,19 +101,19 @@ fn fill(api: Api) -> Result<()> {
     Ok(())
 }
 
-/// An empty data directory.
+/// Returns the path for a new data directory, after deleting anything already there.
 fn fresh(options: &Options, name: &str) -> Result<PathBuf> {
     let data = options.dir.join(name);
     let _ = std::fs::remove_dir_all(&data);
     Ok(data)
 }
 
-/// A file of random bytes, for uploads and for nginx.
+/// Returns the path of the standard file of random bytes, which is used for uploads and served by nginx.
 fn object(options: &Options) -> Result<PathBuf> {
     random_file(options, "object")
 }
 
-/// Another one is another file.
+/// Returns the path of a large file of random bytes, creating it if necessary. Each `name` has different content.
 fn random_file(options: &Options, name: &str) -> Result<PathBuf> {
     let path = options.dir.join("www").join(name);
     if std::fs::metadata(&path).map(|m| m.len()).ok() != Some(options.object_bytes()) {

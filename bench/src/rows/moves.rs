@@ -1,4 +1,4 @@
-//! Rows of the table `database` on the move from MariaDB to the replicated registry, and back.
+//! The migration benchmarks of the `database` suite: moving from MariaDB to the replicated registry, and back.
 
 use std::{
     path::PathBuf,
@@ -25,7 +25,7 @@ const WRITE_EVERY: Duration = Duration::from_millis(10);
 const SAMPLE_EVERY: Duration = Duration::from_millis(100);
 const PATIENCE: Duration = Duration::from_secs(1800);
 
-/// A node, which need not run.
+/// The configuration and endpoints of a node, which may or may not be running.
 struct Site<'o> {
     options: &'o Options,
     config: PathBuf,
@@ -53,7 +53,7 @@ impl<'o> Site<'o> {
         glimpse::command(self.options, words, &self.config)
     }
 
-    /// `glimpse registry ...`; the seconds of its steps.
+    /// Runs `glimpse registry` with the given arguments and returns the seconds that it reports for each step.
     fn registry(&self, words: &[&str]) -> Result<Value> {
         let said =
             process::output(&mut self.command(&[&["registry", "-o", "json"], words].concat()))?;
@@ -64,7 +64,7 @@ impl<'o> Site<'o> {
         Process::start(self.command(&["serve"]), &self.config.with_extension("log"))
     }
 
-    /// Waits until it is ready with so many images at least.
+    /// Waits until the node is ready and has at least `images` images.
     fn has(&self, images: usize) -> Result<()> {
         let begun = Instant::now();
         let is_there = |status: Value| {
@@ -83,7 +83,8 @@ impl<'o> Site<'o> {
     }
 }
 
-/// A database of Glance's that no node has seen: images with random ids, one a minute, and their properties.
+/// Starts a MariaDB with a Glance database that no node has used. It holds `count` images with properties, pseudorandom
+/// IDs and creation times one minute apart.
 fn filled(options: &Options, count: usize) -> Result<MariaDb> {
     let dir = fresh(options, "move-database")?;
     std::fs::create_dir(&dir)?;
@@ -107,7 +108,7 @@ fn filled(options: &Options, count: usize) -> Result<MariaDb> {
     Ok(database)
 }
 
-/// Does `work` while `beside` is called again and again.
+/// Runs `work` while another thread calls `beside` in a loop.
 fn meanwhile<T>(mut beside: impl FnMut() + Send, work: impl FnOnce() -> T) -> T {
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -134,8 +135,9 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         site.has(0)?;
         process::rss_anon(process.pid()) as f64 / f64::from(1 << 20)
     };
-    // The first time the database gets its records; the second time it is as one that nodes have served.
-    // The first node of the first time stays a member there, and keeps its name.
+    // The first import also adds Glimpse's records to the database. The second finds them there, as in a database that
+    // nodes have served. The first import's initial node remains a member in the database and keeps its name, so the
+    // second needs a different one.
     for (what, name) in [
         ("that no node has seen", "move-0"),
         ("that has its records", "move-3"),
@@ -154,7 +156,7 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
             member("move-2", process::free_port()?)?,
         ];
         let (begun, most, own) = (Instant::now(), AtomicU64::new(0), std::process::id());
-        // Of all that this has started, only the import is new.
+        // Besides the database, the import is the only child process that is running.
         let sample = || {
             let import =
                 process::rss_anon(own).saturating_sub(process::rss_anon(database.process.pid()));
@@ -219,7 +221,8 @@ pub(super) fn import(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     Ok(())
 }
 
-/// The longest time in seconds without an acknowledged write during `work`, of a client that asks whoever answers.
+/// Returns the longest time, in seconds, without an acknowledged write during `work`. The client writes to whichever
+/// side accepts the request.
 fn longest_gap(sides: [Api; 2], work: impl FnOnce() -> Result<()>) -> Result<f64> {
     let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
     let write = || {

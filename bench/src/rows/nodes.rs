@@ -1,4 +1,4 @@
-//! A cluster of ours, all of it on this machine.
+//! Runs a Glimpse cluster with all nodes on this machine.
 
 use std::{
     path::{Path, PathBuf},
@@ -15,18 +15,18 @@ use crate::{
     process,
 };
 
-/// Nodes that vote.
+/// A running cluster in which every node is a voter.
 pub(super) struct Nodes {
     pub(super) all: Vec<Glimpse>,
     pub(super) datas: Vec<PathBuf>,
-    /// Of each one's configuration.
+    /// The extra settings in each node's configuration.
     pub(super) settings: Vec<String>,
-    /// How others reach the first one.
+    /// The first node's `name@address`, which other nodes use to join.
     pub(super) first: String,
 }
 
 impl Nodes {
-    /// Three on one store, with so many images.
+    /// Starts three nodes that share one store and have `images` images in their registry.
     pub(super) fn filled(options: &Options, images: usize) -> Result<Self> {
         let filled = glimpse::filled(options, images)?;
         let settings = format!(
@@ -36,8 +36,8 @@ impl Nodes {
         Self::start(options, 3, Some(&filled), &settings)
     }
 
-    /// So many, each with these settings: a first one, on a copy of a data directory if there is one, and others that
-    /// join it.
+    /// Starts `count` nodes with the given settings and waits until all are voters. The first node uses a copy of the
+    /// data directory `filled`, if given, and the others join it.
     pub(super) fn start(
         options: &Options,
         count: usize,
@@ -88,13 +88,13 @@ impl Nodes {
         Ok(nodes)
     }
 
-    /// Process and API of each.
+    /// Returns the PID and API endpoint of each node.
     pub(super) fn servers(&self) -> Vec<(u32, Api)> {
         let all = self.all.iter();
         all.map(|one| (one.process.pid(), one.api)).collect()
     }
 
-    /// The paths of all images, of which there are so many.
+    /// Returns the API paths of all images. `count` is the expected number.
     pub(super) fn images(&self, count: usize) -> Result<Vec<String>> {
         let mut paths = Vec::with_capacity(count);
         let mut next = "/v2/images?limit=1000".to_owned();
@@ -112,7 +112,7 @@ impl Nodes {
     }
 }
 
-/// What `glimpse cluster status` says.
+/// Returns the JSON output of `glimpse cluster status`.
 pub(super) fn status(options: &Options, data: &Path) -> Result<Value> {
     let config = data.with_extension("toml");
     let told = glimpse::command(options, &["cluster", "status", "-o", "json"], &config).output()?;

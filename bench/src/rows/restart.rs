@@ -1,9 +1,9 @@
-//! `restart`: kill -9, then the time to the first correct answer, a download whose chunk is in the
-//! pool and was not verified yet; against opening the same tables after kill -9 without quick
-//! repair.
+//! The `restart` benchmark measures the time from a restart after `kill -9` to the first correct response: a download
+//! whose chunk is in the disk cache and has not been verified yet. The baseline is opening the same redb tables after
+//! `kill -9` without quick repair.
 //!
-//! Both sides find their files in the page cache, as after a kill (not after a power cut): ours has
-//! written them a moment ago, and the peer's tables are copied a moment before.
+//! Both sides find their files in the page cache, as they would after a kill but not after a power failure. The node
+//! has just written its files, and the baseline's tables have just been copied.
 
 use std::{
     fs::OpenOptions,
@@ -27,18 +27,18 @@ use crate::{
     row::{Bar, Row},
 };
 
-/// Images with data, and the bytes of each: 10 GiB in the pool.
+/// Number of images with data. At `CHUNK` bytes each, they take 10 GiB of the disk cache.
 const WITH_DATA: usize = 10_240;
 const CHUNK: usize = 1 << 20;
 
-/// Entries of the pool's index, those of the images among them. The others are small chunks in
-/// sparse segments, so that they do not take the 100 GiB that they stand for.
+/// Number of entries in the disk cache's index, including those of the images. The rest are tiny chunks in sparse
+/// segments, so they do not occupy the 100 GiB that they represent.
 const POOL: u64 = 100_000;
 const SMALL: usize = 64;
-/// Of the pool's segments: their number and the bytes of each.
+/// Number of segment files in the disk cache.
 const SEGMENTS: u64 = 400;
 const SEGMENT_BYTES: u64 = 256 << 20;
-/// A pool that has room for it all; the rest is default.
+/// Settings that make the disk cache large enough for all entries. Everything else keeps its default.
 const SETTINGS: &str = "[cache]\nsize = \"100GiB\"\n";
 
 const TABLE: TableDefinition<'_, u64, u64> = TableDefinition::new("bench");
@@ -76,7 +76,7 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
         peer.push(begin.elapsed().as_secs_f64());
     }
     std::fs::remove_file(&copy)?;
-    // With as much of the log to replay as a few seconds of creates leave behind.
+    // Also measure a restart that must replay the log from a few seconds of image creations.
     let mut busy = Vec::new();
     let post = Ask::Post {
         path: "/v2/images".to_owned(),
@@ -117,8 +117,8 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     Ok(())
 }
 
-/// Gives a part of the images data of their own, one chunk each, and reads each once, so that the
-/// pool holds them all.
+/// Creates images with one unique chunk each, and reads each once so that all are in the disk cache. Does nothing if
+/// the marker file `done` exists.
 fn with_data(options: &Options, node: &Glimpse, done: &Path) -> Result<()> {
     if done.exists() {
         return Ok(());
@@ -143,7 +143,7 @@ fn with_data(options: &Options, node: &Glimpse, done: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Fills a pool that nobody has open up to so many entries, through the cache itself.
+/// Fills the disk cache in `dir` up to `entries` entries, using the cache's own API. No node may have it open.
 #[tokio::main(flavor = "current_thread")]
 pub(super) async fn fill_pool(dir: &Path, entries: u64) -> Result<Arc<Cache>> {
     let config = glimpse_cache::Config {
@@ -159,9 +159,10 @@ pub(super) async fn fill_pool(dir: &Path, entries: u64) -> Result<Arc<Cache>> {
         unpooled_size: 64 << 20,
         unpooled_wait: Duration::from_secs(5),
     };
-    // It may be new.
+    // Open the cache once, to create it if it does not exist.
     drop(Cache::open(config.clone())?);
-    // A segment that is there in its length is used as it is; a missing one would be reserved.
+    // Create the segments as sparse files. The cache uses an existing segment of the right length as is, but would
+    // reserve disk space for a missing one.
     for number in 0..SEGMENTS {
         let path = dir.join(format!("segments/{number:08}"));
         let open = OpenOptions::new()
@@ -192,7 +193,7 @@ pub(super) async fn fill_pool(dir: &Path, entries: u64) -> Result<Arc<Cache>> {
     Ok(cache)
 }
 
-/// A chunk that is at hand.
+/// A chunk source that returns bytes from memory.
 struct Small(Bytes);
 
 impl Source for Small {
@@ -201,7 +202,7 @@ impl Source for Small {
     }
 }
 
-/// Writes to the tables as a program would that never asks for quick repair, and dies of kill -9.
+/// Runs a child process that writes to the tables without quick repair and then dies from SIGKILL.
 fn crash_without_quick_repair(file: &Path) -> Result<()> {
     let status = Command::new(std::env::current_exe()?)
         .arg("crash-tables")
@@ -211,7 +212,7 @@ fn crash_without_quick_repair(file: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The process of [`crash_without_quick_repair`]; does not return.
+/// The child process of [`crash_without_quick_repair`]. It kills itself, so it returns only on an error.
 pub(crate) fn crash_tables(file: &Path) -> Result<()> {
     let database = Database::open(file)?;
     let mut transaction = database.begin_write()?;

@@ -1,4 +1,5 @@
-//! `download` and `ranges`: a warm large object against the reference and nginx, pinned.
+//! The `download` and `ranges` benchmarks: serving a large cached image, compared with Glance and nginx. Servers and
+//! client are pinned to one CPU.
 
 use anyhow::Result;
 
@@ -25,7 +26,7 @@ pub(super) fn run(
     }
     let file = super::object(options)?;
     let data = super::fresh(options, "glimpse-serve")?;
-    // Started under the pin, so that each has as many threads as it wants for one CPU.
+    // Pin before starting the servers, so that each sizes its thread pools for one CPU.
     process::pin(std::process::id(), super::PINNED)?;
     let node = Glimpse::start(options, &data)?;
     let id = node.api.create("object")?;

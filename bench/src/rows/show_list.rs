@@ -1,4 +1,5 @@
-//! `show` and `list`: small answers against the reference, pinned.
+//! The `show` and `list` benchmarks: small metadata responses, compared with Glance. Servers and client are pinned to
+//! one CPU.
 
 use anyhow::{Context, Result};
 

@@ -1,4 +1,4 @@
-//! One server in a comparison, and the loads that all of them are put under.
+//! A server that takes part in a comparison, and the standard loads that are applied to it.
 
 use anyhow::Result;
 
@@ -27,13 +27,13 @@ impl Side {
         }
     }
 
-    /// The whole object, again and again.
+    /// Downloads the whole object repeatedly for `seconds`.
     pub(super) fn whole(&self, connections: usize, seconds: f64) -> Result<Figures> {
         let ask = Ask::Same(self.path.clone());
         load::load(self.pid, self.api, connections, seconds, &ask)
     }
 
-    /// Random ranges of `len` bytes.
+    /// Reads random ranges of `len` bytes for the length of one measurement.
     pub(super) fn ranges(
         &self,
         len: u64,

@@ -1,4 +1,5 @@
-//! `upload`: one large object, against the reference and against the two hashes alone.
+//! The `upload` benchmark compares the upload of one large image with Glance, and with only computing its MD5 and
+//! SHA-512 hashes.
 
 use std::time::Instant;
 

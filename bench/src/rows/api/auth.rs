@@ -1,4 +1,5 @@
-//! `auth-show` and `auth-cold`: what a token costs, known and new, behind one Keystone.
+//! The `auth-show` and `auth-cold` benchmarks: the cost of authenticating a cached token and a new token against one
+//! Keystone.
 
 use std::time::Instant;
 
@@ -46,7 +47,7 @@ fn asked_with(api: Api, token: &str) -> Api {
     api.with(format!("X-Auth-Token: {token}\r\n"))
 }
 
-/// One image, shown again and again with one token.
+/// Measures the rate of repeated requests for one image with the same token.
 fn known_token(options: &Options, sides: &[(u32, Api)], rows: &mut Vec<Row>) -> Result<()> {
     let mut paths = Vec::new();
     for &(_, api) in sides {
@@ -77,7 +78,8 @@ fn known_token(options: &Options, sides: &[(u32, Api)], rows: &mut Vec<Row>) -> 
     Ok(())
 }
 
-/// The first request of each of many tokens, against Keystone's own validation of others, in turns.
+/// Measures the first request with each of many new tokens, alternating with direct Keystone validations of other new
+/// tokens.
 fn new_tokens(
     options: &Options,
     keystone: &Keystone,

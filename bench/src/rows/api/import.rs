@@ -1,5 +1,5 @@
-//! `import` and `convert`: web-download of a large object, plain and with conversion to raw. Behind a
-//! Keystone: without a project the reference cannot make a task.
+//! The `import` and `convert` benchmarks: a `web-download` of a large image, without and with conversion to raw. Both
+//! services use Keystone, because Glance cannot create a task without a project.
 
 use std::{path::Path, process::Command, time::Instant};
 

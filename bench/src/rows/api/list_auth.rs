@@ -1,4 +1,5 @@
-//! `list-auth`: a project's page costs the same among many images of others as where all are its own.
+//! The `list-auth` benchmark checks that listing a project's images costs about the same whether or not the registry
+//! also holds many images of other projects.
 
 use anyhow::Result;
 
@@ -10,7 +11,7 @@ use crate::{
     row::{Bar, Row},
 };
 
-/// Images of the project that asks.
+/// Number of images that the listing project owns.
 const OWN: usize = 1000;
 const CONNECTIONS: usize = 4;
 

@@ -1,4 +1,4 @@
-//! The table `api`.
+//! The `api` benchmark suite: authentication, policy, import and per-project listing.
 
 mod auth;
 mod import;
@@ -9,7 +9,7 @@ use anyhow::Result;
 
 use crate::{Options, row::Row};
 
-/// The table `api`.
+/// Runs the `api` suite and returns its rows.
 pub(crate) fn api(options: &Options) -> Result<Vec<Row>> {
     let (mut rows, mut failed) = (Vec::new(), Vec::new());
     let mut told = |id, result| super::tell(&mut failed, id, result);

@@ -1,4 +1,5 @@
-//! `policy`: shows decided by a policy file of a hundred rules, against shows that all may do.
+//! The `policy` benchmark compares image show requests under a policy file of 100 rules with the same requests without
+//! authentication.
 
 use std::fmt::Write as _;
 
@@ -58,7 +59,8 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     Ok(())
 }
 
-/// `get_image` and `add_image` stand on a chain of rules of which each asks something of its own first.
+/// Generates a policy file in which `get_image` and `add_image` depend on chains of rules. Each rule evaluates its own
+/// checks before it refers to the next.
 fn policy() -> String {
     let mut file = String::new();
     for rule in 0..RULES - 2 {

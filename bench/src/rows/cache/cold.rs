@@ -1,4 +1,5 @@
-//! `cold-storm`, `fill`, `first`: what is not cached yet, by many at once and by one.
+//! The `cold-storm`, `fill` and `first` benchmarks: downloads of uncached data, by many concurrent clients and by a
+//! single client.
 
 use std::time::Duration;
 
@@ -15,11 +16,11 @@ use crate::{
 const CLIENTS: usize = 32;
 const DEADLINE: Duration = Duration::from_secs(120);
 
-/// What came of each round.
+/// One server's measurements from each round.
 #[derive(Default)]
 struct Rounds {
     all: Vec<FanIn>,
-    /// How often the origin sent the object.
+    /// Bytes that the origin sent in each round, as a multiple of the object's size.
     read: Vec<f64>,
 }
 
@@ -36,7 +37,7 @@ impl Rounds {
         let before = stage.origin.sent()?;
         let path = &side.path;
         let got = load::fan_in(&[(side.pid, side.api)], clients, path, DEADLINE)?;
-        // The origin notes an answer once it is through.
+        // The origin logs a response only after it has been sent completely.
         std::thread::sleep(Duration::from_millis(300));
         let read = stage.origin.sent()? - before;
         self.read.push(read as f64 / options.object_bytes() as f64);
@@ -52,7 +53,7 @@ pub(super) fn run(options: &Options, stage: &Stage, rows: &mut Vec<Row>) -> Resu
     }
     let slices = Server::nginx_slices(&options.dir, stage.origin.api.address(), SLICE)?;
     let varnish = Server::varnish(&options.dir, stage.origin.api.address())?;
-    // Its manifest is known from then on.
+    // Read the image once so that the node has its manifest.
     stage.ours(&stage.id).whole(1, 0.1)?;
     let mut last = stage.id.clone();
     let gib = options.object_bytes() as f64 / f64::from(1u32 << 30);
@@ -61,7 +62,7 @@ pub(super) fn run(options: &Options, stage: &Stage, rows: &mut Vec<Row>) -> Resu
         let names = ["glimpse", "nginx, slices", "Varnish"];
         let [mut ours, mut nginx, mut other] = [(); 3].map(|()| Rounds::default());
         for round in 0..options.rounds {
-            // What is as good as new to each of them.
+            // Give each server something uncached: an evicted or new image for Glimpse, and a new URL for the others.
             stage.evict(&last)?;
             if id == "first" {
                 last = stage.image()?;
@@ -142,7 +143,7 @@ pub(super) fn run(options: &Options, stage: &Stage, rows: &mut Vec<Row>) -> Resu
 }
 
 impl Stage {
-    /// Has the cache forget an image's data.
+    /// Evicts an image's data from the node's cache.
     fn evict(&self, id: &str) -> Result<()> {
         let path = format!("/v2/cache/{id}");
         self.node.api.exchange("DELETE", &path, "", b"").map(drop)

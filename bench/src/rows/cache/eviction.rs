@@ -1,4 +1,4 @@
-//! `eviction`: what is read from stores because it had to leave, by who decides that.
+//! The `eviction` benchmark replays traces to compare how much data each eviction policy has to read from stores.
 
 use std::path::Path;
 
@@ -9,9 +9,9 @@ use crate::{
     row::{Bar, Row},
 };
 
-/// Draws a picture in `dir`, too.
+/// Runs the benchmark, and also writes a chart to `eviction.svg` in `dir`.
 pub(super) fn run(dir: &Path, rows: &mut Vec<Row>) -> Result<()> {
-    // By policy, one for each shape.
+    // Miss ratios, indexed by policy and then by workload.
     let mut missed = vec![Vec::new(); POLICIES.len()];
     let (mut best, mut fetched) = (Vec::new(), Vec::new());
     let traces = SHAPES.each_ref().map(Trace::of);
@@ -75,7 +75,7 @@ pub(super) fn run(dir: &Path, rows: &mut Vec<Row>) -> Result<()> {
     Ok(())
 }
 
-/// Prints what a store on a disk of the node has to give, and the pool to take, by what the pool takes in.
+/// Prints, for each admission rule, the reads from a local store and the reads and writes of the disk cache.
 fn admission(traces: &[Trace]) {
     println!("of 100 chunks of a local store: read there, read from the pool, written to the pool");
     for (name, rule) in RULES {

@@ -1,4 +1,4 @@
-//! `verify`, `memory`, `idle-readers`: what it costs to hold chunks.
+//! The `verify`, `memory` and `idle-readers` benchmarks: the CPU and memory cost of keeping and serving cached chunks.
 
 use std::{thread::sleep, time::Duration};
 
@@ -14,7 +14,7 @@ use crate::{
     web::Server,
 };
 
-/// Chunks whose last check is older are due for another.
+/// The node's audit interval. A chunk that was last verified longer ago than this is verified again.
 const AUDIT: Duration = Duration::from_secs(10);
 const SLOW_READERS: usize = 1000;
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -29,7 +29,7 @@ pub(super) fn run(options: &Options, origin: &Server, rows: &mut Vec<Row>) -> Re
         let path = format!("/v2/images/{}/file", located(node.api, origin, "object")?);
         let server = [(node.process.pid(), node.api)];
         let pass = || load::fan_in(&server, 1, &path, DEADLINE);
-        // Then all of it is in memory.
+        // Warm up until the whole image is in memory.
         for _ in 0..3 {
             pass()?;
             sleep(Duration::from_secs(1));
@@ -73,7 +73,7 @@ pub(super) fn run(options: &Options, origin: &Server, rows: &mut Vec<Row>) -> Re
         }
     }
     if options.wants("memory") {
-        // Of this process: the cache is in it.
+        // Measure this process, because the cache runs inside it.
         let own = || process::rss_anon(std::process::id()) as f64;
         let before = own();
         let cache = restart::fill_pool(&fresh(options, "pool")?, ENTRIES)?;

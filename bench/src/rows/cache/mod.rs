@@ -1,6 +1,8 @@
-//! The table `cache`: an object of a remote store, downloaded through the cache, beside servers of files and
-//! other caches before the same origin, where servers and clients share one CPU and the origin has the other; what it costs
-//! to hold chunks; several nodes; and who leaves.
+//! The `cache` benchmark suite.
+//!
+//! Its main benchmarks download an object from a remote store through Glimpse's cache, and compare that with file
+//! servers and with other caches in front of the same origin. Servers and clients share one CPU, and the origin uses
+//! the other. Further benchmarks cover the cost of keeping chunks, caching across several nodes, and eviction.
 
 mod cold;
 mod eviction;
@@ -16,7 +18,7 @@ use serde_json::json;
 use super::side::Side;
 use crate::{Options, api::Api, glimpse::Glimpse, process, row::Row, web::Server};
 
-/// The CPU of origins.
+/// The CPU to which the origin is pinned.
 const ORIGIN_CPU: Option<usize> = Some(1);
 
 pub(crate) fn cache(options: &Options) -> Result<Vec<Row>> {
@@ -40,7 +42,7 @@ pub(crate) fn cache(options: &Options) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Of a node with a store of files in that folder, and one of what lies elsewhere.
+/// Returns the settings of a node with a file store in `images` and an HTTP store.
 fn settings(images: &Path) -> String {
     format!(
         "show_multiple_locations = true\n[import.uri_filter]\nallowed_hosts = [\"127.0.0.1\"]\nallowed_ports = []
@@ -49,7 +51,7 @@ fn settings(images: &Path) -> String {
     )
 }
 
-/// A new image of what lies at that path of the origin.
+/// Creates an image whose location is `path` on the origin, and returns its ID.
 pub(super) fn located(api: Api, origin: &Server, path: &str) -> Result<String> {
     let id = api.create("object")?;
     let url = format!("http://127.0.0.1:{}/{path}", origin.api.port);
@@ -60,7 +62,7 @@ pub(super) fn located(api: Api, origin: &Server, path: &str) -> Result<String> {
     Ok(id)
 }
 
-/// An origin, and a node with an image that lies there.
+/// The fixture of the cache benchmarks: an origin, and a node with one image that is stored at the origin.
 struct Stage {
     origin: Server,
     node: Glimpse,
@@ -70,7 +72,7 @@ struct Stage {
 impl Stage {
     fn set(options: &Options) -> Result<Self> {
         super::object(options)?;
-        // Children are tied as their parent is.
+        // Child processes inherit the CPU affinity of their parent.
         process::pin(std::process::id(), ORIGIN_CPU)?;
         let origin = Server::origin(&options.dir, &options.dir.join("www"))?;
         process::pin(std::process::id(), super::PINNED)?;
@@ -85,7 +87,7 @@ impl Stage {
         Ok(stage)
     }
 
-    /// Another image of the object, which nobody has read.
+    /// Creates a new, unread image that points to the same object.
     fn image(&self) -> Result<String> {
         located(self.node.api, &self.origin, "object")
     }

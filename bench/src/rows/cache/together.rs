@@ -1,4 +1,5 @@
-//! `cluster-storm`, `dedup`, `sparse`: what several nodes read, keep and send each other.
+//! The `cluster-storm`, `dedup` and `sparse` benchmarks: how much data the nodes of a cluster read from the origin,
+//! cache and send to each other.
 
 use std::{
     fs::{self, File},
@@ -37,18 +38,18 @@ pub(super) fn run(options: &Options, origin: &Server, rows: &mut Vec<Row>) -> Re
     Ok(())
 }
 
-/// `more`: settings of the remote store, and what follows it.
+/// Starts a cluster of `count` nodes. `more` is appended to the settings, starting inside the remote store's section.
 fn start(options: &Options, count: usize, more: &str) -> Result<Nodes> {
     let images = options.dir.join("cluster").join("images");
     let settings = settings(&images) + more;
     Nodes::start(options, count, None, &settings)
 }
 
-/// Clients of all nodes want what nobody has read yet, from an origin that is slower than they are.
+/// Measures clients on all nodes downloading an uncached image from an origin that is slower than they are.
 fn storm(options: &Options, origin: &Server, rows: &mut Vec<Row>) -> Result<()> {
     let mut alone = Vec::new();
     for count in [1, 3, 5] {
-        // They share one disk here, as nodes do not: what they read stays in memory.
+        // Cache in memory only, because these nodes share one disk and real nodes do not.
         let nodes = start(
             options,
             count,
@@ -60,7 +61,7 @@ fn storm(options: &Options, origin: &Server, rows: &mut Vec<Row>) -> Result<()> 
             let before = origin.sent()?;
             let path = format!("/v2/images/{id}/file");
             let got = load::fan_in(&nodes.servers(), CLIENTS, &path, DEADLINE)?;
-            // The origin notes an answer once it is through.
+            // The origin logs a response only after it has been sent completely.
             std::thread::sleep(Duration::from_millis(300));
             read.push((origin.sent()? - before) as f64 / options.object_bytes() as f64);
             last.push(got.last);
@@ -86,7 +87,7 @@ fn storm(options: &Options, origin: &Server, rows: &mut Vec<Row>) -> Result<()> 
     Ok(())
 }
 
-/// Bytes that one node keeps, and that all of them have sent each other.
+/// Returns the bytes in the first node's disk cache, and the total bytes that the nodes have sent to each other.
 fn held(nodes: &Nodes) -> Result<[f64; 2]> {
     let mut sent = 0.0;
     for node in &nodes.all {
@@ -96,20 +97,22 @@ fn held(nodes: &Nodes) -> Result<[f64; 2]> {
     Ok([slots * MIB as f64, sent])
 }
 
-/// What it costs to have the first node read these, whose chunks are known and nowhere.
+/// Downloads the images through the first node, and returns the increase in its cached bytes and in the bytes sent
+/// between nodes. The images' chunk digests must be known, but their chunks not cached.
 fn read(nodes: &Nodes, ids: &[String]) -> Result<[f64; 2]> {
     let before = held(nodes)?;
     let first = &nodes.servers()[..1];
     for id in ids {
         load::fan_in(first, 1, &format!("/v2/images/{id}/file"), DEADLINE)?;
     }
-    // What memory has comes to the disk behind it.
+    // Wait for the chunks in memory to be written to disk in the background.
     std::thread::sleep(Duration::from_secs(3));
     let after = held(nodes)?;
     Ok([after[0] - before[0], after[1] - before[1]])
 }
 
-/// Has each image read once, so that its chunks are known, and forgotten by all.
+/// Creates an image for each path and reads it so that its chunk digests are known, then clears the cache of every
+/// node. Returns the image IDs.
 fn learn(nodes: &Nodes, origin: &Server, paths: &[String]) -> Result<Vec<String>> {
     let mut ids = Vec::new();
     for path in paths {
@@ -125,7 +128,8 @@ fn learn(nodes: &Nodes, origin: &Server, paths: &[String]) -> Result<Vec<String>
     Ok(ids)
 }
 
-/// Ten versions of an image: in each, one chunk of twenty is another than in the one before.
+/// Measures deduplication across ten versions of an image. Each differs from the previous version in one chunk out
+/// of 20.
 fn dedup(options: &Options, origin: &Server, nodes: &Nodes, rows: &mut Vec<Row>) -> Result<()> {
     const VERSIONS: u64 = 10;
     const CHUNKS: u64 = 200;
@@ -164,7 +168,7 @@ fn dedup(options: &Options, origin: &Server, nodes: &Nodes, rows: &mut Vec<Row>)
     Ok(())
 }
 
-/// An image that is zeros but for an eighth, in pieces all over it.
+/// Measures a sparse image: one eighth is data, in pieces spread over the whole image, and the rest is zeros.
 fn sparse(options: &Options, origin: &Server, nodes: &Nodes, rows: &mut Vec<Row>) -> Result<()> {
     let data = options.object_bytes();
     let path = options.dir.join("www").join("sparse");

@@ -1,4 +1,5 @@
-//! `warm-1`, `warm-8`, `warm-64`, `warm-local`, `ranges-64k`, `ranges-1m`: what is cached, at the end of a long line.
+//! The `warm-1`, `warm-8`, `warm-64`, `warm-local`, `ranges-64k` and `ranges-1m` benchmarks: serving data that is
+//! already cached, compared with file servers and other caches.
 
 use anyhow::Result;
 
@@ -12,11 +13,11 @@ use crate::{
 
 const RANGE_CONNECTIONS: usize = 32;
 
-/// Seconds that each server is read before anything is measured. A node moves what it has given out 64 times to other
-/// pages, once; that is not to fall into a measurement.
+/// Seconds of reading from each server before measurements start. A node rewrites a chunk to new pages once, after
+/// serving it 64 times, and that must not happen during a measurement.
 const WARM_UP: f64 = 27.0;
 
-/// One server with the figures of its rounds.
+/// One server's measurements from each round.
 struct Measured {
     name: &'static str,
     rounds: Vec<Figures>,
@@ -88,7 +89,7 @@ pub(super) fn run(options: &Options, stage: &Stage, rows: &mut Vec<Row>) -> Resu
     Ok(())
 }
 
-/// An image on a disk of the node against that of the remote store.
+/// Compares the CPU cost of serving a cached image from a local store with that of one from a remote store.
 fn local(options: &Options, stage: &Stage, rows: &mut Vec<Row>) -> Result<()> {
     let id = stage.node.api.create("near")?;
     let file = super::super::random_file(options, "near")?;
@@ -98,7 +99,7 @@ fn local(options: &Options, stage: &Stage, rows: &mut Vec<Row>) -> Result<()> {
         ..stage.ours(&id)
     };
     let sides = [near, stage.ours(&stage.id)];
-    // From the second time on it is read from the cache, which both share.
+    // From its second read on, the local image is served from the same cache as the remote one.
     for _ in 0..3 {
         for side in &sides {
             side.whole(1, WARM_UP / 3.0)?;
@@ -122,7 +123,7 @@ fn local(options: &Options, stage: &Stage, rows: &mut Vec<Row>) -> Result<()> {
     Ok(())
 }
 
-/// All of them by turns: ours, and the others.
+/// Measures all servers in interleaved rounds. Returns the results of the first (Glimpse) and of the others.
 fn measure(
     options: &Options,
     sides: &[Side],
@@ -151,12 +152,12 @@ fn measure(
     Ok((all.remove(0), all))
 }
 
-/// The one of which `merit` is the highest.
+/// Returns the server with the highest `merit`.
 fn best(peers: &[Measured], merit: impl Fn(&Measured) -> f64) -> Option<&Measured> {
     peers.iter().max_by(|a, b| merit(a).total_cmp(&merit(b)))
 }
 
-/// Against the best of them in each respect.
+/// Adds the rows for one connection. CPU cost and throughput are each compared with the server that is best at it.
 fn one(id: &'static str, ours: &Measured, peers: &[Measured], rows: &mut Vec<Row>) {
     let (cpu, rate) = (Figures::cpu_per_gib, Figures::gigabytes_per_second);
     if let Some(peer) = best(peers, |peer| -peer.middle(cpu)) {
@@ -171,7 +172,8 @@ fn one(id: &'static str, ours: &Measured, peers: &[Measured], rows: &mut Vec<Row
     }
 }
 
-/// By how much the best of them is better in both respects at once.
+/// Adds the row for many connections: the largest factor by which another server beats Glimpse in both CPU cost and
+/// throughput.
 fn many(id: &'static str, ours: &Measured, peers: &[Measured], rows: &mut Vec<Row>) {
     let (cpu, rate) = (Figures::cpu_per_gib, Figures::gigabytes_per_second);
     let lead = |peer: &Measured| {

@@ -1,7 +1,7 @@
-//! `cold-boot` and `set-boot`: the reads of a boot (`trace`) behind a slow link.
+//! The `cold-boot` and `set-boot` benchmarks replay the reads of a boot (see `trace`) over a slow link.
 //!
-//! Each side has a link of its own to the same upstream, and the processors are nearly idle, so all go at once. The two
-//! that take in the whole image, a download and Varnish, do so once, beside all rounds of the others.
+//! Each side has its own link to the same upstream and the CPUs are nearly idle, so all sides run concurrently. The two
+//! that fetch the whole image, a plain download and Varnish, run only once, in parallel with all rounds of the others.
 
 use std::{
     fs::{self, File},
@@ -27,7 +27,7 @@ use crate::{
     web::{SLICE, Server, install_nginx, install_varnish},
 };
 
-/// nginx with slices as large as our chunks.
+/// An nginx slice size equal to Glimpse's chunk size.
 const SMALL_SLICE: &str = "1m";
 
 struct Stage<'a> {
@@ -37,7 +37,7 @@ struct Stage<'a> {
     trace: Trace,
 }
 
-/// What a client boots from.
+/// The cache through which a client boots over the slow link.
 #[derive(Clone, Copy)]
 enum Cache {
     Edge(&'static str),
@@ -45,7 +45,7 @@ enum Cache {
     Varnish,
 }
 
-/// What it boots from without a link.
+/// The local source from which a client boots when no link is involved.
 enum Disk {
     Edge,
     Nginx,
@@ -54,13 +54,13 @@ enum Disk {
 
 struct Boot {
     seconds: f64,
-    /// Over the link.
+    /// Bytes transferred over the link.
     bytes: u64,
 }
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let size = FULL_SIZE / if options.quick { 16 } else { 1 };
-    // Where they are started, no package can be fetched.
+    // Install these now, because packages cannot be downloaded inside the network namespaces.
     install_nginx()?;
     install_varnish()?;
     let network = Network::new()?;
@@ -70,7 +70,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         network,
         trace: Trace::of(size),
     };
-    // Two images, since the upstream tells each edge of a set that it has.
+    // Use two images, because the upstream shares a known boot set with every edge.
     let (unknown, known) = (stage.upstream.image(size)?, stage.upstream.image(size)?);
     stage.teach(&known)?;
     let sides = [
@@ -173,7 +173,7 @@ impl Stage<'_> {
         self.trace.replay(image, read)
     }
 
-    /// The first one from a new cache at a new site.
+    /// Measures the first boot through an empty cache at a new site.
     fn cold(&self, cache: Cache, image: &Image) -> Result<Boot> {
         let site = self.network.site(LINK)?;
         let (host, dir, upstream) = (site.host(None)?, &self.options.dir, self.upstream.address());
@@ -187,7 +187,8 @@ impl Stage<'_> {
         Ok(Boot { seconds, bytes })
     }
 
-    /// An edge in the core sees one boot, and tells the upstream.
+    /// Boots once through an edge in the core network, and waits until that edge has shared the boot set with the
+    /// upstream.
     fn teach(&self, image: &Image) -> Result<()> {
         let edge = self.edge("teacher", self.network.host()?)?;
         self.boot(edge.client()?, image)?;
@@ -201,8 +202,8 @@ impl Stage<'_> {
         Ok(set["boots"].as_array().map_or(0, Vec::len))
     }
 
-    /// Boots from an edge that was told to fetch the set; and from a file: by nginx, from the page cache, and read past that,
-    /// as hypervisors do with `cache=none`.
+    /// Measures boots from four local sources: an edge that has prefetched the boot set, a file served by nginx, the
+    /// same file in the page cache, and the same file read with direct I/O, as hypervisors do with `cache=none`.
     fn held(&self, image: &Image) -> Result<[Vec<f64>; 4]> {
         let edge = self.edge("held", self.network.host()?)?;
         let fetch = format!("/v2/images/{}/glimpse/v1/prefetch?only=bootset", image.id);

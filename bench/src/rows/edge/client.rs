@@ -1,4 +1,4 @@
-//! An image whose bytes prove themselves, and a client on one connection that compares each of them.
+//! Test images with self-verifying content, and a single-connection HTTP client that verifies every byte it downloads.
 
 use std::{
     fs::File,
@@ -12,10 +12,10 @@ use anyhow::{Context, Result, ensure};
 
 use crate::{api::Api, harness::Content};
 
-/// Bytes that are made or compared at once.
+/// Number of bytes generated or verified at a time.
 const PIECE: u64 = 256 << 10;
 
-/// For the next byte. A cache that takes no ranges has the whole image come first.
+/// Socket timeout. It is long because a cache without range support fetches the whole image before it responds.
 const SILENCE: Duration = Duration::from_secs(300);
 
 #[derive(Clone)]
@@ -26,7 +26,7 @@ pub(super) struct Image {
 }
 
 impl Image {
-    /// A new record, for data that no other has.
+    /// Creates an image record with unique content, without uploading the data.
     pub(super) fn create(api: Api, size: u64) -> Result<Self> {
         Ok(Self {
             id: api.create("object")?,
@@ -39,14 +39,14 @@ impl Image {
         format!("/v2/images/{}/file", self.id)
     }
 
-    /// Fails unless these are its bytes from `offset` on.
+    /// Fails unless `bytes` match the image's content at `offset`.
     pub(super) fn check(&self, offset: u64, bytes: &[u8]) -> Result<()> {
         let wrong = self.content.wrong(offset, bytes);
         ensure!(wrong == 0, "{wrong} WRONG BYTES from {offset} on");
         Ok(())
     }
 
-    /// Writes it to a file, and that to the disk, so that this falls into no measurement.
+    /// Writes the image's content to a file and syncs it, so that writeback does not disturb a measurement.
     pub(super) fn save(&self, path: &Path) -> Result<()> {
         let mut file = File::create(path)?;
         self.write(&mut file)?;
@@ -69,12 +69,12 @@ impl Image {
 
 pub(super) struct Client {
     stream: BufReader<TcpStream>,
-    /// The lines that each head has.
+    /// Header lines that are sent with every request.
     lines: String,
 }
 
 impl Client {
-    /// Of a server on the same machine.
+    /// Connects to a server on the loopback interface.
     pub(super) fn of(api: Api) -> Result<Self> {
         Self::at(api.address(), api.headers)
     }
@@ -90,7 +90,7 @@ impl Client {
         })
     }
 
-    /// The seconds until all of it has come.
+    /// Downloads and verifies the whole image, and returns the seconds taken.
     pub(super) fn download(mut self, image: &Image) -> Result<f64> {
         let begun = Instant::now();
         self.ask("GET", image, "")?;
@@ -103,7 +103,7 @@ impl Client {
         Ok(begun.elapsed().as_secs_f64())
     }
 
-    /// The seconds until all of it was taken.
+    /// Uploads the image's content and returns the seconds until the server acknowledged it.
     pub(super) fn upload(mut self, image: &Image) -> Result<f64> {
         let (begun, size) = (Instant::now(), image.size);
         let lines = format!("Content-Type: application/octet-stream\r\nContent-Length: {size}\r\n");
@@ -113,7 +113,7 @@ impl Client {
         Ok(begun.elapsed().as_secs_f64())
     }
 
-    /// Reads a range, which is the caller's to check. The head of the answer, in lower case.
+    /// Reads a range into `into` and returns the response headers in lower case. The caller must verify the data.
     pub(super) fn range(&mut self, image: &Image, offset: u64, into: &mut [u8]) -> Result<String> {
         let length = into.len() as u64;
         let range = format!("Range: bytes={offset}-{}\r\n", offset + length - 1);

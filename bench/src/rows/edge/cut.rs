@@ -1,9 +1,12 @@
-//! `cut`: cached ranges come at half of the peak, whatever the edge does, to one that is connected and to one that is
-//! cut off. The word of the latter's upstream has run out, so that it answers by the rules for that. A second series of
-//! the connected one shows how far two of the same lie apart on this machine.
+//! The `cut` benchmark compares the latency of cached range reads on a connected edge and on an offline edge.
 //!
-//! The edges have one CPU and the clients the other. A run is made of short spells, in which the sides take turns: what
-//! disturbs a shared machine lasts longer than one, and so meets all sides. Requests leave once a millisecond, which is part of each figure.
+//! Requests arrive at a fixed rate, half of the peak. The offline edge's cached authorization has expired, so it
+//! responds under the offline rules. A second series on the connected edge is a control that shows the noise on this
+//! machine.
+//!
+//! The edges use one CPU and the clients the other. A run consists of short intervals in which the sides take turns.
+//! Disturbances on a shared machine last longer than one interval, so they affect all sides. Requests are sent once per
+//! millisecond, and that delay is included in every latency.
 
 use anyhow::{Result, ensure};
 
@@ -23,11 +26,12 @@ use crate::{
 const CONNECTIONS: usize = 32;
 const RANGE: u64 = 64 << 10;
 
-/// Seconds of a spell, and how many of them a second of another row's measurement is worth.
+/// Length of one interval in seconds. `SPELLS` is the number of intervals for each second that other benchmarks
+/// measure.
 const SPELL: f64 = 0.2;
 const SPELLS: f64 = 10.0;
 
-/// Shorter than it takes to notice the cut.
+/// An authorization TTL that is shorter than the time an edge needs to notice that it is offline.
 const SHORT_RIGHTS: &str = "right_ttl = \"2s\"\n";
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
@@ -55,7 +59,8 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         let load = || load::load(edge.pid(), edge.api, CONNECTIONS, 1.0, &ask);
         anyhow::Ok(on_cpu(FAR, || edge.host.enter(load))?.requests_per_second())
     };
-    // Both are read as much, and the host may take a part of any second.
+    // Give both edges the same load. Take the best of several tries, because the host may steal CPU time during any of
+    // them.
     let mut rate = 0.0_f64;
     for _ in 0..3 {
         peak(&cut_off)?;
@@ -70,14 +75,14 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
             ensure!(says_so == is_cut_off, "an edge errs about its link: {head}");
         }
         for spell in 0..(options.seconds() * SPELLS) as usize {
-            // Forwards and backwards, so that none always follows the same.
+            // Alternate the order so that no side always follows the same one.
             for side in [[0, 1, 2], [0, 2, 1]][spell % 2] {
                 let (edge, took) = (sides[side].0, &mut took[side]);
                 let server = [(edge.pid(), edge.api)];
                 let times = edge
                     .host
                     .enter(|| load::paced_times(&server, CONNECTIONS, rate, SPELL, &ask))?;
-                // The first ones tell of new connections.
+                // Drop the first quarter of the samples, which reflect the cost of new connections.
                 took.extend_from_slice(&times[times.len() / 4..]);
             }
         }

@@ -1,7 +1,8 @@
-//! The table `edge`: an edge beside other caches and proxies, on loopback and behind links that `tc` shapes (as root).
+//! The `edge` benchmark suite compares an edge with other caches and proxies, on loopback and over links that are
+//! shaped with `tc` (which requires root).
 //!
-//! All data is random, so that it cannot be compressed and has no chunk twice. What is bound by a link compares each
-//! byte; what is bound by the processor drops the bytes, and compares all of them before and after.
+//! All data is random, so it cannot be compressed and has no duplicate chunks. Benchmarks that are limited by a link
+//! verify every byte. CPU-bound benchmarks discard the data while they measure, and verify all of it before and after.
 
 mod boot;
 mod client;
@@ -28,17 +29,17 @@ use crate::{Options, row::Row};
 
 const MIB: u64 = 1 << 20;
 
-/// Megabits a second of a site's link.
+/// Bandwidth of a site's link in Mbit/s.
 const LINK: u32 = 100;
 
-/// The CPU that a server and its clients share where the processor is what is measured, and that of all else.
+/// The CPU that a server and its clients share in CPU-bound benchmarks. Everything else runs on `FAR`.
 const NEAR: usize = 0;
 const FAR: usize = 1;
 
-/// Nothing that is waited for takes longer, unless it hangs.
+/// Timeout for waiting on a condition. Anything slower is considered to hang.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// The table `edge`.
+/// Runs the `edge` suite and returns its rows.
 pub(crate) fn edge(options: &Options) -> Result<Vec<Row>> {
     type Run = fn(&Options) -> Result<Vec<Row>>;
     let all: [(&[&str], Run); _] = [
@@ -71,7 +72,7 @@ pub(crate) fn edge(options: &Options) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Has that done on one CPU, to which the processes that it starts are tied too.
+/// Runs `work` pinned to one CPU. Any processes that it starts inherit the pinning.
 fn on_cpu<T: Send>(cpu: usize, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     aside(|| {
         let mut only = CpuSet::new();
@@ -81,7 +82,7 @@ fn on_cpu<T: Send>(cpu: usize, work: impl FnOnce() -> Result<T> + Send) -> Resul
     })
 }
 
-/// In a thread of its own, with which ends what it changes of itself.
+/// Runs `work` on a new thread, so that changes to the thread's CPU affinity or namespace end with it.
 fn aside<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     std::thread::scope(|threads| joined(threads.spawn(work)))
 }
@@ -90,7 +91,8 @@ fn joined<T>(thread: ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
     thread.join().map_err(|_| anyhow!("a thread panicked"))?
 }
 
-/// The figures of each side, round by round. Every other round goes backwards, so that none always follows the same.
+/// Measures every side in each round and returns the results by side. Every second round runs in reverse order, so that
+/// no side always follows the same one.
 fn by_turns<S, T, const N: usize>(
     options: &Options,
     sides: &[S; N],
@@ -106,7 +108,7 @@ fn by_turns<S, T, const N: usize>(
     Ok(all)
 }
 
-/// One figure of each round.
+/// Extracts one value from each round.
 fn each<T>(rounds: &[T], figure: impl Fn(&T) -> f64) -> Vec<f64> {
     rounds.iter().map(figure).collect()
 }

@@ -1,5 +1,8 @@
-//! `nbd`: random reads of 4 KiB from an edge that holds the image, and from qemu-nbd over a file in the page cache. Both
-//! give structured replies over TCP, as QEMU asks for them, and share one CPU with the client, which compares each byte.
+//! The `nbd` benchmark compares random 4 KiB reads from an edge that has the image cached with reads from qemu-nbd
+//! serving a file in the page cache.
+//!
+//! Both servers send structured replies over TCP, as QEMU requests. They share one CPU with the client, which verifies
+//! every byte.
 
 use std::{
     io::{BufReader, Read, Write},
@@ -28,10 +31,10 @@ use crate::{
 
 const BLOCK: usize = 4 << 10;
 
-/// Connections, and the reads that each has under way.
+/// The loads to measure, as the number of connections and the number of reads in flight on each.
 const LOADS: [(usize, usize); 4] = [(1, 1), (4, 1), (1, 16), (4, 16)];
 
-// Of the protocol.
+// Constants of the NBD protocol.
 const FIXED_NEWSTYLE_NO_ZEROES: u32 = 3;
 const OPT_GO: u32 = 7;
 const OPT_STRUCTURED_REPLY: u32 = 8;
@@ -75,7 +78,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
             anyhow::Ok(qemu)
         };
         let _peers = [qemu(ports[1], "threads")?, qemu(ports[2], "io_uring")?];
-        // The first fills the cache, the second reads it back from the disk.
+        // The first download fills the cache, and the second reads it back from disk.
         for _ in 0..2 {
             edge.client()?.download(&image)?;
         }
@@ -98,7 +101,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     rows
 }
 
-/// Reads a second.
+/// Reads from the server on `port` for `time` and returns the number of reads per second.
 fn load(port: u16, image: &Image, connections: usize, depth: usize, time: Duration) -> Result<f64> {
     let clients = (0..connections).map(|_| Client::open(port, &image.id));
     let (clients, begun) = (clients.collect::<Result<Vec<_>>>()?, Instant::now());
@@ -147,7 +150,8 @@ impl Client {
         }
     }
 
-    /// How many reads were answered. The cookie of each is its offset.
+    /// Keeps `depth` random reads in flight until `end` and returns how many completed. Each request uses its offset as
+    /// its cookie.
     fn read(mut self, image: &Image, depth: usize, end: Instant) -> Result<u64> {
         let mut numbers = Random::new(uuid::Uuid::new_v4().as_u64_pair().0);
         let (mut under_way, mut answered, mut bytes) = (0, 0, 0);

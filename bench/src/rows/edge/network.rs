@@ -1,4 +1,4 @@
-//! Machines and links: network namespaces, bridges and `tc`.
+//! Simulates hosts and links with network namespaces, bridges and `tc`.
 //!
 //! ```text
 //! core ── bridge ══ link ══ bridge ── host
@@ -6,9 +6,9 @@
 //!            ╚═════ link ══ bridge ── host
 //! ```
 //!
-//! Bridges and links lie in a namespace of their own, so that a sender learns of a full or a cut link only as TCP does.
-//! Links have a rate and a queue, and no delay: not every kernel has netem. Namespaces have no names and go with the
-//! last that uses them; the machine's own is not touched.
+//! The bridges and links are in a separate namespace, so a sender notices a congested or broken link only through TCP.
+//! Links have a rate limit and a queue but no delay, because not every kernel has netem. The namespaces are anonymous
+//! and disappear with their last user. The machine's own namespace is never modified.
 
 use std::{
     fs::File,
@@ -28,10 +28,10 @@ use serde_json::Value;
 
 use crate::process;
 
-/// The bridge of the core.
+/// Name of the core network's bridge.
 const CORE: &str = "core";
 
-/// A machine.
+/// A simulated host with its own network namespace, or the real machine.
 #[derive(Clone)]
 pub(super) struct Host {
     namespace: Option<Arc<File>>,
@@ -39,13 +39,14 @@ pub(super) struct Host {
 }
 
 impl Host {
-    /// This one.
+    /// The real machine, reached over loopback.
     pub(super) const HERE: Self = Self {
         namespace: None,
         address: Ipv4Addr::LOCALHOST,
     };
 
-    /// Has that done there: its connections, and the processes that it starts.
+    /// Runs `work` in this host's network namespace, which then applies to the connections it opens and the processes
+    /// it starts.
     pub(super) fn enter<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         let Some(namespace) = &self.namespace else {
             return work();
@@ -56,13 +57,13 @@ impl Host {
         })
     }
 
-    /// What commands print, which are a shell's.
+    /// Runs shell commands on this host and returns their output.
     fn run(&self, commands: &str) -> Result<String> {
         self.enter(|| process::output(Command::new("sh").args(["-ec", commands])))
     }
 }
 
-/// A new one. A child makes it, since no thread can without `unsafe`.
+/// Creates a network namespace. A child process does this, because a thread would need `unsafe`.
 fn namespace() -> Result<Arc<File>> {
     let mut child = Command::new("unshare");
     let child = child.args(["--net", "cat"]).stdin(Stdio::piped());
@@ -77,13 +78,14 @@ fn namespace() -> Result<Arc<File>> {
     Ok(Arc::new(namespace))
 }
 
-/// Bounds what leaves by a device. The bucket holds the largest packet that a kernel hands to one, and two of its ticks.
+/// Returns the `tc` command that limits a device's outgoing bandwidth. The token bucket is large enough for the biggest
+/// packet that the kernel passes to a device, and for two kernel ticks of traffic.
 fn shape(device: &str, megabits: u32) -> String {
     let burst = megabits.max(100) * 1000;
     format!("tc qdisc add dev {device} root tbf rate {megabits}mbit burst {burst} latency 50ms\n")
 }
 
-/// A core, and what is joined to it.
+/// A simulated core network to which hosts and sites are attached.
 pub(super) struct Network {
     wires: Host,
     numbers: AtomicU16,
@@ -103,12 +105,12 @@ impl Network {
         })
     }
 
-    /// A machine in the core.
+    /// Adds a host to the core network.
     pub(super) fn host(&self) -> Result<Host> {
         self.host_at(CORE, None)
     }
 
-    /// A site without machines, behind a link of so many megabits a second each way.
+    /// Adds an empty site whose link to the core carries `megabits` Mbit/s in each direction.
     pub(super) fn site(&self, megabits: u32) -> Result<Site<'_>> {
         let n = self.numbers.fetch_add(1, Ordering::Relaxed);
         let shaped = ["down", "up"].map(|way| shape(&format!("{way}{n}"), megabits));
@@ -148,27 +150,28 @@ ip link set dev {port} master {bridge} up\n{}",
     }
 }
 
-/// Machines that share a link to the core.
+/// A group of hosts that share one link to the core network.
 pub(super) struct Site<'a> {
     network: &'a Network,
     number: u16,
 }
 
 impl Site<'_> {
-    /// Another one, whose port carries so many megabits a second, or all it can.
+    /// Adds a host to the site. Its port is limited to `megabits` Mbit/s, or unlimited if that is `None`.
     pub(super) fn host(&self, megabits: Option<u32>) -> Result<Host> {
         let bridge = format!("site{}", self.number);
         self.network.host_at(&bridge, megabits)
     }
 
-    /// Bytes that have come over the link, with the heads of Ethernet, IP and TCP, and what was sent again.
+    /// Returns the bytes that the site has received over its link, including Ethernet, IP and TCP headers and
+    /// retransmissions.
     pub(super) fn received(&self) -> Result<u64> {
         let show = format!("tc -s -j qdisc show dev down{}", self.number);
         let all: Value = serde_json::from_str(&self.network.wires.run(&show)?)?;
         all[0]["bytes"].as_u64().context("tc tells no bytes")
     }
 
-    /// From now on the link drops all, and tells nobody.
+    /// Makes the link silently drop all traffic.
     pub(super) fn cut(&self) -> Result<()> {
         self.set("nomaster")
     }

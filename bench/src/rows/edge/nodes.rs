@@ -1,4 +1,4 @@
-//! An upstream or an edge on one of the machines, for as long as a measurement needs it.
+//! Runs an upstream or an edge on a simulated host for the duration of a measurement.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -14,17 +14,17 @@ use super::{
 };
 use crate::{Options, api::Api, glimpse::Glimpse, rows::fresh};
 
-/// The peers write no line for a request either.
+/// Turns off the access log, because the baseline servers do not write one either.
 const NO_ACCESS_LOG: &str = "[log]\naccess = false\n";
 
-/// The settings of an upstream that takes everybody for an admin.
+/// Settings for an upstream that treats every caller as an admin.
 pub(super) const OPEN: &str = "[auth]\nallow_insecure = true\n";
 
-/// It ends by kill -9, and its data goes.
+/// A running upstream or edge. On drop it is killed with SIGKILL and its data is deleted.
 pub(super) struct Node {
     pub(super) host: Host,
     glimpse: Glimpse,
-    /// On its own machine.
+    /// The node's API, as reached from its own host.
     pub(super) api: Api,
     data: PathBuf,
 }
@@ -38,7 +38,7 @@ impl Node {
         Self::start(options, "upstream", host, listen, settings)
     }
 
-    /// `settings` begin within `[edge]`.
+    /// Starts an edge. `settings` is appended to its configuration, starting inside the `[edge]` section.
     pub(super) fn edge(
         options: &Options,
         name: &str,
@@ -70,7 +70,7 @@ impl Node {
         })
     }
 
-    /// Where other machines reach an upstream.
+    /// Returns the address at which other hosts reach this upstream.
     pub(super) fn address(&self) -> SocketAddr {
         (self.host.address, self.api.port).into()
     }
@@ -79,19 +79,19 @@ impl Node {
         self.glimpse.process.pid()
     }
 
-    /// One on its own machine.
+    /// Connects a client from the node's own host.
     pub(super) fn client(&self) -> Result<Client> {
         self.host.enter(|| Client::of(self.api))
     }
 
-    /// A new one, with its data.
+    /// Creates an image of `size` bytes and uploads its data.
     pub(super) fn image(&self, size: u64) -> Result<Image> {
         let image = self.host.enter(|| Image::create(self.api, size))?;
         self.client()?.upload(&image)?;
         Ok(image)
     }
 
-    /// What its admin listener answers.
+    /// Sends a request to the admin endpoint and returns the JSON response.
     pub(super) fn admin(&self, method: &str, path: &str) -> Result<Value> {
         let ask = || self.glimpse.admin.exchange(method, path, "", b"");
         Ok(serde_json::from_slice(&self.host.enter(ask)?.1).unwrap_or_default())

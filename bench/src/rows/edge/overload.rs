@@ -1,7 +1,9 @@
-//! `overload`: downloads of a warm range come three times as fast as they can be served, whatever became of those
-//! before. Each has a connection of its own and gives up after a while; only what is complete by then counts.
+//! The `overload` benchmark requests cached ranges at three times the edge's peak rate, regardless of how earlier
+//! requests fared. Each download uses its own connection and has a timeout, and only downloads that complete in time
+//! count.
 //!
-//! The ranges are long, so that one thread can ask for more than a server gives. It has one CPU and the server the other.
+//! The ranges are large, so that one client thread can request more than the server can deliver. The client uses one
+//! CPU and the server the other.
 
 use std::{
     net::SocketAddr,
@@ -37,16 +39,16 @@ const SIZE: u64 = 128 * MIB;
 const RANGE: u64 = 8 * MIB;
 const TIMES: f64 = 3.0;
 
-/// Where the kernel sends from files, those who take the bytes have more to do than the edge, and theirs is the peak.
+/// Turns off `sendfile`. With it, the clients do more work than the edge, so the measured peak would be theirs.
 const COPYING: &str = "[cache]\nsendfile = false\n";
 
-/// Clients that find the peak, each of which asks again once it has its answer.
+/// Number of closed-loop clients that measure the peak rate.
 const CLIENTS: u64 = 8;
 
-/// A client waits so long. A flood goes on for as long before it is measured, so that all queues are full.
+/// The client timeout. The overload also runs for this long before it is measured, so that all queues are full.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Downloads a second, and the part of its CPU that the server has taken.
+/// The results of one round, in downloads per second. `busy` is the fraction of its CPU that the server used.
 struct Round {
     peak: f64,
     offered: f64,
@@ -148,7 +150,7 @@ async fn round(server: u32, address: SocketAddr, image: &Image, time: Duration) 
     })
 }
 
-/// Whether it was served. The kernel drops the body.
+/// Downloads one range, letting the kernel discard the body. Returns `false` if the server refused the request.
 async fn download(address: SocketAddr, request: &str) -> Result<bool> {
     let mut stream = TcpStream::connect(address).await?;
     stream.write_all(request.as_bytes()).await?;
@@ -163,7 +165,7 @@ async fn download(address: SocketAddr, request: &str) -> Result<bool> {
         return Ok(false);
     }
     let mut left = RANGE as usize + head - first.len();
-    // Never written to, so that it takes no memory.
+    // This buffer is never written to, so it uses no physical memory.
     let mut nowhere = Vec::<u8>::with_capacity(MIB as usize);
     while left > 0 {
         let take = || Ok(recv(&stream, nowhere.spare_capacity_mut(), RecvFlags::TRUNC)?.1);

@@ -1,6 +1,9 @@
-//! `site-storm`, `site-narrow`, `site-cut`, `site-kill`: ten edges of one site, each on a machine of its own, download a
-//! cold image at once. Beside them, over a link of its own, goes one plain download: its bytes, counted in the same way,
-//! are what once is. No time has a bar here, so that these rows are a stage of the tests too.
+//! The `site-storm`, `site-narrow`, `site-cut` and `site-kill` benchmarks: ten edges at one site, each on its own host,
+//! download an uncached image at the same time.
+//!
+//! One plain download runs alongside them over a separate link. Its traffic, counted in the same way, is the baseline
+//! for transferring the image exactly once. No timing has a target here, so these benchmarks also run as a stage of the
+//! test suite.
 
 use std::{fs, io, path::Path, thread::scope};
 
@@ -24,22 +27,22 @@ const EDGES: usize = 10;
 const SITE_PORT: u16 = 9393;
 const SITE_NAME: &str = "edge.site";
 
-/// What the site meets.
+/// The adverse condition that is applied to the site.
 #[derive(Clone, Copy, PartialEq)]
 enum Trouble {
     None,
-    /// The port of each machine is as slow as the link.
+    /// Each host's port is as slow as the site's link.
     Narrow,
-    /// The link is cut at half of the image, until each edge has noticed.
+    /// The link goes down halfway through the image, and stays down until every edge has noticed.
     Cut,
-    /// One edge is killed at half of the image.
+    /// One edge is killed halfway through the image.
     Kill,
 }
 
 struct Transfer {
-    /// Bytes over the link.
+    /// Bytes transferred over the link.
     bytes: u64,
-    /// Until the last one had its last byte.
+    /// Time until the last client had received its last byte.
     seconds: f64,
 }
 
@@ -65,7 +68,7 @@ fn run(options: &Options, id: &'static str, how: &str, trouble: Trouble) -> Resu
         (false, Trouble::None) => 1024 * MIB,
         (false, _) => 256 * MIB,
     };
-    // What is on its way when something fails comes again, whatever the size of the image.
+    // Data that is in flight during a failure is transferred again. That overhead does not depend on the image size.
     let bar = match trouble {
         Trouble::None | Trouble::Narrow => 1.02,
         Trouble::Cut | Trouble::Kill => 1.0 + (32 * MIB) as f64 / size as f64,
@@ -108,7 +111,7 @@ fn run(options: &Options, id: &'static str, how: &str, trouble: Trouble) -> Resu
     ])
 }
 
-/// A client at each edge downloads the image.
+/// Downloads the image through every edge concurrently, while injecting the given fault.
 fn together(
     site: &Site,
     mut edges: Vec<Node>,
@@ -117,7 +120,7 @@ fn together(
 ) -> Result<Transfer> {
     let clients = edges.iter().map(Node::client);
     let clients = clients.collect::<Result<Vec<_>>>()?;
-    // The machine of one that is killed stays.
+    // Keep each host alive even if its edge is killed.
     let _hosts = Vec::from_iter(edges.iter().map(|edge| edge.host.clone()));
     let before = site.received()?;
     scope(|threads| {
@@ -157,7 +160,7 @@ fn together(
     })
 }
 
-/// New ones, once each has found the others.
+/// Starts the edges of a site and waits until each has found all the others.
 fn edges(options: &Options, site: &Site, upstream: &Node, trouble: Trouble) -> Result<Vec<Node>> {
     let port = (trouble == Trouble::Narrow).then_some(LINK);
     let hosts = (0..EDGES).map(|_| site.host(port));
@@ -169,7 +172,7 @@ fn edges(options: &Options, site: &Site, upstream: &Node, trouble: Trouble) -> R
         false => "",
     };
     let start = |(number, host): (usize, Host)| {
-        // All ten have the memory of one machine.
+        // Keep the memory cache small, because all ten edges share one machine.
         let settings = format!(
             "{health}[edge.site]\nlisten = {:?}\npeers = {peers:?}\n{tls}[cache]\nmemory = \"128MiB\"\n",
             listen(&host)
@@ -190,7 +193,7 @@ fn edges(options: &Options, site: &Site, upstream: &Node, trouble: Trouble) -> R
     Ok(edges)
 }
 
-/// Makes an authority, and one certificate for all. The settings that name them.
+/// Creates a CA and one certificate for all edges, and returns the settings that refer to them.
 fn tls(dir: &Path) -> Result<String> {
     let (mut authority, signer) = (CertificateParams::new(Vec::new())?, KeyPair::generate()?);
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

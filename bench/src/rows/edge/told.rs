@@ -1,4 +1,5 @@
-//! `told`: from the acknowledged deletion of an image at a Glimpse until an edge that holds it refuses it.
+//! The `told` benchmark measures the time from a Glimpse upstream acknowledging an image's deletion until an edge that
+//! has the image cached refuses to serve it.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,7 @@ use crate::{
     row::{Bar, Row},
 };
 
-/// So that nothing but an event can end a right.
+/// A long authorization TTL, so that only an invalidation event can end a cached authorization.
 const LONG_RIGHTS: &str = "right_ttl = \"10m\"\n";
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
@@ -25,7 +26,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     for round in 0..4 * options.rounds as u64 {
         let image = upstream.image(MIB)?;
         edge.client()?.download(&image)?;
-        // Before, while and after the edge subscribes anew.
+        // Vary the delay so that deletions happen before, during and after the edge's resubscription.
         std::thread::sleep(Duration::from_millis(round * 70 % 500));
         upstream.api.delete(&image.id)?;
         let begun = Instant::now();

@@ -1,7 +1,8 @@
-//! A made-up boot: 100 MB in 179 chunks of a 2 GiB image, in reads of 4 to 256 KiB, one after the other without a pause.
+//! A synthetic boot trace: 100 MB from 179 chunks of a 2 GiB image, in back-to-back reads of 4 to 256 KiB.
 //!
-//! The kernel and its first file system are read in a row. The other reads come in no order from a few dozen places of
-//! 1 to 7 MiB. No byte is read twice: a guest has a page cache. A smaller image has less of everything.
+//! The kernel and the initial file system are read sequentially. The other reads come in random order from a few dozen
+//! regions of 1 to 7 MiB. No byte is read twice, because a guest has a page cache. For a smaller image, the amounts are
+//! scaled down.
 
 use std::{collections::BTreeSet, time::Instant};
 
@@ -12,17 +13,17 @@ use super::{MIB, client::Image};
 
 pub(super) const FULL_SIZE: u64 = 2048 * MIB;
 const BYTES: u64 = 100_000_000;
-/// At most.
+/// Maximum number of chunks that the trace touches.
 const CHUNKS: u64 = 180;
 const KERNEL_CHUNKS: u64 = 40;
 const PAGE: u64 = 4 << 10;
 const LONGEST: u64 = 256 << 10;
 
-/// Offsets and lengths.
+/// The reads of a boot, as offset and length.
 pub(super) struct Trace(Vec<(u64, u64)>);
 
 impl Trace {
-    /// Always the same for one size.
+    /// Generates the trace for an image of `size` bytes. The result depends only on `size`.
     pub(super) fn of(size: u64) -> Self {
         let (mut numbers, part) = (Random::new(1), |full| full * size / FULL_SIZE);
         let first = size / MIB / 16;
@@ -62,13 +63,14 @@ impl Trace {
         self.0.iter().map(|(_, length)| length).sum()
     }
 
-    /// The seconds that the reads take. Their bytes are compared afterwards.
+    /// Performs the reads with `read` and returns the seconds taken. The data is verified afterwards, outside the
+    /// measured time.
     pub(super) fn replay(
         &self,
         image: &Image,
         mut read: impl FnMut(u64, &mut [u8]) -> Result<()>,
     ) -> Result<f64> {
-        // Not zeros, so that its pages are there; and aligned, for reads past the page cache.
+        // Fill the buffer with non-zero bytes so that its pages are already allocated, and align it for direct I/O.
         let mut memory = vec![1; (self.bytes() + PAGE) as usize];
         let skipped = memory.as_ptr().align_offset(PAGE as usize);
         let mut pass = |each: &mut dyn FnMut(u64, &mut [u8]) -> Result<()>| {

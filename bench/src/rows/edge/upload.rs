@@ -1,4 +1,5 @@
-//! `upload`: through an edge and straight to the upstream, at the same time, each over a link of its own.
+//! The `upload` benchmark compares an upload through an edge with a direct upload to the upstream. Both run at the same
+//! time, over separate links.
 
 use std::thread::scope;
 
@@ -16,7 +17,7 @@ use crate::{
     row::{Bar, Row},
 };
 
-/// Megabits a second.
+/// Bandwidth of each link in Mbit/s.
 const LINK: u32 = 400;
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {

@@ -1,5 +1,5 @@
-//! `warm` and `pass`: what an edge costs where no link is in the way. A server and its clients share one CPU, and the
-//! upstream has the other.
+//! The `warm` and `pass` benchmarks: the overhead of an edge when no link limits it. Each server shares one CPU with
+//! its clients, and the upstream uses the other.
 
 use std::fs;
 
@@ -25,10 +25,12 @@ use crate::{
 const CONNECTIONS: usize = 32;
 const RANGE: u64 = 64 << 10;
 
-/// Seconds that the edge is read before anything is measured: it moves what it has given out 64 times, once.
+/// Seconds of reading from the edge before measurements start. The edge rewrites a chunk once, after serving it 64
+/// times, and that must not happen during a measurement.
 const WARM_UP: f64 = 27.0;
 
-/// The edge has a token of a real Keystone confirmed by its upstream. The peers look at none.
+/// Runs the `warm` benchmark on cached data. The edge has its upstream validate a token from a real Keystone, whereas
+/// the baseline caches check no token.
 pub(super) fn cached(options: &Options) -> Result<Vec<Row>> {
     let (_keystone, upstream) = on_cpu(FAR, || {
         let keystone = Keystone::start(&options.dir)?;
@@ -65,7 +67,7 @@ pub(super) fn cached(options: &Options) -> Result<Vec<Row>> {
         check()?;
         let is_refused = edge.client()?.download(&image).is_err();
         ensure!(is_refused, "the edge serves callers without a token");
-        // What the fills have left is not to be written during a measurement.
+        // Flush the data from the cache fills, so that writeback does not disturb a measurement.
         rustix::fs::sync();
         sides[0].whole(1, if options.quick { 1.0 } else { WARM_UP })?;
         let wholes = by_turns(options, &sides, |side| side.whole(1, options.seconds()))?;
@@ -109,7 +111,8 @@ pub(super) fn cached(options: &Options) -> Result<Vec<Row>> {
     })
 }
 
-/// The upstream is an nginx with the record of an image as a file: what is slower would hide the proxies.
+/// Runs the `pass` benchmark on proxied requests. The upstream is an nginx that serves an image's metadata from a file,
+/// because a slower upstream would hide the cost of the proxies.
 pub(super) fn passed(options: &Options) -> Result<Vec<Row>> {
     let (path, record) = {
         let node = Node::upstream(options, Host::HERE, OPEN)?;

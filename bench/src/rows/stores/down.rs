@@ -1,4 +1,5 @@
-//! `down-*`, `cpu-*`: one client downloads a whole image. The reference has no cache: it reads its store each time.
+//! The `down-*` and `cpu-*` benchmarks, in which one client downloads a whole image. Glance runs without a cache, so it
+//! reads from its store every time.
 
 use anyhow::{Result, ensure};
 
@@ -37,7 +38,7 @@ pub(super) fn cpu(stage: &Stage, id: &'static str, store: Store) -> Result<Vec<R
     for _ in 0..options.rounds {
         both(stage, store, &mut rounds)?;
         let before = stage.filled()?;
-        // Again and again: one takes only a few ticks of the clock that counts CPU time.
+        // Download repeatedly, because a single download takes only a few ticks of the CPU clock.
         let got = ours.whole(1, options.seconds())?;
         ensure!(stage.filled()? == before, "not warm: the store was read");
         rounds.print(
@@ -59,7 +60,7 @@ pub(super) fn cpu(stage: &Stage, id: &'static str, store: Store) -> Result<Vec<R
     ])
 }
 
-/// One cold download from each service, of what it wrote itself.
+/// Measures one cold download from each service, of an image that the service itself stored.
 fn both(stage: &Stage, store: Store, rounds: &mut Rounds) -> Result<()> {
     let (node, reference) = (&stage.node, stage.reference()?);
     let size = stage.options.object_bytes();

@@ -1,6 +1,8 @@
-//! The table `stores`: Swift, RBD, S3 and HTTP through the node, beside the fastest of each store's own clients and
-//! beside the reference with its drivers, all on the same servers. Nothing is tied to a CPU. Cold is the node's cache;
-//! those of the servers are as warm for one side as for the other.
+//! The `stores` benchmark suite measures Swift, RBD, S3 and HTTP through a node. It compares the node with the fastest
+//! native client of each store and with Glance's drivers, all on the same storage servers.
+//!
+//! Nothing is pinned to a CPU. "Cold" refers only to the node's cache; the storage servers' caches are equally warm for
+//! every side.
 
 mod down;
 mod ranges;
@@ -20,7 +22,8 @@ use crate::{Options, row::Row};
 
 type Measure = fn(&Stage, &'static str, Store) -> Result<Vec<Row>>;
 
-/// Each row, the stores that it needs with the one that is measured first, and whether it needs the reference.
+/// For each benchmark: its ID, its function, the stores that it needs (starting with the one under test), and whether
+/// it needs Glance.
 const ROWS: [(&str, Measure, &[Store], bool); 21] = [
     ("up-swift", up::whole, &[Swift], true),
     ("down-swift", down::rate, &[Swift], true),

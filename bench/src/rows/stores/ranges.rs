@@ -1,4 +1,5 @@
-//! `range-*`, `first-byte-*`, `isolate`: chunks at random, none of them twice, so that each is cold.
+//! The `range-*`, `first-byte-*` and `isolate` benchmarks. They read random chunks, each at most once, so that every
+//! read is cold.
 
 use anyhow::{Context, Result, ensure};
 use reqwest::Url;
@@ -18,13 +19,13 @@ use crate::{
 };
 
 const OWN: &str = "own client";
-/// Clients that ask as fast as they are answered.
+/// Number of closed-loop clients.
 const CLIENTS: usize = 8;
-/// Connections for requests that come when they are due; and clients of a store that hangs.
+/// Number of connections for fixed-rate requests, and also the number of clients that wait on a hung store.
 const MANY: usize = 64;
 
 pub(super) fn rate(stage: &Stage, id: &'static str, store: Store) -> Result<Vec<Row>> {
-    // Not all: what is read ahead in vain shall not be of use later.
+    // Read only half of the chunks, so that wasted read-ahead does not pay off later.
     let count = chunks(stage) / 2;
     let mut rounds = Rounds::new(id, count * RANGE);
     for _ in 0..stage.options.rounds {
@@ -58,8 +59,8 @@ pub(super) fn first_byte(stage: &Stage, id: &'static str, store: Store) -> Resul
     Ok(vec![Row::new(id, what, "ms", &we, &they, Bar::AtMost(1.3))])
 }
 
-/// The store that hangs is the origin. While it is well nobody reads it: that would take CPU time from the run that
-/// the other is held against.
+/// Measures the read latency of one store while another, the HTTP origin, hangs. The baseline run does not read from
+/// the origin at all, because that would take CPU time away from it.
 pub(super) fn isolate(stage: &Stage, id: &'static str, store: Store) -> Result<Vec<Row>> {
     let (api, origin) = (stage.node.api, &stage.places.origin()?.process);
     let (healthy, other) = (stage.image(api, store)?, stage.image(api, Store::Http)?);
@@ -69,7 +70,7 @@ pub(super) fn isolate(stage: &Stage, id: &'static str, store: Store) -> Result<V
     let beside_hung = || {
         std::thread::scope(|scope| {
             origin.paused(|| {
-                // Whether they are served in the end or given up is not what is measured.
+                // It does not matter whether these requests eventually succeed or time out.
                 scope.spawn(|| once::ranges(api, &other.path, &starts[..MANY], MANY, None));
                 let hangs = || Ok(stage.reading(Store::Http)? > 0.0);
                 until("the origin is asked", hangs)?;
@@ -99,7 +100,7 @@ fn chunks(stage: &Stage) -> u64 {
     stage.options.object_bytes() / RANGE
 }
 
-/// Where so many different chunks begin, in no order.
+/// Returns the offsets of `count` distinct chunks, in random order.
 fn starts(stage: &Stage, count: u64) -> Vec<u64> {
     let mut all: Vec<_> = (0..chunks(stage)).map(|chunk| chunk * RANGE).collect();
     all.sort_by_cached_key(|_| uuid::Uuid::new_v4());
@@ -120,7 +121,8 @@ fn ours(
     stage.cold(starts.len() as u64 * RANGE, read)
 }
 
-/// Milliseconds until each was read from the node's object: by librbd, or by the very client that asks the node.
+/// Reads the ranges directly from the node's object in the store, and returns each latency in milliseconds with the
+/// total cost. Uses librbd for RBD, and otherwise the same HTTP client that reads from the node.
 fn own(stage: &Stage, store: Store, starts: &[u64], clients: usize) -> Result<(Vec<f64>, Cost)> {
     let object = stage.image(stage.node.api, store)?.object;
     if store == Store::Rbd {

@@ -1,4 +1,4 @@
-//! What moving the same bytes has cost each side, round by round.
+//! Records the time and CPU that each side needs to transfer the same bytes, round by round.
 
 use std::{collections::BTreeMap, time::Instant};
 
@@ -12,21 +12,21 @@ use crate::{
 
 pub(super) const GIB: f64 = (1u64 << 30) as f64;
 
-/// The sides that are no client of a store.
+/// The names of the two services. Every other side is a native client of a store.
 pub(super) const OURS: &str = "glimpse";
 pub(super) const REFERENCE: &str = "reference";
 
 #[derive(Clone, Copy, Deserialize)]
 pub(super) struct Cost {
     pub(super) seconds: f64,
-    /// Seconds of the service or the store's own client, never of the store.
+    /// CPU seconds of the service or the native client, excluding the storage server.
     pub(super) cpu: f64,
 }
 
 impl Cost {
-    /// What `work` gives, and what it costs that process.
+    /// Runs `work` and returns its result, with the elapsed time and the CPU time that process `pid` used.
     pub(super) fn of<T>(pid: u32, work: impl FnOnce() -> Result<T>) -> Result<(T, Self)> {
-        // The children of this one are servers.
+        // For this process, exclude the children, because they are the servers.
         let used = match pid == std::process::id() {
             true => process::cpu_seconds_alone,
             false => process::cpu_seconds,
@@ -53,7 +53,7 @@ impl Rounds {
         }
     }
 
-    /// Keeps and prints it.
+    /// Records and prints the cost of one round.
     pub(super) fn add(&mut self, side: &str, cost: Cost) {
         self.print(side, self.rate(&cost), self.cpu_per_gib(&cost));
         self.sides.entry(side.to_owned()).or_default().push(cost);
@@ -87,7 +87,7 @@ impl Rounds {
         cost.cpu * GIB / self.bytes
     }
 
-    /// Our rate beside that of the fastest client, and beside the reference's.
+    /// Returns rows that compare Glimpse's throughput with that of the fastest native client and of Glance.
     pub(super) fn rates(&self, what: &str) -> Result<Vec<Row>> {
         let rates = |side: &str| self.all(side, |cost| self.rate(cost));
         let middle = |side: &str| median(&rates(side)).unwrap_or(0.0);

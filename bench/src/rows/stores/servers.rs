@@ -1,4 +1,4 @@
-//! Ceph and Swift, by the scripts that start them for the tests.
+//! Starts Ceph and Swift with the same scripts that the tests use.
 
 use std::{collections::BTreeMap, path::Path, process::Command};
 
@@ -9,16 +9,17 @@ use crate::{
     process,
 };
 
-/// Those that were started here end with it, and their data goes.
+/// The storage servers. On drop, those that were started here are stopped and their data is deleted.
 pub(super) struct Servers {
-    /// Where they are and how to log in there, beside what the environment says.
+    /// Addresses and credentials of the servers, as variables that are added to the environment.
     pub(super) variables: BTreeMap<String, String>,
     started: Vec<&'static str>,
     keystone: Option<Keystone>,
 }
 
 impl Servers {
-    /// None yet. Their folder and ports are not those of the tests' servers, which may be running.
+    /// Prepares the settings without starting a server. The directory and ports differ from those of the test suite's
+    /// servers, which may be running.
     pub(super) fn new(dir: &Path) -> Self {
         let mut servers = Self {
             variables: BTreeMap::new(),
@@ -31,7 +32,7 @@ impl Servers {
         servers
     }
 
-    /// Starts a Ceph, unless the environment names one as `ceph.sh env` does.
+    /// Starts Ceph, unless the environment already points to a cluster with the variables from `ceph.sh env`.
     pub(super) fn ceph(&mut self, gateway: bool) -> Result<()> {
         if self.get("CEPH_ADMIN_CONF").is_ok() {
             return Ok(());
@@ -40,7 +41,8 @@ impl Servers {
         self.start("ceph")
     }
 
-    /// Always starts a Swift, behind a Keystone: the reference's driver knows no other login.
+    /// Starts Swift, regardless of the environment. It runs behind a Keystone, because Glance's driver supports no
+    /// other authentication.
     pub(super) fn swift(&mut self, dir: &Path) -> Result<()> {
         let keystone = Keystone::start(dir)?;
         let url = format!("http://127.0.0.1:{}/v3", keystone.api.port);
@@ -74,7 +76,7 @@ impl Servers {
     fn start(&mut self, server: &'static str) -> Result<()> {
         println!("starting {server}");
         self.started.push(server);
-        // What a run that was killed has left.
+        // Remove anything left by a run that was killed.
         self.script(server, "clean")?;
         self.script(server, "up")?;
         for line in self.script(server, "env")?.lines() {

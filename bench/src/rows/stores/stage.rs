@@ -1,4 +1,5 @@
-//! Servers, with a node, the reference and their own clients in front of them.
+//! The fixture of the store benchmarks: the storage servers, with a node, Glance and the native clients in front of
+//! them.
 
 use std::{
     cell::RefCell,
@@ -22,7 +23,7 @@ use crate::{
     web::Server,
 };
 
-/// An empty place in each of some stores, for as long as this lives.
+/// A pool, bucket or container in each selected store. Each starts empty and is removed on drop.
 pub(super) struct Places {
     stores: BTreeSet<Store>,
     python: PathBuf,
@@ -36,7 +37,7 @@ impl Places {
         let has = |driver| stores.iter().any(|store| store.driver() == driver);
         let mut servers = Servers::new(dir);
         process::install("curl", &["curl"])?;
-        // The reference's drivers need the same libraries as the clients.
+        // Share Glance's virtual environment, because its drivers need the same libraries as the native clients.
         let venv = process::venv(
             dir,
             reference::VENV,
@@ -45,7 +46,7 @@ impl Places {
         )?;
         if has("rbd") || has("s3") {
             servers.ceph(has("s3"))?;
-            // Ceph's bindings are not in the Python index; they come with its commands.
+            // Ceph's Python bindings are not on PyPI; they are installed with its command-line tools.
             process::install("rbd", &["ceph-common"])?;
             let link =
                 "ln -sf /usr/lib/python3/dist-packages/{rados,rbd}.*.so lib/python3*/site-packages";
@@ -72,7 +73,7 @@ impl Places {
         self.origin.as_ref().context("no origin runs")
     }
 
-    /// What a verb of `clients.py` gives.
+    /// Runs a subcommand of `clients.py` against a store and parses its JSON output.
     pub(super) fn client<T: DeserializeOwned>(&self, store: Store, words: &[&str]) -> Result<T> {
         let place = match store == Store::Http {
             true => format!("http://127.0.0.1:{}", self.origin()?.api.port),
@@ -99,19 +100,19 @@ impl Drop for Places {
 /// An image with data.
 #[derive(Clone)]
 pub(super) struct Image {
-    /// Where its service has the data.
+    /// The download path in the service's API.
     pub(super) path: String,
-    /// What its store calls the data.
+    /// The name of the object in the store.
     pub(super) object: String,
 }
 
-/// All that rows are measured on. The services end before their stores do.
+/// Everything that the store benchmarks run on. The field order ensures that the services stop before their stores.
 pub(super) struct Stage<'a> {
     pub(super) options: &'a Options,
     pub(super) node: Glimpse,
     pub(super) reference: Option<Reference>,
     pub(super) places: Places,
-    /// By the port of their service.
+    /// The images created so far, keyed by the service's port and the store.
     images: RefCell<BTreeMap<(u16, Store), Image>>,
 }
 
@@ -150,12 +151,13 @@ impl<'a> Stage<'a> {
         self.reference.as_ref().context("no reference runs")
     }
 
-    /// The image of a service in a store, made when it is first asked for.
+    /// Returns the test image of a service in a store, creating it on first use.
     pub(super) fn image(&self, api: Api, store: Store) -> Result<Image> {
         if let Some(image) = self.images.borrow().get(&(api.port, store)) {
             return Ok(image.clone());
         }
-        // The origin is read beside another store, and the cache would take the same bytes from either.
+        // The origin is read alongside another store, so it needs different content. The cache would otherwise serve
+        // the same chunks for both.
         let name = if store == Store::Http {
             "other"
         } else {
@@ -170,7 +172,8 @@ impl<'a> Stage<'a> {
             (id.clone(), id)
         };
         let path = format!("/v2/images/{id}/file");
-        // A node learns the chunks of what it did not write, and no side is the first to read from the server's disk.
+        // Read the image once. The node computes the chunk digests of data that it did not write, and no side later
+        // pays for the first read from the server's disk.
         let (head, data) = api.exchange("GET", &path, "", b"")?;
         ensure!(
             data == std::fs::read(file)?,
@@ -183,8 +186,8 @@ impl<'a> Stage<'a> {
         Ok(image)
     }
 
-    /// What it costs the node to `read` so many `bytes` of which its cache has none. The CPU time is that until they
-    /// are in the pool.
+    /// Clears the node's cache, runs `read` and returns its result and cost. Fails unless at least `bytes` bytes came
+    /// from the store. The CPU time includes writing them to the disk cache.
     pub(super) fn cold<T>(
         &self,
         bytes: u64,
@@ -205,19 +208,19 @@ impl<'a> Stage<'a> {
         Ok((result, cost))
     }
 
-    /// Bytes that the node has read from stores into its cache.
+    /// Returns the total bytes that the node has read from stores into its cache.
     pub(super) fn filled(&self) -> Result<f64> {
         self.node.admin.metric("cache_fill_bytes_total")
     }
 
-    /// Chunks that it is reading from a store.
+    /// Returns the number of chunks that the node is currently reading from `store`.
     pub(super) fn reading(&self, store: Store) -> Result<f64> {
         self.node
             .admin
             .metric(&format!("store_reads{{store={:?}}}", store.name()))
     }
 
-    /// Waits until it reads nothing ahead and writes nothing behind.
+    /// Waits until the node has no read-ahead or background cache writes in progress.
     pub(super) fn settle(&self) -> Result<()> {
         for &store in &self.places.stores {
             until("reads end", || Ok(self.reading(store)? == 0.0))?;

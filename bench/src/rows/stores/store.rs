@@ -1,4 +1,5 @@
-//! The stores that are measured, and what both services are told of each: where it is, and nothing that tunes it.
+//! The stores under test and their settings for Glimpse and Glance. The settings say only how to reach each store and
+//! contain no tuning.
 
 use anyhow::Result;
 
@@ -11,13 +12,13 @@ pub(super) enum Store {
     Rbd,
     /// RBD with thin provisioning.
     Thin,
-    /// Ceph's gateway.
+    /// S3, provided by Ceph's RADOS Gateway.
     S3,
     Http,
 }
 
 impl Store {
-    /// What both services call it.
+    /// Returns the store's name in the configuration of both services.
     pub(super) fn name(self) -> &'static str {
         match self == Self::Thin {
             true => "thin",
@@ -34,17 +35,17 @@ impl Store {
         }
     }
 
-    /// Its pool, bucket or container, which is removed with all that is in it.
+    /// Returns the name of the store's pool, bucket or container. The benchmark deletes it with all its contents.
     pub(super) fn place(self) -> String {
         format!("glimpse-bench-{}", self.name())
     }
 
-    /// The endpoint, asked to put uploads here.
+    /// Returns a copy of `api` that directs uploads to this store.
     pub(super) fn named_to(self, api: Api) -> Api {
         api.with(format!("X-Image-Meta-Store: {}\r\n", self.name()))
     }
 
-    /// Our settings for it, and the reference's.
+    /// Returns the store's configuration for Glimpse and for Glance.
     pub(super) fn settings(self, servers: &Servers) -> Result<(String, String)> {
         let (name, driver, place) = (self.name(), self.driver(), self.place());
         let (ours, theirs) = match self {

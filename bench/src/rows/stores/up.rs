@@ -1,4 +1,4 @@
-//! `up-*`, `thin-rbd`: uploads through the API.
+//! The `up-*` and `thin-rbd` benchmarks: uploads through the API.
 
 use std::{fs::File, os::unix::fs::FileExt, path::Path};
 
@@ -14,7 +14,7 @@ use crate::{
     rows::object,
 };
 
-/// A sparse image is so many times its data, which lies in runs of [`RUN`] bytes.
+/// Ratio of a sparse image's size to the data in it. The data is stored in runs of [`RUN`] bytes.
 const SPARSE: usize = 8;
 const RUN: usize = 16 << 20;
 
@@ -44,7 +44,7 @@ pub(super) fn thin(stage: &Stage, id: &'static str, store: Store) -> Result<Vec<
         file.write_all_at(run, (number * RUN * SPARSE) as u64)?;
     }
     file.sync_all()?;
-    // Holes take pages too when they are first read, for which the first side shall not pay.
+    // Read the file once. Even holes need pages on their first read, and the first side should not pay for that.
     std::io::copy(&mut File::open(&path)?, &mut std::io::sink())?;
     let (mut rounds, mut written) = (Rounds::new(id, size), Vec::new());
     for _ in 0..stage.options.rounds {
@@ -79,7 +79,8 @@ pub(super) fn thin(stage: &Stage, id: &'static str, store: Store) -> Result<Vec<
     ])
 }
 
-/// One upload to each service; `look` is given the side and the image before that is deleted.
+/// Measures one upload to each service. `look` is called with the side's name and the image ID before the image is
+/// deleted.
 fn both(
     stage: &Stage,
     store: Store,

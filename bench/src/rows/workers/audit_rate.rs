@@ -1,4 +1,5 @@
-//! `audit-rate`: the auditor of an idle node, without bounds, beside one thread of `b3sum` over the same files.
+//! The `audit-rate` benchmark compares the store auditor of an idle node, without rate limits, with single-threaded
+//! `b3sum` on the same files.
 
 use std::{fs::File, path::PathBuf, process::Command, time::Instant};
 
@@ -57,7 +58,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     )])
 }
 
-/// Out of the page cache.
+/// Evicts the files from the page cache.
 fn drop_pages(files: &[PathBuf]) -> Result<()> {
     for file in files {
         let file = File::open(file)?;

@@ -1,7 +1,11 @@
-//! `heal`: three nodes with their own disks and two copies of each image, of which one is lost. The time from the start
-//! of a scan until all are whole, beside what the bound on the rate allows. Second looks come after a second.
+//! The `heal` benchmark measures automatic repair in a cluster of three nodes, each with its own storage, that keeps
+//! two copies of every image.
 //!
-//! Then a node is destroyed: the time until the others have all twice again, beside what SEMANTICS.md promises.
+//! First, one copy of each image is deleted. The time from the start of a scan until all are repaired is compared with
+//! the minimum that the rate limit allows. The recheck delay is one second.
+//!
+//! Then a node is destroyed. The time until the other nodes have two copies of everything again is compared with the
+//! guarantee in `SEMANTICS.md`.
 
 use std::{fs, io::Read as _, path::PathBuf};
 
@@ -18,10 +22,12 @@ const REPLICATOR: &str = "replicator";
 const SCANNER: &str = "store-scanner";
 const NODES: usize = 3;
 const SIZE: usize = 16 << 20;
-/// Bytes in a second of the whole cluster. A bound is that of a node, so each gets its share.
+/// Repair rate limit of the whole cluster, in bytes per second. The limit applies per node, so each node gets an equal
+/// share.
 const RATE: usize = 200_000_000;
 
-/// The seconds of that promise that are no work: 1.25 `absence` + 2 `duty_lease` + 2 `reaper.interval` + 4 `replicator.poll`.
+/// The part of the guaranteed repair time that is spent waiting, in seconds: 1.25 `absence` + 2 `duty_lease` + 2
+/// `reaper.interval` + 4 `replicator.poll`.
 const WAITS: f64 = 1.25 * 16.0 + 2.0 * 16.0 + 2.0 + 4.0;
 
 const SETTINGS: &str = "[cache]\nsize = \"64MiB\"\nmemory = \"64MiB\"\n[log]\naccess = false
@@ -82,7 +88,7 @@ fn lose_copies(options: &Options, nodes: &Nodes, count: usize) -> Result<(Vec<St
     Ok((ids, row))
 }
 
-/// The first one, which leads.
+/// Destroys the first node, which is the leader, and measures the time until every image has two copies again.
 fn lose_node(nodes: &mut Nodes, ids: &[String]) -> Result<Row> {
     nodes.all[0].process.kill();
     fs::remove_dir_all(&nodes.datas[0])?;
@@ -103,7 +109,7 @@ fn lose_node(nodes: &mut Nodes, ids: &[String]) -> Result<Row> {
     ))
 }
 
-/// So many images, through each node in turn. No two share a chunk, so that no cache helps.
+/// Uploads `count` images, through each node in turn. No two images share a chunk, so caching cannot help.
 fn upload(options: &Options, nodes: &Nodes, count: usize) -> Result<Vec<String>> {
     let (mut bytes, file) = (vec![0; SIZE], options.dir.join("cluster").join("upload"));
     fs::File::open("/dev/urandom")?.read_exact(&mut bytes)?;

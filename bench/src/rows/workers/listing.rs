@@ -1,4 +1,5 @@
-//! `list-1m`: the search for orphans among a million objects that a million records own: its time, and its memory.
+//! The `list-1m` benchmark measures the time and memory of a search for orphans in a store with a million objects, each
+//! owned by an image.
 
 use std::{fs, path::Path};
 
@@ -29,7 +30,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         fill(options, &data, count)?;
         fs::write(data.with_extension("filled"), b"")?;
     }
-    // A pass that does not find it has not looked.
+    // Plant one orphan, to verify that the pass really searches the store.
     let orphan = stored(&data, &uuid::Uuid::new_v4().to_string());
     fs::write(&orphan, b"")?;
     let rows = measure(&Glimpse::start(options, &data)?, count);
@@ -37,7 +38,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     rows
 }
 
-/// All workers of the node are paused, and are so afterwards.
+/// Measures one pass of the reaper. All of the node's workers must be paused, and they are left paused.
 fn measure(node: &Glimpse, count: usize) -> Result<Vec<Row>> {
     let (reaper, pid) = (Worker(node, REAPER), node.process.pid());
     let idle = process::rss(pid);
@@ -74,7 +75,7 @@ fn measure(node: &Glimpse, count: usize) -> Result<Vec<Row>> {
     ])
 }
 
-/// Uploads one empty image, and makes the others like it.
+/// Uploads one empty image, then creates the rest as copies of it directly in the registry and the store.
 fn fill(options: &Options, data: &Path, count: usize) -> Result<()> {
     println!("filling a registry and a store with {count} images");
     let _ = fs::remove_dir_all(data);

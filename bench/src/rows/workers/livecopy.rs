@@ -1,4 +1,4 @@
-//! `livecopy` and `livecopy-ref`: images that have most of their chunks in common, from one site to another.
+//! The `livecopy` and `livecopy-ref` benchmarks copy images that share most of their chunks from one site to another.
 
 use std::{
     fs::File,
@@ -28,7 +28,7 @@ use crate::{
 const MIB: u64 = 1 << 20;
 const IMAGE: u64 = 64 * MIB;
 
-/// Between two nodes: the bytes on the lines to both, each by itself.
+/// Copies images between two nodes and measures the traffic to the source and to the target separately.
 pub(super) fn between_nodes(options: &Options) -> Result<Vec<Row>> {
     let source = Glimpse::start(options, &fresh(options, "livecopy-source")?)?;
     let target = Glimpse::start(options, &fresh(options, "livecopy-target")?)?;
@@ -50,7 +50,7 @@ pub(super) fn between_nodes(options: &Options) -> Result<Vec<Row>> {
     Ok([(from, "source"), (to, "target")].map(row).into())
 }
 
-/// From the reference to an empty node, by turns with the `openstack` client.
+/// Copies images from Glance to an empty node, in rounds that alternate between `livecopy` and the `openstack` client.
 pub(super) fn from_reference(options: &Options) -> Result<Vec<Row>> {
     let packages = ["python-openstackclient==10.5.0"];
     let clients = process::venv(&options.dir, "venv-openstack", "openstack", &packages)?;
@@ -86,7 +86,7 @@ pub(super) fn from_reference(options: &Options) -> Result<Vec<Row>> {
     )])
 }
 
-/// Images of which a tenth of the chunks, on average, is their own.
+/// Uploads images that share most of their data. On average, a tenth of each image's chunks are unique.
 fn fill(options: &Options, api: Api) -> Result<Vec<String>> {
     let path = options.dir.join("livecopy-image");
     let mut file = File::create(&path)?;
@@ -140,7 +140,7 @@ fn pipe(clients: &Path, from: Api, to: Api, id: &str) -> Result<()> {
     Ok(())
 }
 
-/// A line to a server that counts what crosses it either way.
+/// A TCP proxy to a server that counts the bytes in both directions.
 struct Counted {
     api: Api,
     moved: Arc<AtomicU64>,

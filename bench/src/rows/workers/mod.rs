@@ -1,4 +1,5 @@
-//! The table `workers`: what background work takes from clients, and how fast it is where there are none.
+//! The `workers` benchmark suite measures how much background work slows down clients, and how fast it runs when there
+//! are no clients.
 
 mod audit_rate;
 mod heal;
@@ -18,10 +19,10 @@ use crate::{Options, glimpse::Glimpse, row::Row};
 
 const STORE_AUDITOR: &str = "store-auditor";
 
-/// Nothing here takes longer, unless it hangs.
+/// Timeout for waiting on a condition. Anything slower is considered to hang.
 const PATIENCE: Duration = Duration::from_secs(1800);
 
-/// The table `workers`.
+/// Runs the `workers` suite and returns its rows.
 pub(crate) fn workers(options: &Options) -> Result<Vec<Row>> {
     type Run = fn(&Options) -> Result<Vec<Row>>;
     let all: [(&str, Run); _] = [
@@ -40,7 +41,7 @@ pub(crate) fn workers(options: &Options) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// A worker of a node, as its operator has it.
+/// A handle that controls one background worker of a node through the admin API.
 #[derive(Clone, Copy)]
 struct Worker<'a>(&'a Glimpse, &'a str);
 
@@ -54,13 +55,13 @@ impl Worker<'_> {
         Ok(self.0.admin.get(&format!("/workers/{}", self.1))?[0].take())
     }
 
-    /// A figure of its status, as `/report/passes`.
+    /// Reads a number from the worker's status by JSON pointer, such as `/report/passes`.
     fn count(self, pointer: &str) -> Result<u64> {
         let count = self.status()?.pointer(pointer).and_then(Value::as_u64);
         count.with_context(|| format!("{} tells no {pointer}", self.1))
     }
 
-    /// Lifts the bounds that it has.
+    /// Removes the worker's rate limits.
     fn unbind(self) -> Result<()> {
         for bound in ["rate", "items_per_second"] {
             if !self.status()?["pace"][bound].is_null() {
@@ -70,7 +71,7 @@ impl Worker<'_> {
         Ok(())
     }
 
-    /// Has it do a pass, and calls `meanwhile` again and again. The seconds that it took.
+    /// Triggers a pass and returns the seconds until it finishes. Calls `meanwhile` repeatedly while it waits.
     fn pass(self, mut meanwhile: impl FnMut()) -> Result<f64> {
         let before = self.count("/report/passes")?;
         self.order("run")?;
@@ -81,7 +82,7 @@ impl Worker<'_> {
     }
 }
 
-/// The names of those that can be paused.
+/// Returns the names of the node's workers that can be paused.
 fn pausable(node: &Glimpse) -> Result<Vec<String>> {
     let all = node.admin.get("/workers")?;
     let all = all.as_array().context("no workers")?.iter();
@@ -91,12 +92,12 @@ fn pausable(node: &Glimpse) -> Result<Vec<String>> {
         .collect())
 }
 
-/// The seconds until something is so.
+/// Polls until `is_so` returns true, and returns the seconds taken.
 fn until(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<f64> {
     let begun = Instant::now();
     while !is_so()? {
         ensure!(begun.elapsed() < PATIENCE, "waited in vain for {what}");
-        // Short beside what is measured, and no load.
+        // Keep the interval small relative to the measured time, but long enough to add no load.
         std::thread::sleep(
             (begun.elapsed() / 100).clamp(Duration::from_millis(5), Duration::from_millis(100)),
         );
@@ -104,12 +105,12 @@ fn until(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<f64> {
     Ok(begun.elapsed().as_secs_f64())
 }
 
-/// Where the default store of a node has an image.
+/// Returns the path of an image's data in the default store of a node.
 fn stored(data: &Path, id: &str) -> PathBuf {
     data.join("images").join(id)
 }
 
-/// A new image of that file.
+/// Creates an image, uploads `file` to it and returns its ID.
 fn uploaded(node: &Glimpse, file: &Path) -> Result<String> {
     let id = node.api.create("object")?;
     node.api.upload(&id, file)?;

@@ -1,9 +1,11 @@
-//! `quiet`: what clients feel of the workers. Requests come at half of the node's peak, whatever it does, while all
-//! workers are paused, and while each is told to run again and again. A second series with all of them paused shows how
-//! far two of the same lie apart on this machine.
+//! The `quiet` benchmark measures how background workers affect client latency.
 //!
-//! The node is alone. The auditor reads a large image, and the replicator copies it to a second store, from which it is
-//! deleted whenever it is there.
+//! Requests arrive at a fixed rate, half of the node's peak. Their latency is compared between runs with all workers
+//! paused and runs in which every worker is triggered repeatedly. A second paused series is a control that shows the
+//! noise on this machine.
+//!
+//! There is only one node. The auditor reads a large image, and the replicator copies it to a second store. That copy
+//! is deleted before each busy run, so the replicator has work to do.
 
 use std::{path::Path, time::Duration};
 
@@ -21,12 +23,13 @@ use crate::{
 
 const CONNECTIONS: usize = 32;
 const RANGE: u64 = 64 << 10;
-/// Of the object, from its start: what the memory tier holds.
+/// Clients read only this many bytes at the start of the image, which fit in the memory cache.
 const READ: u64 = 128 << 20;
 const REPLICATOR: &str = "replicator";
-/// Of a run,
+/// Length of one measurement in seconds.
 const SECONDS: f64 = 3.0;
-/// and of the same load before it, under which the workers are set. Without clients they go at full speed.
+/// Seconds of the same load before each measurement. Workers are paused or resumed under this load, because they would
+/// run at full speed without clients.
 const WARM_UP: f64 = 1.5;
 const RUN_EVERY: Duration = Duration::from_millis(250);
 
@@ -38,19 +41,19 @@ enum Workers {
 
 struct Run {
     p99: f64,
-    /// Audited, and copied.
+    /// Bytes audited and bytes copied.
     bytes: [u64; 2],
-    /// The part of the processors' time that the machine's host has given to others.
+    /// The fraction of CPU time that the hypervisor gave to other guests (steal time).
     stolen: f64,
 }
 
-/// Megabytes in a second that were audited, and copied.
+/// Returns the average audit rate and copy rate, in MB/s.
 fn speeds(runs: &[Run]) -> [f64; 2] {
     let bytes = |worker: usize| runs.iter().map(|run| run.bytes[worker]).sum::<u64>();
     [0, 1].map(|worker| bytes(worker) as f64 / 1e6 / SECONDS / runs.len() as f64)
 }
 
-/// Of all processors since the boot (proc_stat(5)).
+/// Total and stolen clock ticks of all CPUs since boot; see proc_stat(5).
 struct Ticks {
     all: u64,
     stolen: u64,
@@ -102,7 +105,8 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     for (kind, ask) in [("ranges", ranges), ("shows", shows)] {
         set(&node, &names, Workers::Paused)?;
         let peak = || load::spread(&server, CONNECTIONS, 1.0, &ask);
-        // The first fills the cache, and the host may take a part of any.
+        // Take the best of several tries. The first one fills the cache, and the host may steal CPU time during any of
+        // them.
         let mut rate = 0.0_f64;
         for _ in 0..5 {
             rate = rate.max(peak()?.requests_per_second() / 2.0);
@@ -120,7 +124,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
             let prepare = || {
                 set(&node, &names, workers)?;
                 if workers != Workers::Paused {
-                    // 404 while it is not there yet.
+                    // This returns 404 if the copy does not exist yet.
                     let copy = format!("/v2/stores/second/{id}");
                     drop(node.api.exchange("DELETE", &copy, "", b""));
                 }
@@ -130,7 +134,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
         };
         let mut runs = [const { Vec::new() }; 3];
         for round in 0..options.rounds {
-            // None always comes after the same other one.
+            // Alternate the order so that no series always follows the same one.
             for turn in 0..3 {
                 let which = if round % 2 == 0 { turn } else { 2 - turn };
                 let workers = [Workers::Paused, Workers::Busy, Workers::Paused][which];
@@ -142,7 +146,7 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
             speeds(&busy).iter().all(|speed| *speed > 0.0),
             "busy workers have not worked"
         );
-        // A step that is held may end after the warm-up.
+        // Allow a little work, because a step that was suspended may finish after the warm-up.
         ensure!(
             speeds(&paused).iter().sum::<f64>() < 0.5,
             "paused workers have worked"
@@ -167,7 +171,8 @@ pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Returns when those whose steps are the longest have heeded it.
+/// Pauses or resumes the named workers. Returns once the auditor and the replicator, whose steps take longest, have
+/// complied.
 fn set(node: &Glimpse, names: &[String], workers: Workers) -> Result<()> {
     for name in names {
         let worker = Worker(node, name);
@@ -186,7 +191,8 @@ fn set(node: &Glimpse, names: &[String], workers: Workers) -> Result<()> {
     Ok(())
 }
 
-/// While `load` goes on: `prepare`, and then all of them run again and again. Paused ones are asked as often, and refuse.
+/// Runs `load` on another thread. Meanwhile, calls `prepare` and then repeatedly triggers all workers. Paused workers
+/// are triggered just as often, and refuse.
 fn driven<T: Send>(
     node: &Glimpse,
     names: &[String],
