@@ -1,6 +1,8 @@
-//! The group without thread, clock or sleep: input goes in, [`Core::step`] does what follows from
-//! it, answers and messages come out. The driver runs one on a thread; a simulation runs several
-//! in one thread, from one seed. Time is a number of ticks.
+//! The deterministic core of one Raft member. It has no thread, reads no clock and never sleeps.
+//!
+//! The caller feeds it proposals, reads, messages and ticks, and then calls [`Core::step`], which produces responses
+//! and outgoing messages. Time is measured in ticks. The driver runs one core on its own thread; a simulation runs
+//! several on one thread from one seed.
 
 use std::{
     collections::BTreeMap,
@@ -31,21 +33,23 @@ use crate::{
     transport::{self, Attached, Snapshot, Transport},
 };
 
-/// Commands that are worth a round of their own while others are on their way.
+/// Number of queued commands at which the leader starts a new replication round without waiting for the previous one to
+/// commit.
 const ENOUGH: usize = 32;
-/// Append messages under way to one follower.
+/// Maximum number of append messages in flight to one follower.
 const MAX_INFLIGHT: usize = 64;
-/// Bytes of the entries in one that goes to who is behind, if that is more than one entry. Until it is known what a
-/// follower has, Raft sends it the same ones with every heartbeat that it answers, and each round of reads is one.
+/// Maximum bytes of entries in one append message to a lagging follower. A single larger entry is still sent. The limit
+/// is small because Raft resends the same entries after every heartbeat response until it knows the follower's
+/// position, and every read round sends a heartbeat.
 const MAX_APPEND: u64 = 64 << 10;
-/// Terms that may pass while a member is away, an election each. A false one would be every member's from then on, and the
-/// last there can be leaves none for the next election.
+/// The largest accepted jump in the term, that is, the number of elections that a member may miss. A bogus term would
+/// spread to every member, and the maximum value would leave no term for the next election.
 const MOST_TERMS: u64 = 1 << 32;
-/// Rounds of elections that a made snapshot is kept for followers, and after which one that is under way no more
-/// counts as lost.
+/// Number of election timeouts for which a snapshot is kept for followers. A sent snapshot also counts as lost this
+/// long after its transfer has ended.
 const SNAPSHOT_ELECTIONS: u64 = 3;
 
-/// One member of a group, driven from outside.
+/// One member of a Raft group, driven by its caller.
 pub struct Core<M: StateMachine> {
     pub(crate) config: Config,
     pub(crate) raw: RawNode<Log>,
@@ -53,64 +57,64 @@ pub struct Core<M: StateMachine> {
     pub(crate) transport: Box<dyn Transport>,
     pub(crate) proposals: Proposals<M::Outcome>,
     pub(crate) reads: Reads,
-    /// Commands of followers that are not in the log yet.
+    /// Proposals forwarded by followers that are not in the log yet.
     forwarded: Vec<Message>,
-    /// The last entry that followers were told is committed.
+    /// The last commit index that was sent to followers.
     told: LogIndex,
     timeouts: Timeouts,
-    /// Ticks since the start.
+    /// Ticks since startup.
     now: u64,
     checkpoint: Checkpoint,
-    /// The disk is as good as full; see [`Status::tight`].
+    /// Whether the disk is almost full. See [`Status::tight`].
     tight: bool,
-    /// Whether the disk is to be looked at, which a tick or a new segment causes.
+    /// Whether a check of free disk space is due. Each tick sets this, and starting a new segment also causes a check.
     look: bool,
-    /// The snapshot that lies ready, of which entry it is, and when it was made.
+    /// The snapshot that is ready to be sent: its log index, its data and the tick at which it was created.
     snapshot_made: Option<(LogIndex, Arc<dyn Snapshot>, u64)>,
-    /// To whom snapshots were sent, whether they are under way, and when they last were.
+    /// The snapshots recently sent, by peer.
     snapshots_sent: BTreeMap<u64, Sent>,
-    /// The snapshot that Raft is about to install, and of which entry it is.
+    /// The log index and data of a received snapshot that Raft is about to install.
     pub(crate) received: Option<(LogIndex, Attached)>,
-    /// When each peer was last heard.
+    /// The tick at which the last message from each peer arrived.
     heard: BTreeMap<u64, u64>,
-    /// The last leader whose process was heard to have ended, its term, and when that was.
+    /// The last leader whose process was reported to have exited: its Raft ID, its term and the tick of the report.
     gone: Option<(u64, u64, u64)>,
-    /// As of the last tick.
+    /// The group's members as of the last tick.
     members: Arc<[Peer]>,
     changing: bool,
-    /// See [`Core::applied_alone`].
+    /// The value that [`Core::applied_alone`] returns.
     applied_alone: Arc<AtomicU64>,
 }
 
-/// A snapshot on its way to one member.
+/// Tracks a snapshot that was sent to one member.
 struct Sent {
-    /// Of which entry it is: what follows that is still needed.
+    /// The snapshot's log index. The entries after it must be kept for that member.
     index: LogIndex,
     under_way: Weak<()>,
-    /// The last tick at which it was.
+    /// The last tick at which the transfer was still in progress.
     last: u64,
 }
 
-/// When the last checkpoint began, and when the next one does.
+/// Tracks when the last checkpoint began and when the next one is due.
 struct Checkpoint {
     tick: u64,
-    /// Of the log's bytes.
+    /// The number of log bytes written at which the next checkpoint is due.
     next: u64,
-    /// What the log was last cut for.
+    /// The durable index at the last log compaction.
     durable: LogIndex,
 }
 
-/// What a core is made of.
+/// The dependencies needed to create a core.
 pub struct Parts<M> {
-    /// Settings.
+    /// The group's settings.
     pub config: Config,
-    /// Where the log lives.
+    /// The disk that holds the log.
     pub disk: Arc<dyn Disk>,
-    /// How messages reach the peers.
+    /// Sends messages to peers.
     pub transport: Box<dyn Transport>,
-    /// What the group replicates to.
+    /// The replicated state machine.
     pub machine: M,
-    /// Of every random choice.
+    /// The seed for every random choice.
     pub seed: u64,
 }
 
@@ -119,7 +123,7 @@ fn ticks(time: Duration, tick: Duration) -> u64 {
     u64::try_from(ticks).unwrap_or(u64::MAX)
 }
 
-/// With one of these at zero nothing would ever be done, and nobody would be told.
+/// Rejects settings that must not be zero. With a zero the group would silently make no progress.
 fn check(config: &Config) -> Result<(), StartError> {
     let bounds = [
         ("tick", config.tick.is_zero()),
@@ -145,7 +149,7 @@ fn raft_config(config: &Config, applied: LogIndex) -> raft::Config {
         max_committed_size_per_ready: config.max_batch_bytes as u64,
         max_inflight_msgs: MAX_INFLIGHT,
         check_quorum: true,
-        // See [`Core::tell_committed`].
+        // Commit indexes are broadcast by [`Core::tell_committed`] instead.
         skip_bcast_commit: true,
         pre_vote: !is_planted("who hears nobody campaigns all the same"),
         ..raft::Config::default()
@@ -153,8 +157,8 @@ fn raft_config(config: &Config, applied: LogIndex) -> raft::Config {
 }
 
 impl<M: StateMachine> Core<M> {
-    /// Opens the log and replays what the machine lacks of it. A sole member leads on return, and
-    /// everything in its log is applied.
+    /// Opens the log and replays the entries that the state machine lacks. If this node is the only voter, it is the
+    /// leader on return and has applied its whole log.
     pub fn new(parts: Parts<M>) -> Result<Self, StartError> {
         let Parts {
             config,
@@ -186,7 +190,8 @@ impl<M: StateMachine> Core<M> {
         let mut core = Self {
             checkpoint: Checkpoint {
                 tick: 0,
-                // Members write the same log, and are not all to be busy with this at once.
+                // Randomize the first checkpoint. Members write the same log and should not all checkpoint at the same
+                // time.
                 next: config.checkpoint_bytes / 2 + random.below(config.checkpoint_bytes / 2 + 1),
                 durable: machine.durable_index(),
             },
@@ -212,7 +217,7 @@ impl<M: StateMachine> Core<M> {
             applied_alone: Arc::default(),
         };
         core.step()?;
-        // Nobody else could become leader meanwhile: there is nothing to wait for.
+        // No other node can become leader, so do not wait for the election timeout.
         if core.is_sole_voter() {
             core.raw
                 .campaign()
@@ -223,7 +228,7 @@ impl<M: StateMachine> Core<M> {
         Ok(core)
     }
 
-    /// Whether there is no other member, not even a learner.
+    /// Returns true if there is no other member, not even a learner.
     fn is_alone(&self) -> bool {
         let mut members = self.raw.raft.prs().iter();
         members.all(|(id, _)| *id == self.config.raft_id)
@@ -239,15 +244,16 @@ impl<M: StateMachine> Core<M> {
         self.now.saturating_add(patience.max(1))
     }
 
-    /// Takes a command. It is held until there is a leader; the answer comes once it is applied
-    /// here. [`Unavailable::NoLeader`] means that it will surely not be applied;
-    /// [`Unavailable::Timeout`], that it may have been, or may be.
+    /// Queues a command until there is a leader, and responds once it is applied on this node.
+    ///
+    /// After [`Unavailable::NoLeader`] the command will never be applied. After [`Unavailable::Timeout`] it may have
+    /// been applied, or may be applied later.
     pub fn propose(&mut self, command: Bytes, answer: Answer<M::Outcome>) {
         self.take(Proposal::Command(command), answer);
     }
 
-    /// Takes a change of the members; the answer is as for a command. While another change is under way it
-    /// is refused, which may show only by the time that passes.
+    /// Queues a membership change, and responds as for a command. The change is refused while another one is in
+    /// progress, which the caller may see only as a timeout.
     pub fn change_members(&mut self, change: &MemberChange, answer: Answer<M::Outcome>) {
         self.take(Proposal::Members(members::encode(change)), answer);
     }
@@ -257,8 +263,8 @@ impl<M: StateMachine> Core<M> {
         self.proposals.hold(proposal, answer, deadline);
     }
 
-    /// Has another member lead: that one, or the one whose log is furthest. Only the leader can; a member
-    /// can also ask for itself.
+    /// Transfers leadership to `to`, or if that is `None`, to the reachable voter with the longest log. Only the leader
+    /// can do this, except that a member may request leadership for itself.
     pub fn hand_over(&mut self, to: Option<u64>) {
         let own = self.config.raft_id;
         let next = to.or_else(|| {
@@ -272,8 +278,8 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Notes that a peer's process has ended. If it led, the others need not wait until its silence tells them: each
-    /// campaigns in its turn, so that they do not split the votes.
+    /// Reports that a peer's process has exited. If it was the leader, the remaining voters start an election without
+    /// waiting for the timeout. They campaign in order of Raft ID to avoid a split vote.
     pub fn gone(&mut self, peer: u64) {
         let own = self.config.raft_id;
         if peer == own || peer == 0 || self.leader() != peer || !self.votes(own) {
@@ -308,7 +314,8 @@ impl<M: StateMachine> Core<M> {
     pub(crate) fn look_at_members(&mut self) {
         let joint = self.raw.raft.prs().conf().to_conf_state();
         let (voters, before) = (joint.get_voters(), joint.get_voters_outgoing());
-        // Until a change is over, it needs a majority of those before as well.
+        // During a joint change the old voters must form a quorum too, so count a member as a voter only if it is in
+        // both sets.
         let votes = |id| voters.contains(id) && (before.is_empty() || before.contains(id));
         let members = self.raw.raft.prs().iter().map(|(id, progress)| {
             let own = *id == self.config.raft_id;
@@ -337,11 +344,12 @@ impl<M: StateMachine> Core<M> {
         self.tell_applied();
     }
 
-    /// Before anybody hears that a write is applied, and before another member hears anything.
+    /// Publishes the applied index for reads on a single-member group. Must be called before a write is acknowledged
+    /// and before any message is sent to another member.
     pub(crate) fn tell_applied(&self) {
         let applied = self.machine.applied_index();
         let raft = &self.raw.raft;
-        // Who has just become alone may lag behind what others have acknowledged.
+        // A node that has just become the only member may lag behind writes that others have acknowledged.
         let has_all = || raft.commit_to_current_term() && applied == raft.raft_log.committed;
         let applied = match self.is_alone() && self.leads() && has_all() {
             true => applied,
@@ -350,25 +358,25 @@ impl<M: StateMachine> Core<M> {
         self.applied_alone.store(applied, Ordering::Release);
     }
 
-    /// The last entry that is applied, as long as there is no other member: no write was acknowledged above it, and who
-    /// reads need ask nobody. Else 0.
+    /// Returns the shared applied index while this node is the only member, or 0 otherwise. No acknowledged write is
+    /// above a non-zero value, so a read needs no quorum round.
     pub(crate) fn applied_alone(&self) -> &Arc<AtomicU64> {
         &self.applied_alone
     }
 
-    /// Takes a linearizable read; the answer is an index that is applied here and that no write
-    /// acknowledged before this call is above.
+    /// Queues a linearizable read. The response is an index that is applied on this node and covers every write
+    /// acknowledged before this call.
     pub fn read(&mut self, answer: Answer<LogIndex>) {
         let deadline = self.deadline();
         self.reads.hold(answer, deadline);
     }
 
-    /// Proposals and reads without an answer.
+    /// Returns the number of proposals and reads that are waiting for a response.
     pub fn waiting(&self) -> usize {
         self.proposals.len() + self.reads.len()
     }
 
-    /// Takes a message from a peer. What is not for this node, or no message, is dropped.
+    /// Processes a message from a peer. Drops it if it is malformed or addressed to another node.
     pub fn receive(&mut self, message: &transport::Message) {
         let parsed = match Message::parse_from_bytes(&message.body) {
             Ok(parsed) => parsed,
@@ -388,8 +396,8 @@ impl<M: StateMachine> Core<M> {
             );
             return;
         }
-        // What it sent before its end may still come, and would have everybody wait for it again. Who is heard for longer
-        // than that lives.
+        // Messages that an exited leader sent earlier may still arrive, and would restart the election timeout. Ignore
+        // them for one election timeout. If they keep coming after that, the leader is alive.
         let leads = matches!(
             parsed.get_msg_type(),
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
@@ -417,7 +425,7 @@ impl<M: StateMachine> Core<M> {
         if let Err(error) = self.raw.step(parsed) {
             tracing::debug!(peer.id = message.from, %error, "dropped a message");
         }
-        // Raft may have no use for it.
+        // Keep the snapshot's data only if Raft is going to install it.
         let wanted = self.raw.raft.raft_log.unstable.snapshot.as_ref();
         if let Some(attached) = &message.snapshot
             && wanted.is_some_and(|wanted| wanted.get_metadata().index == snapshot)
@@ -426,7 +434,7 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// One tick of time has passed.
+    /// Advances time by one tick.
     pub fn tick(&mut self) {
         self.now += 1;
         self.look = true;
@@ -475,8 +483,8 @@ impl<M: StateMachine> Core<M> {
         self.raw.raft.state == StateRole::Leader
     }
 
-    /// Does everything that follows from the input so far. After a fault the core must not be
-    /// used again, except to [`Core::fail`] who waits.
+    /// Processes all input so far. After a fault the core must not be used again, except to call [`Core::fail`] for the
+    /// pending requests.
     pub fn step(&mut self) -> Result<(), Fault> {
         loop {
             self.offer();
@@ -491,9 +499,8 @@ impl<M: StateMachine> Core<M> {
         self.look_at_disk()
     }
 
-    /// Preallocates the next segment and looks how much room there is. Where it ends, the machine is
-    /// made durable while that is still possible: a restart then needs no room to catch up, and old
-    /// segments go.
+    /// Preallocates the next segment and checks the free disk space. When space runs low, checkpoints the state machine
+    /// while that is still possible. A restart then needs no space to catch up, and old segments can be removed.
     fn look_at_disk(&mut self) -> Result<(), Fault> {
         if !std::mem::take(&mut self.look) && (self.tight || self.raw.store().room().is_none()) {
             return Ok(());
@@ -508,7 +515,7 @@ impl<M: StateMachine> Core<M> {
         match (changed, tight) {
             (true, true) => {
                 tracing::warn!("the disk of the registry is full: it takes only what frees room");
-                // Whose disk has room takes everything, also from here.
+                // A leader with free space can accept all commands, including those from this node.
                 self.hand_over(None);
             }
             (true, false) => tracing::info!("the disk of the registry has room again"),
@@ -521,7 +528,7 @@ impl<M: StateMachine> Core<M> {
         Ok(())
     }
 
-    /// Gives Raft what waits for it, now that there is a leader.
+    /// Passes queued commands and reads to Raft if there is a leader.
     fn offer(&mut self) {
         if self.leader() == 0 {
             return;
@@ -531,7 +538,7 @@ impl<M: StateMachine> Core<M> {
             self.offer_commands();
         }
         self.tell_committed(last);
-        // A leader that has committed nothing in its term would drop the read without a word.
+        // A leader that has committed nothing in its term would silently drop the read.
         if (!self.leads() || self.raw.raft.commit_to_current_term())
             && let Some(context) = self.reads.begin(self.now)
         {
@@ -543,8 +550,8 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Whether the next commands wait until the last ones are committed: one round for many costs little more than one
-    /// for a few. Where enough have come they do not.
+    /// Returns true if the leader should hold new commands until the previous ones are committed, because one round for
+    /// many commands costs little more than one for a few. Returns false once enough commands are queued.
     fn gathers(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         let forwarded = self.forwarded.iter().map(|message| message.entries.len());
@@ -553,7 +560,8 @@ impl<M: StateMachine> Core<M> {
             && forwarded.sum::<usize>() + self.proposals.held() < ENOUGH
     }
 
-    /// Tells followers what is committed. Entries that came after `last` say it as they go.
+    /// Sends a new commit index to the followers. No extra message is needed if entries were appended after `last`,
+    /// because those carry the index.
     fn tell_committed(&mut self, last: LogIndex) {
         let log = &self.raw.raft.raft_log;
         let committed = log.committed;
@@ -566,9 +574,10 @@ impl<M: StateMachine> Core<M> {
         self.told = committed;
     }
 
-    /// Puts commands in the log, or sends them to the leader.
+    /// Appends queued commands to the log, or forwards them to the leader.
     fn offer_commands(&mut self) {
-        // What is new goes out whole: a follower that is not behind has it in one round.
+        // Raise the message size limit for new entries, so that an up-to-date follower gets the whole batch in one
+        // round.
         self.raw.raft.max_msg_size = self.config.max_batch_bytes as u64;
         self.offer_all();
         self.raw.raft.max_msg_size = MAX_APPEND;
@@ -582,7 +591,7 @@ impl<M: StateMachine> Core<M> {
         }
         let mut max_bytes = self.config.max_batch_bytes;
         if let Some(room) = self.raw.store().room().filter(|_| self.tight) {
-            // An eighth of a segment is left for what Raft itself writes.
+            // Reserve an eighth of a segment for Raft's own writes.
             let room = room.saturating_sub(self.config.segment_bytes / 8);
             let room = usize::try_from(room).unwrap_or(usize::MAX);
             if room <= self.config.max_command_bytes {
@@ -608,7 +617,7 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Makes the snapshot that Raft asked for; it asks again.
+    /// Creates a snapshot if Raft has asked for one. Raft gets it when it asks again.
     fn make_snapshot(&mut self) -> Result<(), Fault> {
         if !self.raw.store().snapshot_slot().take_wanted() {
             return Ok(());
@@ -630,8 +639,8 @@ impl<M: StateMachine> Core<M> {
         Ok(())
     }
 
-    /// The data of the snapshot that a message speaks of. It may have been given up a moment ago: then the message
-    /// counts as lost, and Raft asks for another one.
+    /// Returns the data for a snapshot message and records the transfer. Returns `None` if that snapshot has just
+    /// expired. The message then counts as lost, and Raft asks for a new snapshot.
     pub(crate) fn attach(&mut self, message: &Message) -> Option<Attached> {
         let index = message.get_snapshot().get_metadata().index;
         let made = self.snapshot_made.as_ref().filter(|made| made.0 == index);
@@ -653,7 +662,8 @@ impl<M: StateMachine> Core<M> {
         let news = self.machine.applied_index() > self.checkpoint.durable;
         if news && (is_due || age >= interval) {
             if self.tight {
-                // The room that the log leaves for it is there until it is done.
+                // Checkpoint synchronously, so that the space the log releases stays free until the checkpoint is
+                // done.
                 return self.checkpoint();
             }
             self.note_checkpoint()?;
@@ -662,8 +672,8 @@ impl<M: StateMachine> Core<M> {
         self.cut()
     }
 
-    /// Makes the machine durable and cuts the log below it, for one that ends or has no room: the next start reads no more
-    /// than it must.
+    /// Makes the state machine durable, compacts the log and removes old segments, so that the next startup replays as
+    /// little as possible. Used at shutdown and when the disk is almost full.
     pub fn checkpoint(&mut self) -> Result<(), Fault> {
         self.note_checkpoint()?;
         self.machine.checkpoint()?;
@@ -671,10 +681,10 @@ impl<M: StateMachine> Core<M> {
         self.raw.mut_store().remove_old(usize::MAX)
     }
 
-    /// Notes that one begins now.
+    /// Records that a checkpoint is starting, and schedules the next one.
     fn note_checkpoint(&mut self) -> Result<(), Fault> {
         if self.tight {
-            // The tables need some room for it; what they leave is taken back.
+            // The state machine needs space for the checkpoint. The log reclaims what is left afterwards.
             self.raw.mut_store().release_spare()?;
         }
         self.checkpoint.tick = self.now;
@@ -683,7 +693,7 @@ impl<M: StateMachine> Core<M> {
         Ok(())
     }
 
-    /// Cuts the log below what has become durable.
+    /// Compacts the log up to the state machine's durable index, keeping the entries that followers may still need.
     fn cut(&mut self) -> Result<(), Fault> {
         let durable = match is_planted("the log is cut before the tables are durable") {
             true => self.machine.applied_index(),
@@ -699,7 +709,8 @@ impl<M: StateMachine> Core<M> {
             let (entries, bytes) = (self.config.keep_entries, self.config.keep_bytes);
             self.raw.store().state().keeping(durable, entries, bytes)
         };
-        // Who gets a snapshot goes on behind it. Where there is no room, it gets another one.
+        // Keep the entries that follow a snapshot being sent. If the disk is almost full, the follower gets another
+        // snapshot instead.
         let needed = self.snapshots_sent.values().map(|sent| sent.index).min();
         let target = match needed.filter(|_| !self.tight) {
             Some(needed) => target.min(needed),
@@ -708,13 +719,13 @@ impl<M: StateMachine> Core<M> {
         self.raw.mut_store().compact(target)
     }
 
-    /// Answers everyone who waits with `why`.
+    /// Fails all pending proposals and reads with `why`.
     pub fn fail(&mut self, why: &Unavailable) {
         self.proposals.fail(why);
         self.reads.fail(why);
     }
 
-    /// What the group says of itself.
+    /// Returns the group's status as this member sees it.
     pub fn status(&self) -> Status {
         let raft = &self.raw.raft;
         Status {
@@ -740,13 +751,13 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// For whom this node votes in its term; 0: nobody yet.
+    /// Returns the Raft ID that this node voted for in the current term, or 0 if it has not voted.
     #[cfg(any(test, feature = "testing"))]
     pub fn vote(&self) -> u64 {
         self.raw.raft.vote
     }
 
-    /// The machine, to read from.
+    /// Returns the state machine for reading.
     pub fn machine(&self) -> &M {
         &self.machine
     }

@@ -1,5 +1,5 @@
-//! The seam to the disk that the log lives on; the real one is a directory, the tests' one forgets
-//! unsynced writes.
+//! The storage interface of the Raft log. The real implementation is a directory; the one for tests can lose unsynced
+//! writes.
 
 use std::{
     fs, io,
@@ -17,19 +17,19 @@ use rustix::{fs::FallocateFlags, io::Errno};
 
 use crate::Syncs;
 
-/// A directory of flat files.
+/// A directory of files, without subdirectories.
 pub trait Disk: Send + Sync + 'static {
-    /// Opens a file for reading and writing, making it if `create`.
+    /// Opens a file for reading and writing. With `create`, creates it if it is missing.
     fn open(&self, name: &str, create: bool) -> io::Result<Box<dyn File>>;
-    /// Names of all files.
+    /// Returns the names of all files.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// Removes a file; durable after [`Disk::sync_dir`].
+    /// Removes a file. The removal is durable after [`Disk::sync_dir`].
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Renames a file over another; durable after [`Disk::sync_dir`].
+    /// Renames a file, replacing any file called `to`. The rename is durable after [`Disk::sync_dir`].
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Makes creations, removals and renames durable.
     fn sync_dir(&self) -> io::Result<()>;
-    /// Bytes that may still be taken.
+    /// Returns the free space in bytes.
     fn available(&self) -> io::Result<u64>;
 }
 
@@ -39,25 +39,26 @@ pub trait Disk: Send + Sync + 'static {
     reason = "the length is a fact of the disk, not of a collection"
 )]
 pub trait File: Send {
-    /// Bytes.
+    /// Returns the file's length in bytes.
     fn len(&self) -> io::Result<u64>;
     /// Reads exactly `buffer.len()` bytes at `offset`.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
-    /// Writes at `offset`.
+    /// Writes all of `data` at `offset`.
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()>;
-    /// Reserves room up to `len` bytes; reads as zeros.
+    /// Preallocates the file up to `len` bytes. The new space reads as zeros.
     fn allocate(&self, len: u64) -> io::Result<()>;
-    /// Has `len` zeros written where room is only reserved, so that what is written there later changes no more than its
-    /// data: the file system need not note that the room is taken, which would take a third of each fsync. Goes on by
-    /// itself; the next write ends it. A disk that has no such cost does nothing.
+    /// Starts writing `len` zeros over preallocated space in the background. The next write stops it.
+    ///
+    /// Later writes then change only data, so the file system need not update its allocation metadata, which would take
+    /// a third of each fsync. A disk without that cost does nothing.
     fn prefill(&self, _len: u64) {}
-    /// Cuts or extends to `len` bytes.
+    /// Truncates or extends the file to `len` bytes.
     fn set_len(&self, len: u64) -> io::Result<()>;
-    /// fdatasync.
+    /// Makes the written data durable, like `fdatasync`.
     fn sync_data(&self) -> io::Result<()>;
 }
 
-/// A directory of the file system.
+/// A log directory in the real file system.
 #[derive(Debug)]
 pub struct RealDisk {
     root: PathBuf,
@@ -66,7 +67,7 @@ pub struct RealDisk {
 }
 
 impl RealDisk {
-    /// Opens the directory, making it (durably, with its parents) if it is missing.
+    /// Opens the directory. If it is missing, creates it and its parents durably.
     pub fn new(root: impl AsRef<Path>) -> io::Result<Self> {
         let root = std::path::absolute(root)?;
         make_directory(&root)?;
@@ -77,13 +78,13 @@ impl RealDisk {
         })
     }
 
-    /// How long its files take to become durable.
+    /// Returns the fsync latency statistics of this directory's files.
     pub fn syncs(&self) -> Arc<Syncs> {
         Arc::clone(&self.syncs)
     }
 }
 
-/// `create_dir_all`, but an entry made is durable in its parent.
+/// Like `create_dir_all`, but syncs the parent of each new directory.
 fn make_directory(path: &Path) -> io::Result<()> {
     if path.is_dir() {
         return Ok(());
@@ -117,7 +118,7 @@ impl Disk for RealDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.root)? {
-            // A name that is not UTF-8 is none of ours.
+            // The log never creates a name that is not UTF-8.
             if let Ok(name) = entry?.file_name().into_string() {
                 names.push(name);
             }
@@ -149,17 +150,18 @@ struct RealFile {
     filling: Mutex<Option<Filling>>,
 }
 
-/// Who writes zeros.
+/// The background thread that writes zeros into a preallocated file.
 struct Filling {
     thread: JoinHandle<io::Result<()>>,
     is_over: Arc<AtomicBool>,
 }
 
-/// Zeros that are written and made durable at once: so few that neither the sync of another file nor who ends it waits
-/// long for them.
+/// The zeros that are written and synced in one step. The block is small, so that it does not delay another file's sync
+/// or a caller that stops the thread for long.
 const ZEROS: &[u8] = &[0; 256 << 10];
 
-/// File systems that write in place: ext4 and XFS. Others would need room for what is written over the zeros.
+/// Magic numbers of the file systems that overwrite in place: ext4 and XFS. Others would need new space for data
+/// written over the zeros.
 const IN_PLACE: [u64; 2] = [0xef53, 0x5846_5342];
 
 fn fill(file: &fs::File, len: u64, is_over: &AtomicBool) -> io::Result<()> {
@@ -175,7 +177,7 @@ fn fill(file: &fs::File, len: u64, is_over: &AtomicBool) -> io::Result<()> {
 }
 
 impl RealFile {
-    /// Ends the zeros. What they did not reach is as good, only slower.
+    /// Stops the thread that writes zeros. The space that it did not reach is still usable, only slower to sync.
     fn end_filling(&self) -> io::Result<()> {
         let Some(filling) = self.filling.lock().take() else {
             return Ok(());
@@ -188,7 +190,7 @@ impl RealFile {
 
 impl Drop for RealFile {
     fn drop(&mut self) {
-        // Who removes the file counts on its room.
+        // Stop the thread, so that removing the file frees its space at once.
         let _ = self.end_filling();
     }
 }
@@ -209,7 +211,7 @@ impl File for RealFile {
 
     fn allocate(&self, len: u64) -> io::Result<()> {
         match rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, len) {
-            // Not every file system can; then the room is taken as it is written.
+            // Not every file system supports fallocate. Space is then allocated as it is written.
             Err(Errno::OPNOTSUPP | Errno::NOSYS) if len > self.len()? => self.set_len(len),
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
             other => Ok(other?),
@@ -225,7 +227,7 @@ impl File for RealFile {
         let until = Arc::clone(&is_over);
         let thread = std::thread::Builder::new().name("prefill".to_owned());
         let thread = thread.spawn(move || fill(&file, len, &until));
-        // Without one it is slower.
+        // If the thread cannot be started, syncs are merely slower.
         *self.filling.lock() = thread.ok().map(|thread| Filling { thread, is_over });
     }
 

@@ -1,14 +1,15 @@
-//! Lets the [`Core`] do what there is to do, turn by turn: what has come goes in, time passes, and what follows
-//! happens. On a node that is a thread's work, which sleeps when there is nothing to do.
+//! Drives a [`Core`] in a loop. Each turn feeds it the queued input, advances its time and lets it process the result.
+//!
+//! On a node the loop runs on a dedicated thread, which sleeps while there is nothing to do.
 
 use std::{sync::Arc, time::Duration};
 
 use crate::{Clock, Fault, StateMachine, Unavailable, core::Core, handle::Shared, inbox::Input};
 
-/// What ends a thread.
+/// The reason reported to callers after an orderly stop.
 pub(crate) const STOPPED: &str = "the node is stopping";
 
-/// A core with its clock.
+/// A core together with the clock that produces its ticks.
 pub(crate) struct Driver<M: StateMachine> {
     pub(crate) core: Core<M>,
     clock: Arc<dyn Clock>,
@@ -28,13 +29,13 @@ impl<M: StateMachine> Driver<M> {
         self.core.config.tick.max(Duration::from_millis(1))
     }
 
-    /// Time until the next tick.
+    /// Returns the time until the next tick.
     pub(crate) fn idle(&self) -> Duration {
         let passed = self.clock.monotonic().saturating_sub(self.last_tick);
         self.tick().saturating_sub(passed)
     }
 
-    /// One turn. Where nothing has come, it waits for so long at most. Whether there is to be another one.
+    /// Runs one turn of the loop, waiting up to `wait` if there is no input. Returns false if a stop was requested.
     pub(crate) fn turn(
         &mut self,
         shared: &Shared<M::Outcome>,
@@ -65,8 +66,8 @@ impl<M: StateMachine> Driver<M> {
     }
 
     fn let_time_pass(&mut self) {
-        // A disk that stalls makes this thread late. To count the whole time at once would start an
-        // election while the leader's messages lie in the inbox.
+        // A stalled disk delays this thread. Counting all missed ticks at once would start an election although the
+        // leader's messages are waiting in the inbox.
         let most_ticks = u32::try_from(self.core.config.election_ticks / 2)
             .unwrap_or(u32::MAX)
             .max(1);
@@ -84,7 +85,7 @@ impl<M: StateMachine> Driver<M> {
     }
 }
 
-/// Runs until it is told to stop, or a fault.
+/// Runs the loop until a stop is requested or a fault occurs.
 pub(crate) fn run<M: StateMachine>(
     mut driver: Driver<M>,
     shared: &Shared<M::Outcome>,
@@ -105,7 +106,7 @@ pub(crate) fn run<M: StateMachine>(
     let why = Unavailable::Stopped(why);
     core.fail(&why);
     refuse(left, &why);
-    // After a fault nobody knows what a checkpoint would make durable.
+    // Skip the checkpoint after a fault, because it might make a corrupt state durable.
     let result = result.and_then(|()| core.checkpoint());
     shared.publish(core.status());
     result
@@ -113,7 +114,7 @@ pub(crate) fn run<M: StateMachine>(
 
 fn refuse<O>(input: Input<O>, why: &Unavailable) {
     for (_, answer) in input.proposals {
-        // Nobody may be waiting any more.
+        // The caller may have stopped waiting.
         let _ = answer.send(Err(why.clone()));
     }
     for answer in input.reads {

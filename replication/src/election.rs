@@ -1,11 +1,11 @@
-//! Election timeouts from a seed. raft-rs draws them from the thread's random source, with which
-//! no run could be repeated; they are drawn here instead.
+//! Election timeouts drawn from a seed. raft-rs draws them from the thread-local random generator, which would make
+//! runs impossible to reproduce.
 
 use raft::{Raft, StateRole};
 
 use crate::{log::Log, random::Random};
 
-/// Draws a timeout for each term and role.
+/// Draws a new election timeout whenever the term, the role or the leader changes.
 pub(crate) struct Timeouts {
     random: Random,
     drawn_for: Option<(u64, StateRole, u64)>,
@@ -21,9 +21,9 @@ impl Timeouts {
         }
     }
 
-    /// Has this node campaign soon: it is so many turns behind the first one.
+    /// Makes this node campaign soon. `turn` is its position in the order of candidates, starting at 0.
     pub(crate) fn hurry(&mut self, raft: &mut Raft<Log>, turn: usize) {
-        /// Ticks that a campaign takes.
+        /// Ticks allowed for each candidate's campaign.
         const TURN: usize = 2;
         let base = raft.election_timeout();
         self.drawn_for = Some((raft.term, raft.state, raft.leader_id));
@@ -31,12 +31,12 @@ impl Timeouts {
         raft.election_elapsed = raft.election_elapsed.max(base);
     }
 
-    /// To be called before each tick.
+    /// Sets Raft's election timeout, drawing a new one if necessary. Must be called before each tick.
     pub(crate) fn set(&mut self, raft: &mut Raft<Log>) {
         let now = (raft.term, raft.state, raft.leader_id);
         if self.drawn_for != Some(now) {
             self.drawn_for = Some(now);
-            // As the paper has it: between one and two times the base.
+            // Between one and two times the base timeout, as in the Raft paper.
             let base = raft.election_timeout();
             let extra = self.random.below(base as u64);
             self.ticks = base.saturating_add(usize::try_from(extra).unwrap_or(0));

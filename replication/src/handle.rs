@@ -1,4 +1,4 @@
-//! The group as the rest of the program holds it.
+//! Starts a Raft group on its own thread, and provides the async handle through which the rest of the program uses it.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -25,20 +25,20 @@ use crate::{
     transport::Message,
 };
 
-/// What the thread and the handles share.
+/// State shared between the Raft thread and the handles.
 pub(crate) struct Shared<O> {
     pub(crate) inbox: Inbox<O>,
-    /// See [`Core::applied_alone`].
+    /// The applied index while this node is the only member, or 0. See [`Core::applied_alone`].
     applied_alone: Arc<AtomicU64>,
     status: Mutex<Status>,
     leader: watch::Sender<Leader>,
-    /// Wakes in the order of waiting, where a `watch` leaves that to chance: a simulation must run the same way twice.
+    /// Signals a change of leader. Unlike a `watch`, it wakes waiters in order, which keeps simulations deterministic.
     leader_changed: Notify,
     ended: watch::Sender<Option<Result<(), Fault>>>,
 }
 
 impl<O> Shared<O> {
-    /// Shows what the group says of itself.
+    /// Publishes the group's status, and notifies waiters if the leader has changed.
     pub(crate) fn publish(&self, status: Status) {
         let leader = Leader {
             term: status.term,
@@ -64,14 +64,14 @@ impl<O> Shared<O> {
             }
         };
         self.applied_alone.store(0, Ordering::Release);
-        // A panic leaves the inbox open.
+        // After a panic the inbox is still open.
         self.inbox.close(why.as_str().into());
         self.status.lock().stopped = Some(why);
         self.ended.send_replace(Some(result));
     }
 }
 
-/// Stops the thread when the last handle is gone.
+/// Stops the Raft thread when the last handle is dropped.
 struct Owner<O> {
     shared: Arc<Shared<O>>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -94,10 +94,10 @@ impl<O> Clone for Handle<O> {
     }
 }
 
-/// Starts the group on its named thread. A first start does as [`Config::beginning`] says.
+/// Starts the group on a dedicated thread. If there is no log yet, [`Config::beginning`] decides what happens.
 ///
-/// Blocks while the log is read and replayed; on return a sole voter leads and has applied
-/// everything.
+/// Blocks while the log is read and replayed. If this node is the only voter, it is the leader on return and has
+/// applied its whole log.
 pub fn start<M: StateMachine>(
     config: Config,
     seams: Seams,
@@ -119,7 +119,7 @@ pub fn start<M: StateMachine>(
     Ok(handle)
 }
 
-/// A group that somebody has to drive, and the handle on it.
+/// Creates a group without starting a thread. Returns its handle and the driver that the caller must run.
 pub(crate) fn assemble<M: StateMachine>(
     config: Config,
     seams: Seams,
@@ -166,8 +166,8 @@ impl<O: Send + 'static> Handle<O> {
         &self.0.shared
     }
 
-    /// Proposes a command and waits until it is applied here. Dropping the future does not take
-    /// the command back.
+    /// Proposes a command and waits until it is applied on this node. Dropping the future does not reliably cancel the
+    /// command.
     pub async fn propose(&self, command: Bytes) -> Result<O, Unavailable> {
         let (size, limit) = (command.len(), self.0.max_command_bytes);
         if size > limit {
@@ -176,7 +176,8 @@ impl<O: Send + 'static> Handle<O> {
         self.take(Proposal::Command(command)).await
     }
 
-    /// Changes the members, and waits until that holds here. See [`crate::core::Core::change_members`].
+    /// Proposes a membership change and waits until it is applied on this node. See
+    /// [`crate::core::Core::change_members`].
     pub async fn change_members(&self, change: &MemberChange) -> Result<(), Unavailable> {
         let change = Proposal::Members(members::encode(change));
         self.take(change).await.map(drop)
@@ -190,8 +191,8 @@ impl<O: Send + 'static> Handle<O> {
         self.wait(answered).await
     }
 
-    /// Has another member lead, that one or whoever fits, and waits for so long at most until one does. This
-    /// node must lead, or be the one. Whether there is another leader now.
+    /// Transfers leadership to `to`, or to the best candidate if that is `None`. This node must be the leader or be
+    /// `to`. Returns true if the leader changes within `patience`.
     pub async fn hand_over(&self, to: Option<u64>, patience: Duration) -> bool {
         let mut leader = self.leader();
         let before = leader.borrow_and_update().raft_id;
@@ -201,17 +202,17 @@ impl<O: Send + 'static> Handle<O> {
         matches!(changed, Ok(Ok(_)))
     }
 
-    /// Tells of a peer whose process has ended: if it led, another leader is elected at once.
+    /// Reports that a peer's process has exited. If it was the leader, an election starts at once.
     pub fn gone(&self, peer: u64) {
         self.0.shared.inbox.gone(peer);
     }
 
-    /// Who leads, and a word whenever that changes.
+    /// Returns a receiver that holds the current leader and is notified of every change.
     pub fn leader(&self) -> watch::Receiver<Leader> {
         self.0.shared.leader.subscribe()
     }
 
-    /// Returns when somebody leads, and not as `before`.
+    /// Waits until a leader is known whose ID or term differs from `before`.
     pub async fn another_leader(&self, before: Leader) {
         let shared = &self.0.shared;
         loop {
@@ -224,13 +225,15 @@ impl<O: Send + 'static> Handle<O> {
         }
     }
 
-    /// Waits until this node has applied every write acknowledged before the call (ReadIndex;
-    /// whoever waits shares one round). Returns the index applied. Where there is no other member, that holds at once.
+    /// Waits until this node has applied every write acknowledged before the call, and returns the applied index.
+    ///
+    /// This uses Raft's ReadIndex, with one round shared by all waiting reads. It returns at once if this node is the
+    /// only member.
     pub async fn read_index(&self) -> Result<LogIndex, Unavailable> {
         match self.0.shared.applied_alone.load(Ordering::Acquire) {
             0 => {}
             applied => {
-                // Who reads again and again lets others run.
+                // Yield occasionally, so that a loop of reads does not starve other tasks.
                 tokio::task::consume_budget().await;
                 return Ok(applied);
             }
@@ -242,9 +245,10 @@ impl<O: Send + 'static> Handle<O> {
         self.wait(answered).await
     }
 
-    /// Wakes the thread once everyone who is ready to run now has come along: one wake-up and one round for all.
+    /// Wakes the Raft thread after the tasks that are currently runnable have queued their requests, so that they share
+    /// one wake-up and one round.
     fn wake_soon(&self) {
-        // A task of its own, since a caller that is polled again would not wait for them.
+        // Use a separate task: the caller could be polled again before the other tasks have run.
         let shared = self.0.shared.clone();
         tokio::spawn(async move {
             tokio::task::yield_now().await;
@@ -252,31 +256,31 @@ impl<O: Send + 'static> Handle<O> {
         });
     }
 
-    /// The thread has its own deadline, in ticks; this one holds even while the disk stalls it.
+    /// Waits for a response with a timeout. The Raft thread has its own deadline in ticks, but this one also works
+    /// while the disk stalls that thread.
     async fn wait<T>(
         &self,
         answered: oneshot::Receiver<Result<T, Unavailable>>,
     ) -> Result<T, Unavailable> {
         match tokio::time::timeout(self.0.timeout, answered).await {
             Ok(Ok(answer)) => answer,
-            // Only a thread that panicked leaves somebody without an answer.
+            // The sender is dropped without a response only if the thread has panicked.
             Ok(Err(_)) => Err(Unavailable::Stopped("the Raft thread has ended".into())),
             Err(_) => Err(Unavailable::Timeout),
         }
     }
 
-    /// Hands over a message from a peer; dropped if too many wait.
+    /// Queues a message from a peer, or drops it if the queue is full.
     pub fn receive(&self, message: Message) {
         self.0.shared.inbox.receive(message);
     }
 
-    /// What the group says of itself.
+    /// Returns the status that the Raft thread last published.
     pub fn status(&self) -> Status {
         self.0.shared.status.lock().clone()
     }
 
-    /// Resolves when the group has stopped on a fault, with the reason; never after an orderly
-    /// end.
+    /// Waits until the group stops because of a fault, and returns the reason. Never returns after an orderly stop.
     pub async fn faulted(&self) -> String {
         match self.ended().await {
             Err(fault) => fault.to_string(),
@@ -288,18 +292,18 @@ impl<O: Send + 'static> Handle<O> {
         let mut ended = self.0.shared.ended.subscribe();
         match ended.wait_for(Option::is_some).await {
             Ok(result) => result.clone().unwrap_or(Ok(())),
-            // The sender lives in what we hold.
+            // Unreachable, because this handle keeps the sender alive.
             Err(_) => Ok(()),
         }
     }
 
-    /// Ends the group in order: answers who waits, checkpoints the machine, joins the thread. The
-    /// machine is dropped on return. Calling it again gives the same result.
+    /// Stops the group cleanly: fails pending requests, checkpoints the state machine and joins the thread. The state
+    /// machine has been dropped on return. Calling this again gives the same result.
     pub async fn stop(&self) -> Result<(), Fault> {
         self.0.shared.inbox.stop();
         let result = self.ended().await;
         let thread = self.0.thread.lock().take();
-        // It has nothing left to do, so this does not block.
+        // The thread has finished its work, so this does not block.
         if let Some(thread) = thread {
             let _ = thread.join();
         }

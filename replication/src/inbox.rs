@@ -1,5 +1,6 @@
-//! The way to the Raft thread: everything that waits for it is taken at once, with one wake-up.
-//! Clients and peers have bounds of their own, so that a flood of reads cannot drown heartbeats.
+//! The input queue of the Raft thread, which takes everything queued at once with one wake-up.
+//!
+//! Client requests and peer messages have separate limits, so that a flood of reads cannot crowd out heartbeats.
 
 use std::{mem, sync::Arc, time::Duration};
 
@@ -11,20 +12,20 @@ use crate::{
     transport::Message,
 };
 
-/// Messages from peers that may wait; one more is dropped, which Raft expects of a network.
+/// Maximum number of queued peer messages. Further ones are dropped, which Raft tolerates like any network loss.
 const MAX_MESSAGES: usize = 4096;
-/// So is one that comes when those that wait have so many bytes.
+/// A peer message is dropped if the queued messages already have this many bytes.
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
-/// What the thread is given to do.
+/// The input that the Raft thread takes in one turn.
 pub(crate) struct Input<O> {
     pub(crate) proposals: Vec<(Proposal, Answer<O>)>,
     pub(crate) reads: Vec<Answer<LogIndex>>,
     pub(crate) messages: Vec<Message>,
     message_bytes: usize,
-    /// Who is to lead instead of this node, or whoever fits.
+    /// A requested leadership transfer. The inner value is the target, or `None` for the best candidate.
     pub(crate) successor: Option<Option<u64>>,
-    /// A peer whose process has ended.
+    /// A peer whose process has exited.
     pub(crate) gone: Option<u64>,
     pub(crate) stop: bool,
 }
@@ -59,13 +60,13 @@ impl<O> Input<O> {
 
 struct State<O> {
     input: Input<O>,
-    /// Proposals and reads that the thread has and has not answered, as of its last visit.
+    /// Number of proposals and reads that the thread has taken but not completed, as of its last turn.
     inside: usize,
-    /// Set once nobody will take anything any more.
+    /// Why the inbox is closed. It is set when the thread stops taking input.
     closed: Option<Arc<str>>,
 }
 
-/// A bounded queue of everything, taken whole.
+/// A bounded queue for all input of the Raft thread, which drains it completely in each turn.
 pub(crate) struct Inbox<O> {
     state: Mutex<State<O>>,
     filled: Condvar,
@@ -73,7 +74,7 @@ pub(crate) struct Inbox<O> {
 }
 
 impl<O> Inbox<O> {
-    /// At most `bound` proposals and reads together.
+    /// Creates an inbox that allows at most `bound` pending proposals and reads in total.
     pub(crate) fn new(bound: usize) -> Self {
         Self {
             state: Mutex::new(State {
@@ -86,7 +87,7 @@ impl<O> Inbox<O> {
         }
     }
 
-    /// Puts something in without waking the thread.
+    /// Adds a request without waking the thread. Fails if the inbox is closed or full.
     fn put<T>(&self, put: impl FnOnce(&mut Input<O>) -> T) -> Result<T, Unavailable> {
         let mut state = self.state.lock();
         if let Some(why) = &state.closed {
@@ -98,8 +99,8 @@ impl<O> Inbox<O> {
         Ok(put(&mut state.input))
     }
 
-    /// Puts a proposal in without waking the thread. Whether it is the only one: then it is the
-    /// caller's duty to [`Inbox::wake`], and it may let others come before it does.
+    /// Queues a proposal without waking the thread. Returns true if it is the only queued proposal. The caller must
+    /// then call [`Inbox::wake`], and may delay that to let more requests arrive.
     pub(crate) fn propose(
         &self,
         proposal: Proposal,
@@ -111,7 +112,8 @@ impl<O> Inbox<O> {
         })
     }
 
-    /// The same for a read.
+    /// Queues a read without waking the thread. Returns true if it is the only queued read, in which case the caller
+    /// must wake the thread.
     pub(crate) fn read(&self, answer: Answer<LogIndex>) -> Result<bool, Unavailable> {
         self.put(|input| {
             input.reads.push(answer);
@@ -119,12 +121,12 @@ impl<O> Inbox<O> {
         })
     }
 
-    /// Lets the thread take what is there.
+    /// Wakes the Raft thread so that it takes the queued input.
     pub(crate) fn wake(&self) {
         self.filled.notify_one();
     }
 
-    /// Takes a peer's message, or drops it.
+    /// Queues a peer's message, or drops it if the inbox is closed or full.
     pub(crate) fn receive(&self, message: Message) {
         let mut state = self.state.lock();
         if state.closed.is_some() {
@@ -141,31 +143,31 @@ impl<O> Inbox<O> {
         }
     }
 
-    /// Asks for another leader; see [`crate::core::Core::hand_over`].
+    /// Requests a leadership transfer. See [`crate::core::Core::hand_over`].
     pub(crate) fn hand_over(&self, to: Option<u64>) {
         self.state.lock().input.successor = Some(to);
         self.filled.notify_one();
     }
 
-    /// Tells of a peer whose process has ended.
+    /// Reports that a peer's process has exited.
     pub(crate) fn gone(&self, peer: u64) {
         self.state.lock().input.gone = Some(peer);
         self.filled.notify_one();
     }
 
-    /// Asks the thread to end.
+    /// Asks the Raft thread to stop.
     pub(crate) fn stop(&self) {
         self.state.lock().input.stop = true;
         self.filled.notify_one();
     }
 
-    /// Takes everything, waiting at most so long for anything. `inside`: how many proposals and
-    /// reads the thread still has.
+    /// Takes all queued input, waiting up to `wait` if there is none. `inside` is the number of proposals and reads
+    /// still pending in the thread.
     pub(crate) fn take(&self, wait: Duration, inside: usize) -> Input<O> {
         let mut state = self.state.lock();
         state.inside = inside;
         if state.input.is_empty() {
-            // A wake-up without cause is as good as a tick that comes early.
+            // A spurious wake-up is harmless: it only starts a turn early.
             self.filled.wait_for(&mut state, wait);
         }
         let input = mem::take(&mut state.input);
@@ -173,13 +175,13 @@ impl<O> Inbox<O> {
         input
     }
 
-    /// Whether there is nothing to take.
+    /// Returns true if no input is queued.
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn is_empty(&self) -> bool {
         self.state.lock().input.is_empty()
     }
 
-    /// Refuses everything from now on; returns what was left.
+    /// Rejects all further requests with `why`, and returns the input that was still queued.
     pub(crate) fn close(&self, why: Arc<str>) -> Input<O> {
         let mut state = self.state.lock();
         state.closed = Some(why);

@@ -1,15 +1,16 @@
-//! A Raft group over raft-rs that knows nothing of images.
+//! A generic Raft group built on raft-rs. It knows nothing about images.
 //!
-//! It takes opaque commands, makes them durable in one append-only log (one fdatasync per group of
-//! commands), replicates them, and applies them in order to a [`StateMachine`]. A group of one
-//! voter runs exactly as a group of three: there is no shortcut for a single node.
+//! The group takes opaque commands, makes them durable in an append-only log with one fdatasync per batch, replicates
+//! them, and applies them in order to a [`StateMachine`]. A command takes the same path in a group of one voter as in a
+//! group of three.
 //!
-//! The way of a command: [`Handle::propose`] → the inbox → the Raft thread (`driver`) → [`core`] →
-//! Raft → one frame of the `log`, durable → committed → [`StateMachine::apply`] → the answer. A
-//! read is a round of ReadIndex (`read`), shared by all who wait. `ready` has the order of it all.
+//! [`Handle::propose`] puts a command in the inbox. The Raft thread (`driver`) passes it through [`core`] to Raft, and
+//! it is written durably in a frame of the `log`. Once it is committed, [`StateMachine::apply`] runs and the caller
+//! gets the outcome. A linearizable read uses a ReadIndex round (`read`) that all waiting reads share. `ready` defines
+//! the order of these steps.
 //!
-//! Time, disk and network reach this crate through seams ([`Clock`], [`disk::Disk`],
-//! [`transport::Transport`]), so that a whole cluster can run in one thread from one seed.
+//! Time, disk and network are reached only through traits ([`Clock`], [`disk::Disk`], [`transport::Transport`]), so
+//! that a whole cluster can be simulated on one thread from one seed.
 
 use std::{sync::Arc, time::Duration};
 
@@ -46,7 +47,7 @@ use transport::Snapshot;
 /// A position in the replicated log. The first entry is 1; 0 means "nothing yet".
 pub type LogIndex = u64;
 
-/// The source of time of this crate and those above it.
+/// The source of time for this crate and the crates that depend on it.
 pub trait Clock: Send + Sync + 'static {
     /// Time since an arbitrary fixed point; never goes backwards.
     fn monotonic(&self) -> Duration;
@@ -57,35 +58,36 @@ pub trait Clock: Send + Sync + 'static {
 /// One committed command, as handed to [`StateMachine::apply`].
 #[derive(Debug, Clone)]
 pub struct Committed {
-    /// Where it stands in the log.
+    /// The command's index in the log.
     pub index: LogIndex,
-    /// The command as it was proposed. Empty for entries that Raft itself wrote: the machine
-    /// only notes the index.
+    /// The command as it was proposed. It is empty for Raft's own entries, for which the state machine only advances
+    /// its applied index.
     pub command: Bytes,
 }
 
-/// The local disk or the program failed while applying: the node must stop before the entry
-/// counts as applied. (A command that is *refused* is not a fault but an outcome.)
+/// A fatal local failure of the disk or the program. The node must stop before the current entry counts as applied. A
+/// *rejected* command is not a fault but an outcome.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{what}: {cause}")]
 pub struct Fault {
-    /// What was being done.
+    /// The operation that failed.
     pub what: &'static str,
-    /// Why it failed.
+    /// Why the operation failed.
     pub cause: String,
 }
 
-/// What the group replicates to. Owned by the Raft thread; every call comes from there.
+/// The state that the group replicates. The Raft thread owns it and makes every call.
 pub trait StateMachine: Send + 'static {
-    /// The answer to one command: an outcome or a rejection, the same on every node.
+    /// The result of one command, which may be a rejection. It must be the same on every node.
     type Outcome: Send + 'static;
 
-    /// Applies `entries` in order; none if one of them is not understood. Returns one outcome per entry, in order. Not
-    /// necessarily durable: after a crash the log is replayed from [`StateMachine::durable_index`]. A fault is the end:
-    /// no entry follows it.
+    /// Applies `entries` in order and returns one outcome per entry. Applies none of them if any cannot be decoded.
+    ///
+    /// The result need not be durable: after a crash the log is replayed from [`StateMachine::durable_index`]. A fault
+    /// is fatal, and no further entries are applied.
     fn apply(&mut self, entries: &[Committed]) -> Result<Vec<Self::Outcome>, Fault>;
 
-    /// Does what can wait until the outcomes are told. Called after each [`StateMachine::apply`].
+    /// Does the work that can wait until the outcomes have been sent. Called after each [`StateMachine::apply`].
     fn settle(&mut self) -> Result<(), Fault> {
         Ok(())
     }
@@ -93,16 +95,16 @@ pub trait StateMachine: Send + 'static {
     /// The index of the last entry applied, durable or not.
     fn applied_index(&self) -> LogIndex;
 
-    /// The index of the last entry that survives a power cut now. The log is cut only below it.
+    /// The index of the last entry that would survive a power failure now. The log is never compacted beyond it.
     fn durable_index(&self) -> LogIndex;
 
-    /// Bytes that it takes on the disk of the log at most to make everything applied so far durable.
+    /// Returns an upper bound on the bytes needed on the log's disk to make everything applied so far durable.
     fn room(&self) -> u64 {
         0
     }
 
-    /// Begins to make everything applied so far durable; [`StateMachine::durable_index`] says when it is. Where that is
-    /// still so of an earlier call, nothing begins.
+    /// Starts making everything applied so far durable. [`StateMachine::durable_index`] shows when that is done. Does
+    /// nothing while an earlier checkpoint is still in progress.
     fn begin_checkpoint(&mut self) -> Result<(), Fault> {
         self.checkpoint().map(drop)
     }
@@ -110,98 +112,100 @@ pub trait StateMachine: Send + 'static {
     /// Makes everything applied so far durable and returns the new durable index.
     fn checkpoint(&mut self) -> Result<LogIndex, Fault>;
 
-    /// The whole state at the applied index, for a follower that is too far behind. Made at once: it is read
-    /// while the machine goes on.
+    /// Returns a snapshot of the whole state at the applied index, for a follower that is too far behind. It must
+    /// return at once: the snapshot is read later, while the state machine keeps running.
     fn snapshot(&mut self) -> Result<Arc<dyn Snapshot>, Fault>;
 
-    /// Replaces the whole state by a snapshot taken at `index`; durable on return.
+    /// Replaces the whole state with a snapshot taken at `index`. The new state is durable on return.
     fn restore(&mut self, index: LogIndex, snapshot: &dyn Snapshot) -> Result<(), Fault>;
 }
 
-/// Why a proposal or a linearizable read has no answer.
+/// Why a proposal or a linearizable read has failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Unavailable {
-    /// The queue to the Raft thread is at its bound; try again later.
+    /// The queue to the Raft thread is full. Retry later.
     #[error("the registry is overloaded")]
     Overloaded,
-    /// No leader is known, or the one that had the proposal lost its place: a proposal was not
-    /// applied and will not be.
+    /// No leader is known, or the leader that had the proposal was deposed. The proposal was not applied and never will
+    /// be.
     #[error("the registry has no leader")]
     NoLeader,
-    /// The disk of the log is full; nothing was applied.
+    /// The log's disk is full. Nothing was applied.
     #[error("the disk of the registry is full")]
     Full,
-    /// No answer came in time. A proposal may still be applied later.
+    /// The request timed out. A proposal may have been applied, or may be applied later.
     #[error("the registry did not answer in time")]
     Timeout,
     /// The command is larger than [`Config::max_command_bytes`].
     #[error("the command is too large ({size} bytes, at most {limit})")]
     TooLarge {
-        /// Bytes of the command.
+        /// The command's size in bytes.
         size: usize,
-        /// The bound.
+        /// The limit in bytes.
         limit: usize,
     },
-    /// What keeps the state in a group's place cannot be used now, for a reason that only operators are to see; nothing
-    /// was applied.
+    /// A metadata backend that replaces the Raft group, such as a SQL database, is unavailable. Nothing was applied.
+    /// The reason must be shown only to operators.
     #[error("the registry is out of reach: {0}")]
     Away(Arc<str>),
-    /// The node is stopping, or stopped on a fault.
+    /// The node is stopping, or has stopped because of a fault.
     #[error("the registry has stopped: {0}")]
     Stopped(Arc<str>),
 }
 
-/// What a node does that has no log.
+/// What a node does at startup if it has no log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Beginning {
-    /// Begins a group of members with these raft ids, the same on each of them.
+    /// Create a new group whose members have these Raft IDs. The list must be the same on every member.
     Group(Vec<u64>),
-    /// Begins an empty log, which the group fills that has taken this node in.
+    /// Create an empty log, to be filled by the group that has added this node.
     Joining,
-    /// It has had a log, so that is lost, and acknowledged writes with it: it does not start.
+    /// Refuse to start. The node had a log before, so the log and acknowledged writes have been lost.
     Over,
 }
 
-/// A change of the group's members. With more than one part it is made by joint consensus.
+/// A membership change. A change of more than one member uses joint consensus.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MemberChange {
-    /// Those that vote from then on.
+    /// Nodes that become voters.
     pub voters: Vec<u64>,
-    /// Those that get the log and do not vote.
+    /// Nodes that become learners, which receive the log but do not vote.
     pub learners: Vec<u64>,
-    /// Those that are no members any more.
+    /// Nodes that leave the group.
     pub removed: Vec<u64>,
 }
 
-/// A member of the group, as another one knows it.
+/// A member of the group as seen by this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// Its id.
+    /// The member's Raft ID.
     pub raft_id: u64,
-    /// Whether it votes, also once a change that is under way is over; else it learns.
+    /// Whether the member is a voter rather than a learner. During a joint change, it must be a voter both before and
+    /// after.
     pub votes: bool,
-    /// Its log is the leader's up to here, as far as that knows; 0 on nodes that do not lead.
+    /// The index up to which the leader knows the member's log to match its own. A node that is not the leader reports
+    /// 0 for other members.
     pub matched: LogIndex,
-    /// How long nothing was heard of it; `None`: nothing since this node's start. Only the leader hears
-    /// all.
+    /// Time since the last message from the member, or `None` if there was none since this node started. Only the
+    /// leader hears from all members.
     pub silent: Option<Duration>,
 }
 
-/// Who leads.
+/// The current leader and its term.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Leader {
-    /// In which term.
+    /// The current Raft term.
     pub term: u64,
-    /// Raft id; 0: none is known.
+    /// The leader's Raft ID, or 0 if no leader is known.
     pub raft_id: u64,
 }
 
-/// Settings of the group; every queue and batch has its bound here.
+/// Settings of the group, including the limits of its queues and batches.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// This node's never-reused raft id; not 0.
+    /// This node's Raft ID. It must not be 0 and must never be reused.
     pub raft_id: u64,
-    /// What to do where there is no log.
+    /// What to do at startup if there is no log.
     pub beginning: Beginning,
     /// Length of one Raft tick.
     pub tick: Duration,
@@ -209,113 +213,114 @@ pub struct Config {
     pub election_ticks: usize,
     /// Ticks between heartbeats.
     pub heartbeat_ticks: usize,
-    /// Proposals and reads that may wait for the Raft thread; one more is refused as overloaded.
+    /// Maximum number of pending proposals and reads. Further ones are rejected as overloaded.
     pub queue: usize,
-    /// Commands that share one fsync at most.
+    /// Maximum number of commands that share one fsync.
     pub max_batch: usize,
-    /// Bytes of commands that share one fsync at most.
+    /// Maximum total size in bytes of the commands that share one fsync.
     pub max_batch_bytes: usize,
-    /// Largest single command.
+    /// Maximum size of a single command in bytes.
     pub max_command_bytes: usize,
-    /// How long a proposal or read waits for its answer.
+    /// How long a proposal or read waits for its response.
     pub timeout: Duration,
-    /// Bytes of log since the last checkpoint that cause the next one. What is written since is in
-    /// memory as well.
+    /// A checkpoint starts after this many bytes of log since the last one. Those entries are also held in memory.
     pub checkpoint_bytes: u64,
-    /// Time since the last checkpoint that causes the next one (if anything was applied).
+    /// A checkpoint starts this long after the last one, if anything has been applied since.
     pub checkpoint_interval: Duration,
-    /// Entries kept in the log below the durable index at most, for slow followers. A group whose
-    /// only member is this node keeps none.
+    /// Maximum number of entries kept in the log below the durable index, for slow followers. A group whose only member
+    /// is this node keeps none.
     pub keep_entries: u64,
-    /// Bytes of those entries at most. They are in memory as well.
+    /// Maximum total size in bytes of the entries kept for slow followers. They are also held in memory.
     pub keep_bytes: u64,
-    /// Size of one log segment; preallocated.
+    /// Size in bytes of one preallocated log segment.
     pub segment_bytes: u64,
 }
 
 impl Config {
-    /// How long a leader may be silent before another one is elected.
+    /// Returns the election timeout: how long a leader may be silent before an election starts.
     pub fn election(&self) -> Duration {
         let ticks = u32::try_from(self.election_ticks).unwrap_or(u32::MAX);
         self.tick.saturating_mul(ticks)
     }
 }
 
-/// The seams through which the world reaches the group.
+/// The group's external dependencies, which tests can replace.
 pub struct Seams {
-    /// Time.
+    /// The source of time.
     pub clock: Arc<dyn Clock>,
-    /// Where randomness comes from: the times of elections and the id of a new log are drawn from
-    /// it. Another one at every start.
+    /// The seed for election timeouts and for the ID of a new log. It must be different at every start.
     pub seed: u64,
-    /// Where the log lives.
+    /// The disk that holds the log.
     pub disk: Arc<dyn disk::Disk>,
-    /// How messages reach the peers. May drop, never blocks.
+    /// Sends messages to peers. It may drop messages, but never blocks.
     pub transport: Box<dyn transport::Transport>,
 }
 
-/// Why a group does not start.
+/// Why a group failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The log cannot be read or written.
     #[error("log: {0}")]
     Io(#[from] std::io::Error),
-    /// The log is damaged in a place where no power cut can damage it: acknowledged writes may be
-    /// lost, so nothing is touched.
+    /// The log is damaged in a way that a power failure cannot explain. Acknowledged writes may be lost, so nothing was
+    /// changed.
     #[error("the log is damaged: {0}")]
     Damaged(String),
     /// The end of the log is damaged or missing, and the sync marker shows that it was durable. Nothing was changed.
     #[error("the end of the log is damaged: {0}")]
     LostWrites(String),
-    /// The log is of a format that this program does not know; untouched.
+    /// The log has a format that this version does not support. Nothing was changed.
     #[error("log format version {found} is unknown (this program knows {known})")]
     Format {
-        /// On disk.
+        /// The format version found on disk.
         found: u32,
-        /// Known.
+        /// The format version that this build supports.
         known: u32,
     },
-    /// A setting that Raft cannot work with.
+    /// A setting is invalid.
     #[error("settings of the group: {0}")]
     Config(String),
-    /// The machine failed.
+    /// The state machine or a write to the log failed.
     #[error(transparent)]
     Fault(#[from] Fault),
 }
 
-/// What a group says of itself.
+/// The status of a group as one member sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Status {
-    /// Raft term.
+    /// The current Raft term.
     pub term: u64,
-    /// Raft id of the leader; 0: none known.
+    /// The leader's Raft ID, or 0 if no leader is known.
     pub leader: u64,
-    /// Whether this node leads.
+    /// Whether this node is the leader.
     pub leads: bool,
-    /// All members, this node among them; its own log is as far as it is.
+    /// All members, including this node, whose own entry shows the last index of its log.
     pub members: Arc<[Peer]>,
-    /// Whether a change of the members is under way.
+    /// Whether a membership change is in progress.
     pub changing: bool,
-    /// A number of this node's start: greater than that of every start before it on this log. 0: it has no log.
+    /// Identifies this start of the node. It is greater than for every earlier start on this log, or 0 if the node has
+    /// no log.
     pub run: u64,
-    /// Committed up to here.
+    /// The last committed index.
     pub committed: LogIndex,
-    /// Applied up to here.
+    /// The last applied index.
     pub applied: LogIndex,
-    /// Durable in the machine up to here.
+    /// The last index that is durable in the state machine.
     pub durable: LogIndex,
-    /// First index still in the log.
+    /// The first index still in the log.
     pub first: LogIndex,
-    /// The disk is as good as full: there is no room for the next segment, or less than a segment
-    /// or a checkpoint is left beside it. Who proposes should only propose what frees room; once the
-    /// current segment is all but full, everything is refused ([`Unavailable::Full`]).
+    /// Whether the disk is almost full: the next segment cannot be preallocated, or the remaining space is less than a
+    /// segment or a checkpoint needs.
+    ///
+    /// Callers should then propose only commands that free space. Once the current segment is nearly full, every
+    /// command is rejected with [`Unavailable::Full`].
     pub tight: bool,
-    /// Proposals and reads that wait for their answer.
+    /// Number of proposals and reads that are waiting for a response.
     pub waiting: usize,
-    /// Snapshots on their way to members.
+    /// Number of snapshots being sent to members.
     pub snapshots: usize,
-    /// Why it cannot be used now; see [`Unavailable::Away`].
+    /// Why the metadata backend is unavailable, if it is. See [`Unavailable::Away`].
     pub away: Option<Arc<str>>,
-    /// Why it has stopped, if it has.
+    /// Why the group has stopped, if it has.
     pub stopped: Option<String>,
 }

@@ -1,17 +1,17 @@
-//! raft-rs speaks through slog; everything here speaks through tracing. This is the bridge.
+//! Forwards the log output of raft-rs, which uses slog, to tracing.
 
 use std::fmt::Write;
 
 use slog::{Drain, Key, Level, Logger, Never, OwnedKVList, Record, Serializer};
 
-/// A logger for raft-rs. Its information is our debugging: an election is a dozen lines of it.
+/// Returns a logger for raft-rs. Its info level maps to debug, because one election logs a dozen lines.
 pub(crate) fn logger() -> Logger {
     Logger::root(Bridge, slog::o!())
 }
 
 struct Bridge;
 
-/// Fields as ` key=value` behind the message.
+/// Appends slog fields to the message as ` key=value`.
 struct Fields(String);
 
 impl Serializer for Fields {
@@ -31,7 +31,7 @@ macro_rules! emit {
 
 fn line(record: &Record<'_>, values: &OwnedKVList) -> String {
     let mut fields = Fields(record.msg().to_string());
-    // What cannot be formatted is left out; there is nobody to tell.
+    // Omit a field that cannot be formatted. There is nowhere to report the error.
     let _ = slog::KV::serialize(&record.kv(), record, &mut fields);
     let _ = slog::KV::serialize(values, record, &mut fields);
     fields.0

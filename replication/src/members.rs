@@ -1,4 +1,4 @@
-//! Changes of the members as they travel in the log.
+//! Encodes membership changes as Raft log entries.
 
 use bytes::Bytes;
 use protobuf::Message as _;
@@ -6,7 +6,7 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 
 use crate::MemberChange;
 
-/// The data of the entry that makes a change.
+/// Returns the data of the log entry that makes `change`.
 pub(crate) fn encode(change: &MemberChange) -> Bytes {
     let parts = [
         (ConfChangeType::AddNode, &change.voters),
@@ -23,6 +23,6 @@ pub(crate) fn encode(change: &MemberChange) -> Bytes {
     });
     let mut all = ConfChangeV2::default();
     all.set_changes(parts.collect::<Vec<_>>().into());
-    // Writing to memory fails only for messages that lack something, and these have all.
+    // Encoding to memory fails only if a required field is missing, and none is.
     all.write_to_bytes().unwrap_or_default().into()
 }

@@ -1,5 +1,5 @@
-//! What is done to a group that does not run: a new one is begun with a state that is there already, and what is
-//! left of a lost one is read.
+//! Offline recovery operations: starting a new group from an existing state, and salvaging the log of a group that has
+//! lost its quorum.
 
 use std::sync::Arc;
 
@@ -12,11 +12,11 @@ use crate::{
     log::{Log, scan},
 };
 
-/// Entries that are applied at once.
+/// Number of entries applied per batch.
 const BATCH: usize = 1000;
 
-/// Begins the log of a new group, whose only member is `raft_id` and whose machine stands at `index`, in an empty
-/// directory. `id`: of the log; any random number.
+/// Creates the log of a new group in an empty directory. Its only member is `raft_id`, and its state machine is at
+/// `index`. `id` is a random number that becomes the log's ID.
 pub fn begin_at(
     disk: Arc<dyn Disk>,
     raft_id: u64,
@@ -26,8 +26,8 @@ pub fn begin_at(
     Log::begin_at(disk, raft_id, index, id)
 }
 
-/// Has a machine apply all that a log holds, also what only this member may have had: where the others are gone
-/// nobody can tell whether it was acknowledged. Writes nothing to the log.
+/// Applies every entry in the log to `machine`, including entries that only this member may have. Without the other
+/// members it is impossible to know whether those were acknowledged. Does not write to the log.
 pub fn salvage<M: StateMachine>(disk: &dyn Disk, machine: &mut M) -> Result<(), StartError> {
     let scanned = scan::scan(disk, machine.applied_index())?;
     let state = scanned
@@ -41,7 +41,7 @@ pub fn salvage<M: StateMachine>(disk: &dyn Disk, machine: &mut M) -> Result<(), 
         )));
     }
     if state.unfinished_install(applied).is_some() {
-        // What the log has is of before the snapshot that the machine was replaced by.
+        // The log's entries predate the snapshot that has replaced the state machine.
         return Ok(());
     }
     let left: Vec<Committed> = state

@@ -1,18 +1,18 @@
-//! Bugs put in on purpose, one at a time, to see that the simulation finds them. Only programs with the feature
-//! `testing` can have one.
+//! Deliberately injected bugs, enabled one at a time to verify that the simulation finds them. They can be enabled only
+//! in tests and in builds with the `testing` feature.
 
 #[cfg(any(test, feature = "testing"))]
 thread_local! {
     static PLANTED: std::cell::Cell<Option<&'static str>> = const { std::cell::Cell::new(None) };
 }
 
-/// Has this bug in all that this thread does from now on, or none.
+/// Enables the named bug on the current thread. `None` disables it.
 #[cfg(any(test, feature = "testing"))]
 pub fn plant(bug: Option<&'static str>) {
     PLANTED.set(bug);
 }
 
-/// Whether it is there.
+/// Returns true if the named bug is enabled on the current thread.
 #[inline]
 pub fn is_planted(bug: &str) -> bool {
     #[cfg(any(test, feature = "testing"))]

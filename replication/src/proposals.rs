@@ -1,5 +1,7 @@
-//! Commands on their way: held until there is a leader, then keyed by a ticket in the context of
-//! their entry, and answered when that entry is applied.
+//! Tracks this node's pending proposals.
+//!
+//! A proposal is queued until there is a leader. Its log entry then carries a *ticket* in its context: a unique ID that
+//! finds the waiting caller when the entry is applied.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,28 +11,28 @@ use tokio::sync::oneshot;
 
 use crate::Unavailable;
 
-/// Where an answer goes. Who no longer waits has dropped the other end, which is harmless.
+/// The channel for a request's response. A caller that stops waiting drops the receiver, which is harmless.
 pub(crate) type Answer<T> = oneshot::Sender<Result<T, Unavailable>>;
 
-/// One run of one node: no two are ever the same.
+/// Uniquely identifies one run of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Origin {
     pub(crate) raft_id: u64,
     pub(crate) run: u64,
 }
 
-/// Bytes of a ticket: raft id, run, number.
+/// Size of a ticket in bytes: Raft ID, run and number, 8 bytes each.
 const TICKET: usize = 24;
 
 impl Origin {
-    /// Appends the ticket of this number.
+    /// Appends the ticket for `number` to `out`.
     pub(crate) fn write(self, number: u64, out: &mut impl Extend<u8>) {
         for part in [self.raft_id, self.run, number] {
             out.extend(part.to_le_bytes());
         }
     }
 
-    /// The number in a ticket of this run; `None` for those of other nodes and runs.
+    /// Returns the number in `ticket`, or `None` if the ticket belongs to another node or run.
     pub(crate) fn read(self, ticket: &[u8]) -> Option<u64> {
         let ticket: &[u8; TICKET] = ticket.try_into().ok()?;
         let (parts, _) = ticket.as_chunks::<8>();
@@ -46,29 +48,29 @@ impl Origin {
     }
 }
 
-/// What is proposed.
+/// The payload of a proposal.
 pub(crate) enum Proposal {
-    /// For the machine.
+    /// A command for the state machine.
     Command(Bytes),
-    /// For the group; see [`crate::members`].
+    /// A membership change, encoded by [`crate::members`].
     Members(Bytes),
 }
 
 struct Waiting<O> {
     answer: Answer<O>,
-    /// In ticks.
+    /// The tick at which the proposal times out.
     deadline: u64,
 }
 
-/// The commands of this node that have no answer yet.
+/// This node's proposals that are waiting for a response.
 pub(crate) struct Proposals<O> {
     origin: Origin,
     next: u64,
-    /// Not proposed yet.
+    /// Proposals not yet passed to Raft, with their ticket numbers.
     held: VecDeque<(u64, Proposal)>,
-    /// By ticket number, which is also the order of deadlines.
+    /// The waiting callers by ticket number, which is also the order of their deadlines.
     waiting: BTreeMap<u64, Waiting<O>>,
-    /// Which of them stands where in our log; it may be replaced until it is committed.
+    /// The ticket number at each index of the local log. An entry may be replaced until it is committed.
     placed: BTreeMap<u64, u64>,
 }
 
@@ -87,12 +89,12 @@ impl<O> Proposals<O> {
         self.waiting.len()
     }
 
-    /// How many are not proposed yet.
+    /// Returns the number of proposals not yet passed to Raft.
     pub(crate) fn held(&self) -> usize {
         self.held.len()
     }
 
-    /// Takes a proposal; it waits until `deadline` (in ticks).
+    /// Queues a proposal that times out at the tick `deadline`.
     pub(crate) fn hold(&mut self, proposal: Proposal, answer: Answer<O>, deadline: u64) {
         let ticket = self.next;
         self.next += 1;
@@ -100,7 +102,8 @@ impl<O> Proposals<O> {
         self.held.push_back((ticket, proposal));
     }
 
-    /// The next entries to propose: at most so many commands and so many bytes, but at least one.
+    /// Takes the next entries to propose, up to `max` entries and `max_bytes` bytes. The first entry is taken
+    /// regardless of its size.
     pub(crate) fn batch(&mut self, max: usize, max_bytes: usize) -> Vec<Entry> {
         let mut tickets = BytesMut::with_capacity(self.held.len().min(max) * TICKET);
         let mut entries = Vec::with_capacity(self.held.len().min(max));
@@ -119,7 +122,7 @@ impl<O> Proposals<O> {
                 Some((_, Proposal::Members(data))) => (EntryType::EntryConfChangeV2, data),
                 None => break,
             };
-            // Who gave up before the command was proposed need not have it executed.
+            // Skip a command whose caller has already stopped waiting.
             match self.waiting.get(&ticket) {
                 Some(waiting) if !waiting.answer.is_closed() => {}
                 Some(_) => {
@@ -139,21 +142,21 @@ impl<O> Proposals<O> {
         entries
     }
 
-    /// Raft refused these; they are in no log.
+    /// Fails the proposals with these contexts, which Raft has dropped. They are in no log.
     pub(crate) fn refused(&mut self, contexts: impl IntoIterator<Item = Bytes>) {
         for context in contexts {
             self.answer(&context, || Err(Unavailable::NoLeader));
         }
     }
 
-    /// Notes which of ours stands where in our log.
+    /// Records the log index of the entry with this context, if this node proposed it.
     pub(crate) fn placed(&mut self, index: u64, context: &[u8]) {
         if let Some(ticket) = self.origin.read(context) {
             self.placed.insert(index, ticket);
         }
     }
 
-    /// Answers the command of this context, if it is ours and still waited for.
+    /// Responds to the proposal with this context, if this node proposed it and it is still pending.
     pub(crate) fn answer(
         &mut self,
         context: &[u8],
@@ -162,14 +165,13 @@ impl<O> Proposals<O> {
         if let Some(ticket) = self.origin.read(context)
             && let Some(waiting) = self.waiting.remove(&ticket)
         {
-            // Nobody may be waiting any more.
+            // The caller may have stopped waiting.
             let _ = waiting.answer.send(answer());
         }
     }
 
-    /// Entries up to `index` are applied. Whoever of ours stood there and has no answer was
-    /// replaced by another leader's entry, and will never be applied; or, if a snapshot was
-    /// installed, may have been.
+    /// Fails the pending proposals at indexes up to `index`, which is now applied. Another leader's entries have
+    /// replaced them, so they will never be applied. If a snapshot was installed instead, they may have been.
     pub(crate) fn passed(&mut self, index: u64, why: &Unavailable) {
         while let Some(first) = self.placed.first_entry()
             && *first.key() <= index
@@ -180,7 +182,8 @@ impl<O> Proposals<O> {
         }
     }
 
-    /// Fails those whose time has come: without a leader, if they were never proposed.
+    /// Fails the proposals whose deadline has passed: with `NoLeader` if they were never passed to Raft, and otherwise
+    /// with `Timeout`.
     pub(crate) fn expire(&mut self, now: u64) {
         let first_held = self.held.front().map_or(u64::MAX, |(ticket, _)| *ticket);
         while let Some(first) = self.waiting.first_entry()
@@ -200,7 +203,7 @@ impl<O> Proposals<O> {
         }
     }
 
-    /// Fails those that are not proposed yet.
+    /// Fails the proposals not yet passed to Raft.
     pub(crate) fn refuse_held(&mut self, why: &Unavailable) {
         for (ticket, _) in self.held.drain(..) {
             if let Some(waiting) = self.waiting.remove(&ticket) {
@@ -209,7 +212,7 @@ impl<O> Proposals<O> {
         }
     }
 
-    /// Fails all.
+    /// Fails all pending proposals.
     pub(crate) fn fail(&mut self, why: &Unavailable) {
         self.held.clear();
         self.placed.clear();

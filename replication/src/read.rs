@@ -1,6 +1,7 @@
-//! Linearizable reads by ReadIndex. All who wait when a round begins share it; whoever comes later
-//! waits for the next, since the index of a round says nothing of writes acknowledged after its
-//! beginning. One round is under way at a time.
+//! Linearizable reads with Raft's ReadIndex.
+//!
+//! One round runs at a time, shared by all reads that were waiting when it began. A later read must wait for the next
+//! round, because a round's index does not cover writes acknowledged after the round began.
 
 use std::mem;
 
@@ -11,24 +12,24 @@ use crate::{
 
 struct Waiting {
     answer: Answer<LogIndex>,
-    /// In ticks.
+    /// The tick at which the read times out.
     deadline: u64,
 }
 
 struct Round {
     number: u64,
-    /// In ticks.
+    /// The tick at which the round began.
     begun: u64,
     readers: Vec<Waiting>,
 }
 
-/// The reads of this node that have no answer yet.
+/// This node's reads that are waiting for a response.
 pub(crate) struct Reads {
     origin: Origin,
     rounds: u64,
     waiting: Vec<Waiting>,
     round: Option<Round>,
-    /// Rounds that ended with an index that is not applied here yet.
+    /// Finished rounds whose index this node has not applied yet.
     behind: Vec<(LogIndex, Vec<Waiting>)>,
 }
 
@@ -49,12 +50,12 @@ impl Reads {
         self.waiting.len() + round + behind
     }
 
-    /// Takes a read; it waits until `deadline` (in ticks).
+    /// Queues a read that times out at the tick `deadline`.
     pub(crate) fn hold(&mut self, answer: Answer<LogIndex>, deadline: u64) {
         self.waiting.push(Waiting { answer, deadline });
     }
 
-    /// Begins a round, if somebody waits and none is under way. Returns its context for Raft.
+    /// Begins a round if reads are waiting and no round is in progress. Returns the round's context for Raft.
     pub(crate) fn begin(&mut self, now: u64) -> Option<Vec<u8>> {
         if self.waiting.is_empty() || self.round.is_some() {
             return None;
@@ -70,7 +71,7 @@ impl Reads {
         Some(context)
     }
 
-    /// A round has ended: its readers may be answered once `index` is applied.
+    /// Finishes the round with this context. Its reads complete once `index` is applied.
     pub(crate) fn ended(&mut self, context: &[u8], index: LogIndex) {
         let number = self.origin.read(context);
         if let Some(round) = self.round.take_if(|round| Some(round.number) == number) {
@@ -78,24 +79,25 @@ impl Reads {
         }
     }
 
-    /// Answers those whose index is applied.
+    /// Completes the reads whose index is at most `applied`.
     pub(crate) fn applied(&mut self, applied: LogIndex) {
         for (_, readers) in self.behind.extract_if(.., |(index, _)| *index <= applied) {
             for reader in readers {
-                // Nobody may be waiting any more.
+                // The caller may have stopped waiting.
                 let _ = reader.answer.send(Ok(applied));
             }
         }
     }
 
-    /// The round may have been lost on the way, or with its leader: its readers join the next.
+    /// Abandons the current round and queues its reads for the next one. Used when a message may have been lost or the
+    /// leader has changed.
     pub(crate) fn restart(&mut self) {
         if let Some(round) = self.round.take() {
             self.waiting.extend(round.readers);
         }
     }
 
-    /// Gives a round up that began `patience` ticks ago, and fails the reads whose time has come.
+    /// Abandons a round that is at least `patience` ticks old, and fails the reads whose deadline has passed.
     pub(crate) fn tick(&mut self, now: u64, patience: u64, why: &Unavailable) {
         if self
             .round
@@ -115,7 +117,7 @@ impl Reads {
         }
     }
 
-    /// Fails all.
+    /// Fails all pending reads.
     pub(crate) fn fail(&mut self, why: &Unavailable) {
         self.restart();
         let behind = self.behind.drain(..).flat_map(|(_, readers)| readers);

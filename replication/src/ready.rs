@@ -1,13 +1,13 @@
-//! One Ready of Raft, in its one right order:
+//! Processes one `Ready` from raft-rs. The steps must run in this order:
 //!
-//! 1. messages that need nothing durable go out (a leader's appends: the followers write while
-//!    this node does);
-//! 2. a snapshot is installed;
-//! 3. entries and hard state become durable, in one frame. A moved commit index alone need not:
-//!    it goes with the next frame, and what the machine applied counts as committed at a restart;
-//! 4. messages that speak of what is durable now go out (votes, acknowledgements);
-//! 5. the Ready is advanced, which yields what was committed by it;
-//! 6. everything committed is applied, and who waits is answered.
+//! 1. Send the messages that do not depend on durable state. These are a leader's appends, so followers write in
+//!    parallel with the leader.
+//! 2. Install a snapshot, if there is one.
+//! 3. Write entries and hard state durably, in one frame. A change of only the commit index waits for the next frame,
+//!    because everything that the state machine has applied counts as committed after a restart.
+//! 4. Send the messages that depend on that write (votes, acknowledgements).
+//! 5. Advance the `Ready`, which yields the entries that it has committed.
+//! 6. Apply all committed entries and respond to the waiting callers.
 
 use bytes::Bytes;
 use protobuf::Message as _;
@@ -32,7 +32,7 @@ fn fault(what: &'static str, cause: impl ToString) -> Fault {
 }
 
 impl<M: StateMachine> Core<M> {
-    /// Handles what Raft has ready.
+    /// Processes Raft's next `Ready`: sends, persists and applies its contents.
     pub(crate) fn handle_ready(&mut self) -> Result<(), Fault> {
         let mut ready = self.raw.ready();
         let messages = ready.take_messages();
@@ -47,7 +47,7 @@ impl<M: StateMachine> Core<M> {
                 raft.leads = soft.raft_state == StateRole::Leader,
                 "the leader changed"
             );
-            // A round of reads dies with the leader that knew of it.
+            // A read round does not survive a change of leader.
             self.reads.restart();
         }
         for state in ready.take_read_states() {
@@ -93,7 +93,8 @@ impl<M: StateMachine> Core<M> {
         Ok(())
     }
 
-    /// Replaces the machine by a snapshot. The log follows in the frame of this Ready.
+    /// Replaces the state machine's contents with a snapshot. The log is reset afterwards, in the frame for the same
+    /// `Ready`.
     fn install(&mut self, snapshot: &Snapshot) -> Result<(), Fault> {
         let index = snapshot.get_metadata().index;
         tracing::info!(raft.index = index, "installing a snapshot");
@@ -103,7 +104,7 @@ impl<M: StateMachine> Core<M> {
             self.raw.mut_store().begin_install(snapshot)?;
         }
         self.machine.restore(index, data.snapshot.as_ref())?;
-        // Those may be part of the snapshot; their outcomes are not.
+        // The snapshot may include these proposals, but their outcomes are unknown.
         self.proposals.passed(index, &Unavailable::Timeout);
         Ok(())
     }
@@ -121,7 +122,7 @@ impl<M: StateMachine> Core<M> {
                     self.apply_change(&entry)?;
                     Bytes::new()
                 }
-                // No version of this program proposes these.
+                // No version of Glimpse proposes this type of entry.
                 EntryType::EntryConfChange => {
                     return Err(fault(
                         "changing the membership",
@@ -155,14 +156,15 @@ impl<M: StateMachine> Core<M> {
         self.machine.settle()
     }
 
-    /// The new membership is durable before the machine passes its entry: a machine that is
-    /// durable beyond it would never see the change again.
+    /// Applies a membership change and writes the new membership to the log. It must be durable before the state
+    /// machine passes the entry: after a checkpoint beyond it, the change would never be replayed.
     fn apply_change(&mut self, entry: &Entry) -> Result<(), Fault> {
         let change = ConfChangeV2::parse_from_bytes(&entry.data)
             .map_err(|error| fault("reading a change of membership", error))?;
         match self.raw.apply_conf_change(&change) {
             Ok(members) => {
-                // Raft has it lead on, and drop every proposal.
+                // raft-rs lets a leader that is no longer a voter keep leading and drop every proposal, so step down
+                // here.
                 let raft = &mut self.raw.raft;
                 if raft.state == StateRole::Leader && !raft.prs().conf().voters().contains(raft.id)
                 {
@@ -175,7 +177,7 @@ impl<M: StateMachine> Core<M> {
                 let members = Record::Membership(entry.index, members);
                 self.raw.mut_store().append(vec![members])
             }
-            // Every node refuses the same changes.
+            // Ignoring an invalid change is safe, because every node rejects the same changes.
             Err(error) => {
                 tracing::warn!(raft.index = entry.index, %error, "refused a change of membership");
                 Ok(())

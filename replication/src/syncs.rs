@@ -1,5 +1,5 @@
-//! How long a disk takes to make things durable: what each write waits for, and the first thing to look at where a
-//! cluster is slow.
+//! Measures the log's fsync latency. Every write waits for an fsync, so this is the first thing to check when a cluster
+//! is slow.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
@@ -8,10 +8,10 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// The slowest one is told for between so long and twice that.
+/// The slowest fsync is reported for between one and two windows of this length.
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// The fsyncs of a log.
+/// Statistics of a log's fsyncs.
 #[derive(Debug, Default)]
 pub struct Syncs {
     count: AtomicU64,
@@ -27,12 +27,12 @@ struct Slowest {
 }
 
 impl Slowest {
-    /// Begins another window where this one is over.
+    /// Starts a new window if the current one has ended.
     fn turn(&mut self, now: Instant) {
         let since = *self.since.get_or_insert(now);
         let age = now.saturating_duration_since(since);
         if age >= WINDOW {
-            // Nothing was written for a whole window: that is forgotten too.
+            // If a whole further window has passed without writes, discard the old maximum too.
             let last = if age < 2 * WINDOW {
                 self.now
             } else {
@@ -48,7 +48,7 @@ impl Slowest {
 }
 
 impl Syncs {
-    /// Times one.
+    /// Runs `sync` and records its duration.
     pub(crate) fn time<T>(&self, sync: impl FnOnce() -> T) -> T {
         let begun = Instant::now();
         let done = sync();
@@ -66,17 +66,17 @@ impl Syncs {
         slowest.now = slowest.now.max(took);
     }
 
-    /// How many there were.
+    /// Returns the number of fsyncs so far.
     pub fn count(&self) -> u64 {
         self.count.load(Relaxed)
     }
 
-    /// How long they took together.
+    /// Returns the total duration of all fsyncs so far.
     pub fn total(&self) -> Duration {
         Duration::from_micros(self.micros.load(Relaxed))
     }
 
-    /// The slowest one of the last seconds.
+    /// Returns the duration of the slowest fsync in the current and the previous window.
     pub fn slowest(&self) -> Duration {
         let mut slowest = self.slowest.lock();
         slowest.turn(Instant::now());

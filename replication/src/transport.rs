@@ -1,14 +1,14 @@
-//! How messages reach peers: send and forget.
+//! The interface for sending Raft messages and snapshots to peers. Delivery is not guaranteed.
 
 use std::{
     fmt, io,
     sync::{Arc, Weak},
 };
 
-/// The state of a machine at one index, whatever is written later. It may be large: it is read in pieces, and
-/// travels beside the message that speaks of it.
+/// The state of a state machine at one index, unaffected by later writes. It may be large, so it is streamed separately
+/// from the Raft message that announces it.
 pub trait Snapshot: Send + Sync + 'static {
-    /// Reads it from its beginning; the same bytes each time.
+    /// Returns a reader positioned at the start. Every reader yields the same bytes.
     fn read(&self) -> io::Result<Box<dyn io::Read + Send + '_>>;
 }
 
@@ -18,16 +18,16 @@ impl Snapshot for Vec<u8> {
     }
 }
 
-/// A snapshot that goes with a message. It counts as under way for as long as there is a clone of it.
+/// A snapshot attached to a message. Its transfer counts as in progress while this value or a clone of it exists.
 #[derive(Clone)]
 pub struct Attached {
-    /// What is sent.
+    /// The snapshot's data.
     pub snapshot: Arc<dyn Snapshot>,
     under_way: Arc<()>,
 }
 
 impl Attached {
-    /// For one message.
+    /// Wraps a snapshot for sending with one message.
     pub fn new(snapshot: Arc<dyn Snapshot>) -> Self {
         Self {
             snapshot,
@@ -35,7 +35,7 @@ impl Attached {
         }
     }
 
-    /// What is there for as long as this or a clone is.
+    /// Returns a weak reference that stays alive while this value or a clone of it exists.
     pub(crate) fn watch(&self) -> Weak<()> {
         Arc::downgrade(&self.under_way)
     }
@@ -56,19 +56,20 @@ pub struct Message {
     pub to: u64,
     /// The encoded message.
     pub body: Vec<u8>,
-    /// Whether the sender must not have it wait behind large ones: a heartbeat, a vote. Nothing to the receiver.
+    /// Whether the sender must not queue this message behind large ones, as for a heartbeat or a vote. The receiver
+    /// ignores this flag.
     pub urgent: bool,
-    /// What the receiver is to put in place of its state. Without it such a message is dropped.
+    /// For a snapshot message, the data that replaces the receiver's state. A snapshot message without data is dropped.
     pub snapshot: Option<Attached>,
 }
 
-/// May lose messages, never blocks.
+/// Sends messages to peers. An implementation may lose messages, but must never block.
 pub trait Transport: Send + 'static {
-    /// Sends.
+    /// Sends each message to its receiver without waiting for delivery.
     fn send(&mut self, messages: Vec<Message>);
 }
 
-/// The transport of a group of one: there is nobody to send to.
+/// The transport for a group with one member. It discards all messages.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoPeers;
 

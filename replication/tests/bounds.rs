@@ -1,4 +1,4 @@
-//! What the log holds is bounded by bytes, on disk and in memory, however large the commands are.
+//! Tests that the log's size on disk and in memory is limited in bytes, however large the commands are.
 
 use std::sync::Arc;
 

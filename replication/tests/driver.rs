@@ -1,4 +1,4 @@
-//! The group on its thread, on a real disk.
+//! Tests of the group running on its own thread with a real disk.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -59,7 +59,7 @@ async fn a_proposal_is_applied_and_read_back_after_a_restart() {
     assert_eq!(machine.applied_index(), machine.durable_index());
 }
 
-/// A list that waits in `apply` until it is let go, and then may break.
+/// A list state machine that blocks in `apply` while the gate is locked, and can then fail.
 struct Gated {
     list: ListMachine,
     gate: Arc<Mutex<()>>,
@@ -143,7 +143,7 @@ async fn at_the_bound_of_the_queue_more_is_refused_and_what_waits_is_answered() 
     } = gated(bound, None);
     let closed = gate.try_lock_owned().unwrap();
     let tasks: Vec<_> = (0..40).map(|number| propose(&group, number)).collect();
-    // The refused are answered at once; the others cannot be.
+    // Rejected proposals complete at once. The others cannot complete while the gate is locked.
     let mut refused = 0;
     let mut waiting = Vec::new();
     while refused < 20 {
@@ -160,9 +160,9 @@ async fn at_the_bound_of_the_queue_more_is_refused_and_what_waits_is_answered() 
         }
     }
     assert!(waiting.is_empty(), "{waiting:?}");
-    // Eight in the queue; and as many more as the thread had taken before.
+    // The queue holds eight, plus those that the thread had already taken.
     assert!(answered >= 8 && overloaded >= 20, "{answered} {overloaded}");
-    // The thread counts those that it has answered until it takes the next.
+    // Completed proposals count against the limit until the thread's next turn, so retry.
     let later = async {
         while group.propose(Bytes::from_static(b"later")).await.is_err() {
             tokio::task::yield_now().await;
@@ -187,7 +187,7 @@ async fn a_call_gives_up_in_time_and_the_abandoned_command_is_still_applied() {
     let closed = gate.try_lock_owned().unwrap();
     let given_up = group.propose(Bytes::from_static(b"slow")).await;
     assert!(matches!(given_up, Err(Unavailable::Timeout)));
-    // Reads do not wait for the disk: nobody was told of the command.
+    // The read does not wait for the stalled command, because that was never acknowledged.
     group.read_index().await.unwrap();
     drop(closed);
     group.stop().await.unwrap();
@@ -330,7 +330,7 @@ async fn reads_see_what_was_acknowledged_before_them() {
     }
 }
 
-/// Not a test of anything: prints what a proposal costs here.
+/// Prints the cost of a proposal on this machine. This is a benchmark and asserts nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "prints timings"]
 async fn timings() {

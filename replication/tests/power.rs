@@ -1,6 +1,7 @@
-//! The log of a group of one under power cuts: at every operation of a scripted run, and at random
-//! ones of runs that are cut again and again, during recovery too. `GLIMPSE_CRASH_POINTS` sets how
-//! many random ones.
+//! Tests the log of a single-member group under power failures.
+//!
+//! Power is cut at every operation of a scripted run, and repeatedly at random operations of other runs, including
+//! during recovery. `GLIMPSE_CRASH_POINTS` sets the number of random points.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -15,13 +16,13 @@ use glimpse_replication::{
 };
 use tokio::sync::oneshot;
 
-/// A group of one, and all that was ever proposed to it.
+/// The storage of a single-member group, and every command ever proposed to it.
 struct Bench {
     disk: SimDisk,
     durable: Durable,
-    /// In the order proposed.
+    /// All commands in the order in which they were proposed.
     proposed: Vec<Vec<u8>>,
-    /// Which of them were acknowledged.
+    /// Indexes into the proposed commands of those that were acknowledged.
     acknowledged: Vec<usize>,
     random: Random,
 }
@@ -57,7 +58,7 @@ impl Bench {
         })
     }
 
-    /// Proposes a handful of commands, some of them large, and does what follows.
+    /// Proposes a few commands, some of them large, and steps the core.
     fn round(&mut self, core: &mut Core<ListMachine>) -> Result<(), Fault> {
         let mut answers = Vec::new();
         for _ in 0..=self.random.below(6) {
@@ -87,8 +88,8 @@ impl Bench {
         result
     }
 
-    /// What the machine holds must be among what was proposed, in order, whole, once; and hold
-    /// all that was acknowledged.
+    /// Asserts that every applied command was proposed and appears intact, once and in order, and that every
+    /// acknowledged command was applied.
     fn check(&self, commands: &[(LogIndex, Vec<u8>)]) {
         let mut proposed = self.proposed.iter().enumerate();
         let mut held = std::collections::BTreeSet::new();
@@ -108,7 +109,7 @@ impl Bench {
         }
     }
 
-    /// Opens the group again and again until the power stays on, and checks it.
+    /// Reopens the group until a startup completes without another power failure, and then checks its commands.
     fn recover(&mut self) -> Core<ListMachine> {
         loop {
             assert!(self.disk.is_off());
@@ -140,7 +141,7 @@ impl Bench {
 
 const ROUNDS: u64 = 30;
 
-/// The scripted run, cut at one operation. `false` if it ended before.
+/// Runs the script with a power failure at operation `cut`. Returns false if the script ends before that operation.
 fn scripted(seed: u64, cut: u64) -> bool {
     let mut bench = Bench::new(seed);
     bench.disk.cut_at(cut);
@@ -191,7 +192,7 @@ fn cuts_again_and_again_lose_nothing_acknowledged() {
             core = bench.recover();
         }
         assert!(bench.acknowledged.len() > 10);
-        // The log stays short: what is durable elsewhere is removed.
+        // The log stays short, because checkpointed entries are removed.
         while !bench.rounds(&mut core, 60) {
             core = bench.recover();
         }
@@ -213,7 +214,7 @@ fn after_a_failed_write_or_fsync_nothing_more_is_acknowledged() {
             }
             failed += 1;
             let acknowledged = bench.acknowledged.len();
-            // Whoever asks again is refused, although the disk would write again.
+            // Later proposals are rejected too, although the disk works again.
             assert!(bench.round(&mut core).is_err());
             assert_eq!(bench.acknowledged.len(), acknowledged);
             break;
@@ -246,7 +247,7 @@ fn a_full_disk_refuses_writes_and_is_read_and_started_again() {
         })
         .unwrap()
     };
-    // Whatever becomes free is taken by someone else.
+    // Simulates another program that takes all space that becomes free.
     let fill = || {
         let used: usize = disk.image().values().map(Vec::len).sum();
         disk.set_capacity(Some(used));

@@ -1,5 +1,5 @@
-//! Whole clusters from one seed: proposals, reads, partitions, lost messages, power cuts. After
-//! each run all faults are removed and the cluster must heal.
+//! Simulates whole clusters from one seed, with proposals, reads, partitions, lost messages and power failures. After
+//! each run all faults are removed, and the cluster must recover.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -12,12 +12,12 @@ use glimpse_replication::{
 };
 use tokio::sync::oneshot::error::TryRecvError;
 
-/// What is known of a command.
+/// What the client knows about a command's result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fate {
     Waiting,
     Acknowledged(LogIndex),
-    /// It was said that it will never be applied.
+    /// The client was told that the command will never be applied.
     Refused,
     Unknown,
 }
@@ -26,13 +26,14 @@ struct Client {
     cluster: Cluster<ListMachine>,
     fates: Vec<Fate>,
     proposals: Vec<(usize, Answered<LogIndex>)>,
-    /// With the highest index acknowledged before it began.
+    /// Pending reads, each with the highest index acknowledged before it began.
     reads: Vec<(LogIndex, Answered<LogIndex>)>,
     acknowledged: LogIndex,
     reads_answered: usize,
-    /// Whether members come and go.
+    /// Whether the run includes membership changes.
     moves: bool,
-    /// What becomes of them shows in the end; but who gives up is not heard.
+    /// Pending membership changes. Their results are checked only at the end, but the receivers must be kept: a
+    /// proposal whose receiver was dropped is skipped.
     changes: Vec<Answered<LogIndex>>,
 }
 
@@ -62,7 +63,7 @@ impl Client {
         }
     }
 
-    /// Makes a random node a voter, a learner, or no member, or asks another one to lead.
+    /// Makes a random node a voter or a learner, removes it, or transfers leadership to it.
     fn move_members(&mut self) {
         let size = self.cluster.members.len() as u64;
         let [at, id, other] = [(); 3].map(|()| 1 + self.cluster.random.below(size));
@@ -86,7 +87,7 @@ impl Client {
             .extend(self.cluster.change_members(at, &change));
     }
 
-    /// All nodes vote, and no change is on its way that would end that.
+    /// Returns true if all nodes are voters and no membership change is pending.
     fn is_whole(&mut self) -> bool {
         self.changes
             .retain_mut(|answered| matches!(answered.try_recv(), Err(TryRecvError::Empty)));
@@ -177,7 +178,7 @@ impl Client {
             });
     }
 
-    /// One thing that a cluster must bear.
+    /// Injects or removes one random fault, or changes the membership.
     fn trouble(&mut self) {
         let size = self.cluster.members.len() as u64;
         let id = 1 + self.cluster.random.below(size);
@@ -194,7 +195,7 @@ impl Client {
             3 => self.cluster.delay = 1 + self.cluster.random.below(8),
             4 | 5 => self.cluster.heal(),
             6 => {
-                // In the midst of things: during one of the next operations of its disk.
+                // Cut the power during one of the disk's next operations.
                 let soon = self.cluster.random.below(30);
                 let disk = &self.cluster.members[&id].disk;
                 disk.cut_at(disk.operations() + soon);
@@ -233,7 +234,7 @@ impl Client {
         }
     }
 
-    /// Removes all faults, waits until the nodes agree, and checks what was promised.
+    /// Removes all faults, waits until the nodes agree, and checks the guarantees given to the client.
     fn settle(&mut self) -> Vec<(LogIndex, Vec<u8>)> {
         self.cluster.heal();
         for member in self.cluster.members.values() {
@@ -373,7 +374,7 @@ fn a_leader_hands_over_to_who_has_the_whole_log() {
     while client.cluster.leader().is_none_or(|leader| leader == old) {
         client.step();
         steps += 1;
-        // Without a wait for an election.
+        // The transfer must not wait for an election timeout.
         assert!(steps < 8, "nobody takes over");
     }
     client.settle();

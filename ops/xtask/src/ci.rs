@@ -30,7 +30,7 @@ struct Candidate {
     record: Record,
 }
 
-/// Returns true if no stage failed. With `dry_run` it prints the order and runs nothing.
+/// Runs the stages of one CI run, and returns true if none failed. With `dry_run`, prints their order and runs nothing.
 pub(crate) fn run(workspace: &Workspace, time: Duration, gaps: &[String], dry_run: bool) -> bool {
     let (start, root) = (Instant::now(), &workspace.root);
     let mut runner = Runner::new(workspace, Budget::Usual, gaps);
@@ -102,8 +102,8 @@ fn covers(stage: &Stage, file: &str) -> bool {
 }
 
 impl Candidate {
-    /// The recorded time with a margin of a fifth, or else the estimate in the list of stages. The recorded time counts as at
-    /// most twice that estimate; otherwise one slow run could defer the stage for ever.
+    /// Returns the recorded run time plus 20%, or the estimate from the stage list if there is no record. The result
+    /// from a record is capped at twice the estimate; otherwise one slow run could defer the stage forever.
     fn expected_time(&self) -> Duration {
         let estimate = self.stage.seconds;
         Duration::from_secs(match (self.record.seconds, self.record.passed_at) {

@@ -1,4 +1,4 @@
-//! Stage `clients`: the clients people use, against a running node.
+//! Stage `clients`: runs real client programs against a running node.
 
 use std::ffi::OsStr;
 
@@ -10,7 +10,8 @@ use crate::{
     workspace::Workspace,
 };
 
-/// The Python clients from an environment of their own, a browser, and QEMU's tools.
+/// Tests the Python clients (from their own virtual environment), a browser and QEMU's tools. A missing browser or QEMU
+/// is reported as a gap.
 pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     workspace.build()?;
     let programs = tools::clients(workspace)?;
@@ -39,14 +40,14 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, Str
     }
 }
 
-/// QEMU's tools, which are on this `PATH`.
+/// Runs the tests that need QEMU's tools. `path` is a value for `PATH` that includes those tools.
 fn qemu(workspace: &Workspace, path: &OsStr) -> Result<(), String> {
     let mut reads = black_box(workspace);
     reads
         .args(["--test", "clients", "qemu_", "--", "--include-ignored"])
         .env("PATH", path);
     command::run_tests(&mut reads, 1, &[])?;
-    // The format inspector on what QEMU really writes.
+    // Run the format inspector on images that QEMU itself has written.
     let mut formats = workspace.cargo();
     formats
         .args(["test", "--workspace", "--lib"])

@@ -1,4 +1,5 @@
-//! Running other programs: what was run is printed, a failure is an error that names it.
+//! Helpers that run other programs. A failure becomes an error that names the command. Commands that write to the
+//! terminal are printed before they start.
 
 use std::{
     io::{BufRead as _, BufReader},
@@ -7,7 +8,7 @@ use std::{
 
 use crate::leaks;
 
-/// Runs to the end with the terminal as output; an exit other than 0 is an error.
+/// Runs the command to completion with its output on the terminal. A non-zero exit status is an error.
 pub(crate) fn run(command: &mut Command) -> Result<(), String> {
     println!("+ {}", line(command));
     let status = leaks::mark(command)
@@ -21,19 +22,19 @@ pub(crate) fn run(command: &mut Command) -> Result<(), String> {
     }
 }
 
-/// The same for a program that is soon over: what it writes to standard error is part of the error, and so of the last table.
+/// Runs a short command and captures its standard error. On failure that text is part of the error, so it appears in
+/// the final table.
 pub(crate) fn run_quoting(command: &mut Command) -> Result<(), String> {
     println!("+ {}", line(command));
     output(command.stdout(Stdio::inherit())).map(drop)
 }
 
-/// Lines of what failed tests said that are repeated with the error, and characters of each: whoever reads the end of a
-/// long output finds them there.
+/// How much output of failed tests is repeated in the error: the number of lines, and the characters per line. This
+/// makes a failure visible at the end of a long log.
 const LAST_WORDS: (usize, usize) = (60, 300);
 
-/// Runs `cargo test`; an error also when fewer tests passed than `at_least`, or when one of the
-/// `parts` is in the name of none: a choice of tests by name that matches none would else pass for
-/// ever.
+/// Runs a `cargo test` command. Also fails if fewer than `at_least` tests passed, or if one of `parts` occurs in no
+/// test's name. Otherwise a name filter that matches nothing would pass unnoticed.
 pub(crate) fn run_tests(
     command: &mut Command,
     at_least: usize,
@@ -83,13 +84,15 @@ pub(crate) fn run_tests(
     Ok(())
 }
 
-/// Such lines would leave no room for the node's log, which comes after them.
+/// Returns true for a line of a backtrace. Error messages omit these lines to leave room for the node's log, which
+/// follows them.
 fn is_of_backtrace(text: &str) -> bool {
     let first = text.split([' ', ':']).find(|word| !word.is_empty());
     text.starts_with("  ") && first.is_some_and(|word| word == "at" || word.parse::<u32>().is_ok())
 }
 
-/// The count in a line such as `test result: ok. 5 passed; 0 failed; ...`.
+/// Returns the number of passed tests in a line such as `test result: ok. 5 passed; 0 failed; ...`, or 0 for any other
+/// line.
 fn passed_in(text: &str) -> usize {
     let Some((before, _)) = text.split_once(" passed;") else {
         return 0;
@@ -104,7 +107,8 @@ fn passed_in(text: &str) -> usize {
         .unwrap_or(0)
 }
 
-/// Runs to the end and returns what it printed; an exit other than 0 is an error with its last words.
+/// Runs the command to completion and returns its standard output. A non-zero exit status is an error that includes the
+/// standard error output.
 pub(crate) fn output(command: &mut Command) -> Result<String, String> {
     let output = leaks::mark(command)
         .stdin(Stdio::null())

@@ -1,6 +1,6 @@
-//! Stage `consumers`: real programs do their image work against nodes behind a real HAProxy and Keystone.
+//! Stage `consumers`: real programs that use the Image API run against nodes behind a real HAProxy and Keystone.
 //!
-//! This module installs the programs. `tests/consumers` starts the servers and has the tests.
+//! This module installs the programs. `tests/consumers` starts the servers and contains the tests.
 
 use std::{
     path::{Path, PathBuf},
@@ -14,7 +14,7 @@ use crate::{
     workspace::Workspace,
 };
 
-/// The services whose code the tests call, and what the tests themselves import.
+/// Python packages: the OpenStack services whose code the tests call, and the tests' own dependencies.
 const SERVICES: &[&str] = &[
     "nova==34.0.0",
     "cinder==29.0.0",
@@ -34,7 +34,7 @@ const AUTOMATION: &[&str] = &[
     "openstack-image-manager==0.20261007.0",
 ];
 
-/// Packages of conda-forge, for programs that Debian does not have.
+/// conda-forge packages for programs that Debian does not have.
 const CONDA: &[&str] = &[
     "mysql-server=8.4.2",
     "opentofu=1.11.5",
@@ -83,7 +83,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     ))
 }
 
-/// Installs [`CONDA`] below the target directory unless it is there, and returns the prefix.
+/// Installs [`CONDA`] under the target directory unless it is already installed, and returns the installation prefix.
 fn install_conda_packages(workspace: &Workspace) -> Result<PathBuf, String> {
     let _lock = workspace.lock("conda-consumers")?;
     let prefix = workspace.target.join("conda-consumers");
@@ -91,7 +91,7 @@ fn install_conda_packages(workspace: &Workspace) -> Result<PathBuf, String> {
     if std::fs::read_to_string(&installed).is_ok_and(|there| there == wanted) {
         return Ok(prefix);
     }
-    // micromamba refuses a directory that an interrupted installation has left.
+    // micromamba refuses to install into a directory left by an interrupted installation.
     std::fs::remove_dir_all(&prefix).ok();
     let mut create = Command::new("micromamba");
     create

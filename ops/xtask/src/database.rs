@@ -11,7 +11,7 @@ use crate::{
     workspace::Workspace,
 };
 
-/// Areas of the API's tests that are mostly about what the registry keeps.
+/// Modules of the API tests that mainly exercise the metadata backend.
 const AREAS: &[&str] = &[
     "actions::",
     "create::",
@@ -23,27 +23,28 @@ const AREAS: &[&str] = &[
     "tags::",
     "tasks::",
 ];
-/// Those of them for Galera, where each test's tables take long to make.
+/// A subset of the API test modules for Galera, where creating each test's tables is slow.
 const FEW_AREAS: &[&str] = &["etag::", "members::", "tags::"];
 
-/// Tests of the API that are about the log, the tables or the data directory of a replicated registry.
+/// API tests that depend on the log, tables or data directory of the replicated backend. They are skipped on SQL
+/// backends.
 const OF_THE_REPLICATED: &[&str] = &[
     "backup::a_new_cluster_",
     "a_byte_flipped_in_the_tables",
     "what_keeps_a_node_from_starting",
     "a_lost_registry_is_refused",
-    // A node that began alone is joined.
+    // These tests join new nodes to a node that started standalone.
     "a_node_that_began_alone_grows",
     "what_a_node_had_alone_is_copied",
     "what_a_node_has_from_the_time_when_it_was_alone",
-    // In a database a location keeps the name of its store, by which Glance knows it.
+    // In a SQL database a location keeps its store's name, because Glance identifies the store by that name.
     "a_store_under_another_name_is_told",
 ];
 
-/// Tests of it with names that differ in case alone, which the keys of MySQL take for the same.
+/// API tests that use names differing only in case. They are skipped on MySQL, whose keys treat such names as equal.
 const OF_CASE: &[&str] = &["tags_are_made_shown_renamed_and_removed_one_by_one"];
 
-/// A MariaDB of so many servers, for as long as this lives.
+/// Starts the given number of MariaDB servers. They run until the returned value is dropped.
 pub(crate) fn mariadb(workspace: &Workspace, servers: &str) -> Result<Servers, String> {
     let settings = [("MARIADB_PORT", "10500"), ("MARIADB_NODES", servers)];
     Servers::start(workspace, &["tests/servers/mariadb.sh"], &settings)
@@ -54,7 +55,7 @@ fn root_gap() -> Option<Outcome> {
     (!rustix::process::geteuid().is_root()).then(|| Outcome::gap("database", reason))
 }
 
-/// `cargo test` of one test program against these servers.
+/// Returns a `cargo test` command that runs one test binary against `servers`.
 fn tests(workspace: &Workspace, servers: &Servers, program: &str, threads: &str) -> Command {
     let mut tests = black_box(workspace);
     tests

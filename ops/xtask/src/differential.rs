@@ -1,6 +1,8 @@
-//! Stage `differential`: the same generated requests to the reference service and to the node, answers
-//! compared; `tests/differential` has the generator and the list of differences that are meant. The load harness, which is
-//! for any service of that API, is let loose on the reference as well, and images are replicated from it and to it.
+//! Stage `differential`: sends the same generated requests to Glance and to a node, and compares the responses.
+//!
+//! `tests/differential` contains the generator and the list of intended differences. The stage also replicates images
+//! from and to Glance, and runs the load harness against Glance, because the harness must work with any Image API
+//! service.
 
 use std::process::Command;
 
@@ -11,11 +13,11 @@ use crate::{
     workspace::Workspace,
 };
 
-/// Further seeds that `--full` runs. The first, that of the script, is the one whose every line of
-/// `differences.toml` must be met.
+/// Additional seeds that `--full` runs. Only the first seed, which is the script's default, must trigger every entry of
+/// `differences.toml`.
 const MORE_SEEDS: std::ops::RangeInclusive<u32> = 2..=10;
 
-/// Installs the reference below the target directory and runs the comparison.
+/// Installs Glance under the target directory and runs the comparison.
 pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
     workspace.build()?;
     let venv = tools::reference(workspace)?;

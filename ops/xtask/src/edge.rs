@@ -1,4 +1,4 @@
-//! Stage `edge`: an edge before upstreams that are the real thing, asked with real tokens and by the real clients.
+//! Stage `edge`: tests an edge in front of real upstream servers, with real tokens and real clients.
 
 use std::process::Command;
 
@@ -10,12 +10,12 @@ use crate::{
     workspace::Workspace,
 };
 
-/// Before the reference service, a node and nginx; `--full`: Tempest too, with and without the edge.
+/// Tests an edge in front of Glance, a node and nginx. With `--full`, also runs Tempest with and without the edge.
 pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
     tools::program("nginx", "nginx-light")?;
     let reference = tools::reference(workspace)?;
     let mut tests = beside_keystone(workspace)?;
-    // They mostly wait for the servers.
+    // Use four threads, because these tests mostly wait for the servers.
     tests
         .args(["--test", "edge", "--", "--include-ignored"])
         .args(["--test-threads", "4"])

@@ -9,7 +9,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-/// What is known of a stage. The default is a stage that has never run here.
+/// The recorded history of one stage. The default value describes a stage that has never run on this machine.
 #[derive(Clone, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(crate) struct Record {
@@ -17,9 +17,9 @@ pub(crate) struct Record {
     pub(crate) failed: bool,
     /// When the stage last passed, in seconds since 1970.
     pub(crate) passed_at: Option<u64>,
-    /// The commit that was checked out when it last passed.
+    /// The commit that was checked out when the stage last passed.
     pub(crate) commit: Option<String>,
-    /// Its last run time. The first run is not counted, because it includes the installation of tools.
+    /// The stage's last run time. The first run is not counted, because it includes the installation of tools.
     pub(crate) seconds: Option<u64>,
 }
 
@@ -29,7 +29,7 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// A missing or unreadable file gives an empty history, as on a new machine.
+    /// Loads the history from `path`. A missing or unreadable file gives an empty history, as on a new machine.
     pub(crate) fn load(path: PathBuf) -> Self {
         let text = fs::read(&path).unwrap_or_default();
         let records = serde_json::from_slice(&text).unwrap_or_default();
@@ -40,7 +40,7 @@ impl History {
         self.records.get(stage).cloned().unwrap_or_default()
     }
 
-    /// `took` is `None` where the run time should not be used as an estimate.
+    /// Records that `stage` passed. `took` is `None` if the run time should not be used as an estimate.
     pub(crate) fn record_pass(
         &mut self,
         stage: &str,

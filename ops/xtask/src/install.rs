@@ -26,7 +26,7 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome, Str
         .arg("--target-dir")
         .arg(folder.join("build"));
     let installed = command::run(&mut install);
-    // Cargo builds each commit under other names, so this directory would grow with every run.
+    // Cargo uses different artifact names for each commit, so this directory would grow with every run.
     std::fs::remove_dir_all(folder.join("build")).ok();
     installed?;
 

@@ -1,7 +1,7 @@
 //! Finds nodes that tests have left running.
 //!
-//! Every program that a stage runs gets an environment variable with this program's process id, and its nodes inherit it.
-//! That tells a leaked node from one that a developer has started.
+//! Every program that a stage runs gets an environment variable with xtask's process ID, and the nodes it starts
+//! inherit the variable. This distinguishes a leaked node from one that a developer has started.
 
 use std::{
     fs,
@@ -12,13 +12,14 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// The name of that variable. Tests remove variables that begin with `GLIMPSE_` from a node's environment.
+/// The environment variable that marks processes started by a stage. It has no `GLIMPSE_` prefix, because tests remove
+/// such variables from a node's environment.
 const MARKER: &str = "XTASK_PID";
 
 /// How long a node that has been killed may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Makes [`check`] find this program and the programs that it starts.
+/// Marks the command so that [`check`] finds its process and that process's descendants.
 pub(crate) fn mark(command: &mut Command) -> &mut Command {
     command.env(MARKER, std::process::id().to_string())
 }
@@ -71,7 +72,8 @@ mod tests {
 
     use super::*;
 
-    /// Waits for the shell's first output: `spawn` can return before `/proc` shows the new program's environment.
+    /// Starts the shell and waits for its first output, because `spawn` can return before `/proc` shows the new
+    /// program's environment.
     fn start(shell: &mut Command) -> Child {
         shell.args(["-c", "echo; read line; exit 0"]);
         shell.stdin(Stdio::piped()).stdout(Stdio::piped());

@@ -7,7 +7,7 @@ use crate::{
     workspace::Workspace,
 };
 
-/// rustfmt, the linters for scripts, and clippy with warnings denied.
+/// Runs rustfmt, the linters for scripts, and clippy with warnings denied.
 pub(crate) fn code(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     command::run(workspace.cargo().args(["fmt", "--all", "--check"]))?;
     scripts::lint(workspace)?;
@@ -19,7 +19,8 @@ pub(crate) fn code(workspace: &Workspace, _budget: Budget) -> Result<Outcome, St
         "--deny",
         "warnings",
     ]))?;
-    // The tests of schedules, which take the place of the others.
+    // The `shuttle` feature replaces the cache's normal tests with thread interleaving tests, so those need their own
+    // clippy run.
     command::run(workspace.cargo().args([
         "clippy",
         "--package",
@@ -34,7 +35,7 @@ pub(crate) fn code(workspace: &Workspace, _budget: Budget) -> Result<Outcome, St
     Ok(Outcome::Passed)
 }
 
-/// rustdoc with warnings denied.
+/// Runs rustdoc with warnings denied.
 pub(crate) fn docs(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     command::run(
         workspace
@@ -50,8 +51,8 @@ pub(crate) fn docs(workspace: &Workspace, _budget: Budget) -> Result<Outcome, St
     Ok(Outcome::Passed)
 }
 
-/// `cargo deny`. The advisories need a database fetched by git, which is not within reach
-/// everywhere; then, and only then, they are reported as not run. That gap is always allowed.
+/// Runs `cargo deny`. The advisory check needs a database that is fetched with git and is not reachable from every
+/// machine. The check is reported as a gap only if that fetch fails, and this gap is always allowed.
 pub(crate) fn deny(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     let deny = tools::cargo_deny(workspace)?;
     let check = |what: &[&str]| {

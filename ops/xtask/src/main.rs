@@ -161,7 +161,7 @@ fn print_stages() {
     }
 }
 
-/// Returns true if no stage failed.
+/// Runs the selected stages. Returns true if none failed.
 fn test(options: &Test) -> Result<bool, String> {
     let (stages, workspace) = (selected_stages(options)?, Workspace::find()?);
     let budget = if options.full {
@@ -191,7 +191,7 @@ fn selected_stages(options: &Test) -> Result<Vec<&'static Stage>, String> {
     Ok(STAGES.iter().filter(is_selected).collect())
 }
 
-/// Builds the node and the bench crate with profile `dist`, and runs one table of measurements.
+/// Builds the node and the bench crate with profile `dist`, and runs one table of benchmarks.
 fn bench(name: &str, quick: bool, rows: &[String]) -> Result<bool, String> {
     let workspace = Workspace::find()?;
     workspace.build_dist()?;

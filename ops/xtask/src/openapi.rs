@@ -1,5 +1,5 @@
-//! Stage `openapi`: the description of the API against a validator, and a running node against a
-//! fuzzer that makes its requests of that description.
+//! Stage `openapi`: checks the OpenAPI description with a validator, and tests a running node with a fuzzer that
+//! generates requests from that description.
 
 use crate::{
     command,
@@ -9,16 +9,16 @@ use crate::{
     workspace::Workspace,
 };
 
-/// Seconds of fuzzing, and with `--full`.
+/// Fuzzing time in seconds: by default, and with `--full`.
 const SECONDS: (u32, u32) = (120, 900);
 
-/// Installs both tools below the target directory and runs them.
+/// Installs the validator and the fuzzer under the target directory and runs them.
 pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
     workspace.build()?;
     let mut tests = black_box(workspace);
     let seconds = match budget {
         Budget::Usual => {
-            // The same requests each time: what fails here is the change's doing.
+            // A fixed seed sends the same requests in every run, so a failure is caused by the change under test.
             tests.env("GLIMPSE_FUZZ_SEED", "1");
             SECONDS.0
         }

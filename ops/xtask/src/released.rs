@@ -1,4 +1,5 @@
-//! Stage `released`: this build against the stored data and the interfaces of each release (`tests/released`).
+//! Stage `released`: checks that this build is compatible with the stored data and the interfaces of each release
+//! (`tests/released`).
 
 use std::process::Command;
 

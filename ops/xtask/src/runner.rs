@@ -53,7 +53,7 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// Runs the stage to its end.
+    /// Runs the stage to completion, checks for leaked processes and records the result.
     pub(crate) fn run(&mut self, stage: &'static Stage) {
         println!("\n=== {}: {}", stage.name, stage.description);
         if stage.kind != Kind::Stores {
@@ -67,7 +67,7 @@ impl<'a> Runner<'a> {
             (Ok(_), Err(leaks)) => Err(leaks),
             (Err(error), Err(leaks)) => Err(format!("{error}\n{leaks}")),
         };
-        // A stage with a part that did not run stays due, unless some machines can never run that part.
+        // A stage that skipped a part is not recorded as passed, unless that gap is always allowed.
         let is_complete = match &outcome {
             Ok(Outcome::Gaps(gaps)) => gaps.iter().all(|(name, _)| ALWAYS_ALLOWED.contains(name)),
             Ok(Outcome::Passed) | Err(_) => true,

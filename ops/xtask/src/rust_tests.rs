@@ -1,4 +1,4 @@
-//! Stages that are `cargo test` with another choice of tests and another budget.
+//! Stages that run `cargo test`, each with its own selection of tests and its own budget.
 
 use std::process::Command;
 
@@ -9,7 +9,7 @@ use crate::{
     workspace::Workspace,
 };
 
-/// Modules whose tests throw random input at a parser or a format, by parts of their paths.
+/// Name filters for the property tests, which feed random input to a parser or a format.
 const PROPERTIES: &[&str] = &[
     "conditional",
     "config::tests",
@@ -29,7 +29,7 @@ const PROPERTIES: &[&str] = &[
     "where_the_data_is_cut",
 ];
 
-/// Tests on storage that loses what was not synced, or damages what was, by parts of their paths.
+/// Name filters for the tests on simulated storage that loses unsynced data or corrupts synced data.
 const POWER_CUTS: &[&str] = &[
     "no_fault_of_the_disks",
     "data::tests::power_cut",
@@ -39,8 +39,8 @@ const POWER_CUTS: &[&str] = &[
     "cuts_again",
 ];
 
-/// The API tests that start clusters, by parts of their names. A node that gets too little CPU time misses heartbeats, so these run apart
-/// from the other tests, and few at a time.
+/// Name filters for the API tests that start clusters. A node that gets too little CPU time misses heartbeats, so these
+/// tests run separately from the others, and only a few at a time.
 const CLUSTERS: &[&str] = &[
     "backup::",
     "cluster::",
@@ -63,18 +63,18 @@ const CLUSTERS: &[&str] = &[
     "workers::each_node_audits",
 ];
 
-/// Tests inside the crates, documentation examples included.
+/// Runs the crates' own tests, including documentation examples.
 pub(crate) fn unit(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     command::run_tests(&mut crates(workspace), 500, &[])?;
     command::run(workspace.cargo().args(["test", "--workspace", "--doc"]))?;
     Ok(Outcome::Passed)
 }
 
-/// Every black-box test that is not a stage of its own.
+/// Runs every black-box test that does not have its own stage.
 pub(crate) fn api(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
     workspace.build()?;
     let rounds = if budget == Budget::Full { "200" } else { "12" };
-    // Many of these wait for a time limit to pass, so more of them than cores may run.
+    // Many of these tests wait for a timeout, so use more threads than there are cores.
     let mut api = black_box(workspace);
     api.args(["--test", "api", "--", "--test-threads", "8"]);
     api.args(CLUSTERS.iter().flat_map(|name| ["--skip", name]));
@@ -90,7 +90,7 @@ pub(crate) fn api(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     Ok(Outcome::Passed)
 }
 
-/// The unit and API tests that run other programs.
+/// Runs the unit and API tests that need external programs.
 pub(crate) fn with_tools(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     workspace.build()?;
     run_with_tools(black_box(workspace).args(["--test", "api", "--"]))?;
@@ -115,7 +115,7 @@ pub(crate) fn run_with_tools(api: &mut Command) -> Result<(), String> {
     command::run_tests(api.args(["--ignored", "with_tools::"]), 4, &[])
 }
 
-/// kill -9 of the real node, and power cuts inside the crates.
+/// Runs the tests that kill a real node with `kill -9`, and the crates' simulated power failure tests.
 pub(crate) fn crash(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
     workspace.build()?;
     let (rounds, points, faults) = budget.of((("100", "500", "1000"), ("2000", "50000", "10000")));
@@ -133,7 +133,7 @@ pub(crate) fn crash(workspace: &Workspace, budget: Budget) -> Result<Outcome, St
     Ok(Outcome::Passed)
 }
 
-/// A flipped bit, a cut or a removal in each kind of file of real nodes.
+/// Runs the tests that corrupt each kind of file of real nodes by flipping a bit, truncating it or deleting it.
 pub(crate) fn damage(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
     workspace.build()?;
     let mut rounds = black_box(workspace);
@@ -144,17 +144,17 @@ pub(crate) fn damage(workspace: &Workspace, budget: Budget) -> Result<Outcome, S
     Ok(Outcome::Passed)
 }
 
-/// The load harness: what it says of the node, and of itself.
+/// Tests the load harness: what it reports about the node and about itself.
 pub(crate) fn harness(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     workspace.build()?;
     let mut harness = black_box(workspace);
-    // Each loads a node of its own: side by side they would measure each other.
+    // Each test puts load on its own node. In parallel they would distort each other's measurements.
     harness.args(["--test", "harness", "--", "--test-threads", "1"]);
     command::run_tests(&mut harness, 13, &[])?;
     Ok(Outcome::Passed)
 }
 
-/// Random input: the property tests of the crates with more cases, hostile requests to the node.
+/// Runs the crates' property tests with more cases, and sends malicious random requests to a node.
 pub(crate) fn fuzz(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
     workspace.build()?;
     let (cases, seconds) = if budget == Budget::Full {
@@ -176,10 +176,10 @@ pub(crate) fn fuzz(workspace: &Workspace, budget: Budget) -> Result<Outcome, Str
     Ok(Outcome::Passed)
 }
 
-/// `cargo test` over what the crates test of themselves.
+/// Returns a `cargo test` command for the crates' own tests.
 ///
-/// Always of the whole workspace, as [`black_box`] is too: of another choice of crates cargo would build most
-/// dependencies anew, for other features of theirs.
+/// Like [`black_box`], it always selects the whole workspace. A different set of crates would enable different
+/// features, and cargo would rebuild most dependencies.
 pub(crate) fn crates(workspace: &Workspace) -> Command {
     let mut cargo = workspace.cargo();
     cargo.args(["test", "--workspace", "--lib", "--bins"]);
@@ -189,7 +189,8 @@ pub(crate) fn crates(workspace: &Workspace) -> Command {
     cargo
 }
 
-/// `cargo test` over the black-box tests, told which binary they test. Which of them is for the caller to say.
+/// Returns a `cargo test` command with the path of the binary under test set. The caller adds the arguments that select
+/// the black-box tests.
 pub(crate) fn black_box(workspace: &Workspace) -> Command {
     let mut cargo = workspace.cargo();
     cargo

@@ -46,7 +46,7 @@ pub(crate) fn lint(workspace: &Workspace) -> Result<(), String> {
     check(Path::new("shellcheck"), &["--external-sources"], &shell)
 }
 
-/// Returns `None` for a file that has been deleted from the work tree.
+/// Returns the file's first line, up to 128 bytes, or `None` if the file has been deleted from the work tree.
 fn first_line(path: &Path) -> Option<String> {
     let mut start = Vec::new();
     File::open(path)
@@ -58,7 +58,7 @@ fn first_line(path: &Path) -> Option<String> {
     Some(start.lines().next().unwrap_or_default().to_owned())
 }
 
-/// Tells the language from the file's extension or its `#!` line.
+/// Detects the language from the file's extension or its `#!` line.
 fn language(file: &str, first_line: &str) -> Option<Language> {
     let interpreter = first_line.strip_prefix("#!").unwrap_or_default();
     let mut words = interpreter.split(['/', ' ']);

@@ -1,4 +1,5 @@
-//! Stages that need root, Debian and what they start or mount. Those with Ceph and Swift are in `stores.rs`.
+//! Stages that need root and Debian, because they start real servers or mount file systems. The stages that use Ceph
+//! and Swift are in `stores.rs`.
 
 use std::{
     path::{Path, PathBuf},
@@ -13,7 +14,7 @@ use crate::{
     workspace::Workspace,
 };
 
-/// The store and the data directory on a small file system of their own that fills up.
+/// Tests a node whose store and data directory are on a small, separate file system that fills up.
 pub(crate) fn full_disk(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     if !rustix::process::geteuid().is_root() {
         return Ok(Outcome::gap(
@@ -34,10 +35,10 @@ pub(crate) fn full_disk(workspace: &Workspace, _budget: Budget) -> Result<Outcom
     Ok(Outcome::Passed)
 }
 
-/// Seconds of trouble, and with `--full`.
+/// Duration of the chaos test in seconds: by default, and with `--full`.
 const CHAOS: (u32, u32) = (120, 600);
 
-/// Five nodes that are killed, stopped, cut off and out of room.
+/// Tests a cluster of five nodes while they are killed, suspended, partitioned and out of disk space.
 pub(crate) fn chaos(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
     if !rustix::process::geteuid().is_root() {
         return Ok(Outcome::gap("chaos", "cutting connections needs root"));
@@ -52,7 +53,8 @@ pub(crate) fn chaos(workspace: &Workspace, budget: Budget) -> Result<Outcome, St
     Ok(Outcome::Passed)
 }
 
-/// Ten edges in network namespaces: those rows of the bench whose bars are bytes, with a small image.
+/// Runs ten edges in network namespaces with a small image. Only the benchmark rows whose pass criteria are byte counts
+/// are run.
 pub(crate) fn site(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
     if !rustix::process::geteuid().is_root() {
         return Ok(Outcome::gap("site", "network namespaces need root"));
@@ -68,7 +70,7 @@ pub(crate) fn site(workspace: &Workspace, budget: Budget) -> Result<Outcome, Str
     Ok(Outcome::Passed)
 }
 
-/// A real machine's boot through an edge, and the real clients of NBD.
+/// Boots a real virtual machine through an edge, and tests real NBD clients.
 pub(crate) fn boot(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     if !rustix::process::geteuid().is_root() || std::env::consts::ARCH != "x86_64" {
         return Ok(Outcome::gap(
@@ -87,10 +89,10 @@ pub(crate) fn boot(workspace: &Workspace, _budget: Budget) -> Result<Outcome, St
     Ok(Outcome::Passed)
 }
 
-/// Tests with the real identity service.
+/// Runs the tests that use a real Keystone.
 pub(crate) fn keystone(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     let mut tests = beside_keystone(workspace)?;
-    // One at a time: they share a Keystone on SQLite, which takes one writer.
+    // Run one test at a time: they share a Keystone on SQLite, which allows only one writer.
     tests
         .args(["--test", "keystone", "--", "--include-ignored"])
         .args(["--test-threads", "1"]);
@@ -98,10 +100,10 @@ pub(crate) fn keystone(workspace: &Workspace, _budget: Budget) -> Result<Outcome
     Ok(Outcome::Passed)
 }
 
-/// Seconds of mixed load, and with `--full`.
+/// Duration of the soak test in seconds: by default, and with `--full`.
 const SOAK: (u32, u32) = (75, 300);
 
-/// Mixed load while tokens, the policy and the identity service come and go.
+/// Runs a mixed load while tokens and the policy change and Keystone goes down and comes back.
 pub(crate) fn soak(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
     let seconds = budget.of(SOAK);
     let mut test = beside_keystone(workspace)?;
@@ -111,8 +113,8 @@ pub(crate) fn soak(workspace: &Workspace, budget: Budget) -> Result<Outcome, Str
     Ok(Outcome::Passed)
 }
 
-/// `cargo test` over black-box tests that start a Keystone themselves, each a copy of a folder made here, on
-/// a port that is free; it ends with them.
+/// Returns a `cargo test` command for black-box tests that start their own Keystone. Each Keystone runs on a free port
+/// from a copy of a directory prepared here, and stops when its tests end.
 pub(crate) fn beside_keystone(workspace: &Workspace) -> Result<Command, String> {
     workspace.build()?;
     let python = tools::keystone(workspace)?;
@@ -128,7 +130,7 @@ pub(crate) fn beside_keystone(workspace: &Workspace) -> Result<Command, String> 
 
 fn prepare_keystone(workspace: &Workspace, python: &Path) -> Result<PathBuf, String> {
     let folder = workspace.target.join("keystone-folder");
-    // Left by an earlier run.
+    // Remove what an earlier run has left.
     std::fs::remove_dir_all(&folder).ok();
     std::fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
     let mut prepare = Command::new(python);

@@ -1,4 +1,4 @@
-//! The simulation of whole clusters (`node/src/simulation`), from many seeds, and schedules of a cache's threads.
+//! Runs the cluster simulation (`node/src/simulation`) with many seeds, and the thread interleaving tests of the cache.
 
 use crate::{
     command, rust_tests,
@@ -6,19 +6,21 @@ use crate::{
     workspace::Workspace,
 };
 
-/// Seeds in CI, and without a budget.
+/// Number of seeds for the cluster simulation: by default, and with `--full`.
 const SEEDS: (u64, u64) = (500, 10_000);
 
-/// Clusters with stores and their workers, and the divergences that they have to meet at least.
+/// For the repair simulation, the number of seeds and the minimum number of inconsistencies that must occur: by
+/// default, and with `--full`.
 const DIVERGENCES: ((u64, u64), (u64, u64)) = ((12, 500), (200, 10_000));
 
 const CLUSTERS: &str = "clusters_keep_their_promises";
 const HEALING: &str = "every_divergence_is_healed";
 
-/// Schedules of each test that has a scheduler of its own.
+/// Number of thread interleavings that each `shuttle` test explores: by default, and with `--full`.
 const SCHEDULES: (&str, &str) = ("1000", "50000");
 
-/// Schedules; clusters from so many seeds; then, that each planted bug is found and that a seed repeats its run.
+/// Runs the interleaving tests and the cluster simulations. Then checks that the simulation finds every deliberately
+/// injected bug, and that the same seed reproduces the same run.
 pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
     let mut schedules = workspace.cargo();
     schedules
@@ -33,13 +35,14 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     let mut others = rust_tests::crates(workspace);
     others.arg("--").args(names);
     others.args(["--include-ignored", "--nocapture"]);
-    // Each bug that is found is a panic.
+    // Each detected bug causes a panic, so turn backtraces off.
     others.env("RUST_BACKTRACE", "0");
     command::run_tests(&mut others, 4, &names)?;
     Ok(Outcome::Passed)
 }
 
-/// Clusters from so many seeds, from the first one on; with `healing` those whose stores and records diverge.
+/// Simulates one cluster for each of `seeds` consecutive seeds, starting at `first`. With `healing`, runs the
+/// simulation in which stores and image records become inconsistent and are repaired.
 pub(crate) fn clusters(
     workspace: &Workspace,
     first: u64,

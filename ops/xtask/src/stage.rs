@@ -1,13 +1,13 @@
-//! What a test stage is. `stages.rs` lists them.
+//! The types that describe a test stage and its outcome. The stages themselves are listed in `stages.rs`.
 
 use crate::workspace::Workspace;
 
-/// How much a stage may spend.
+/// How much time a stage may spend on rounds, seeds and test cases.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Budget {
-    /// The size of `--all` and of CI.
+    /// The default budget, which `--all` and CI use.
     Usual,
-    /// `--full`.
+    /// The much larger budget that `--full` selects.
     Full,
 }
 
@@ -40,13 +40,13 @@ impl Outcome {
 /// A gap that is always allowed: cargo-deny's advisory database is not reachable from every machine.
 pub(crate) const ADVISORIES: &str = "advisories";
 
-/// A gap that is always allowed: no package source of the tests has ProxySQL.
+/// A gap that is always allowed: none of the package sources that the tests use provides ProxySQL.
 pub(crate) const PROXYSQL: &str = "proxysql";
 
 /// The gaps that need no `--allow-gap`.
 pub(crate) const ALWAYS_ALLOWED: [&str; 2] = [ADVISORIES, PROXYSQL];
 
-/// What a stage needs, and so which commands run it.
+/// What a stage needs, which determines the commands that run it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// Needs only Rust and a C compiler. `cargo xtask test` runs these.

@@ -1,4 +1,4 @@
-//! Stages `stores` and `exchange`, and the real Ceph and Swift that they and Tempest keep images in.
+//! Stages `stores` and `exchange`, and the real Ceph and Swift servers in which these stages and Tempest store images.
 
 use std::{
     io::Read as _,
@@ -13,10 +13,11 @@ use crate::{
     workspace::Workspace,
 };
 
-/// Below those that tests take for nodes, and not those of servers that were started by hand.
+/// Ports for Ceph and Swift. They are below the range that tests use for nodes, and differ from the ports of manually
+/// started servers.
 const PORTS: [(&str, &str); 2] = [("CEPH_PORT", "10300"), ("SWIFT_PORT", "10400")];
 
-/// The drivers by themselves, then within a node.
+/// Tests the store drivers on their own, then inside a node.
 pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, String> {
     let mut drivers = tests(workspace, "servers")?;
     if budget == Budget::Full {
@@ -40,7 +41,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
     Ok(outcome)
 }
 
-/// The node and the reference service, each with what the other has written.
+/// Tests that the node and Glance can each serve and delete the images that the other has stored.
 pub(crate) fn exchange(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
     let mut test = tests(workspace, "stores")?;
     test.arg("exchange::")
@@ -49,10 +50,10 @@ pub(crate) fn exchange(workspace: &Workspace, _budget: Budget) -> Result<Outcome
     Ok(Outcome::Passed)
 }
 
-/// `cargo test` over one program, beside the servers.
+/// Returns a `cargo test` command for one test binary, with access to Keystone, Ceph and Swift.
 fn tests(workspace: &Workspace, program: &str) -> Result<Command, String> {
     let mut tests = beside_keystone(workspace)?;
-    // They mostly wait for the servers.
+    // Use four threads, because these tests mostly wait for the servers.
     tests
         .args(["--test", program, "--", "--include-ignored"])
         .args(["--test-threads", "4"])
@@ -60,7 +61,7 @@ fn tests(workspace: &Workspace, program: &str) -> Result<Command, String> {
     Ok(tests)
 }
 
-/// Starts Ceph and Swift unless they are running, and returns the variables with their addresses.
+/// Starts Ceph and Swift unless they are running, and returns the environment variables with their addresses.
 pub(crate) fn variables(workspace: &Workspace) -> Result<Vec<(String, String)>, String> {
     let scripts = ["tests/servers/ceph.sh", "tests/servers/swift.sh"];
     let servers = match workspace.servers.take() {
@@ -72,16 +73,18 @@ pub(crate) fn variables(workspace: &Workspace) -> Result<Vec<(String, String)>, 
     Ok(variables)
 }
 
-/// The scripts of `tests/servers`. Each removes its server when its input ends, so also where this program is killed.
+/// Running scripts from `tests/servers`. Each script removes its server when its standard input closes, which also
+/// happens if xtask is killed.
 #[derive(Default)]
 pub(crate) struct Servers {
     scripts: Vec<(&'static str, Child)>,
-    /// What says where they are.
+    /// Environment variables with the servers' addresses.
     pub(crate) variables: Vec<(String, String)>,
 }
 
 impl Servers {
-    /// Those of these scripts, which get these variables.
+    /// Starts `scripts` with the environment variables in `settings`, and waits until each has reported its server's
+    /// address.
     pub(crate) fn start(
         workspace: &Workspace,
         scripts: &[&'static str],
@@ -115,13 +118,13 @@ impl Servers {
 impl Drop for Servers {
     fn drop(&mut self) {
         for (_, script) in &mut self.scripts {
-            // Waiting ends its input.
+            // `wait` closes the script's standard input, which makes it stop its server.
             script.wait().ok();
         }
     }
 }
 
-/// Name and value of `export NAME='value'`.
+/// Parses a line of the form `export NAME='value'` into name and value.
 fn exported(line: &str) -> Option<(String, String)> {
     let (name, value) = line.strip_prefix("export ")?.split_once('=')?;
     Some((name.to_owned(), value.trim_matches('\'').to_owned()))

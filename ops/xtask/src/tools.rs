@@ -1,5 +1,5 @@
-//! Tools that stages need and machines may lack: each is installed by the stage that needs it,
-//! below the target directory where that is possible.
+//! Installs the tools that stages need and that a machine may lack. Each tool is installed on demand, under the target
+//! directory if possible.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -12,7 +12,7 @@ use crate::{command, workspace::Workspace};
 /// Version of cargo-deny that deny.toml is written for.
 const CARGO_DENY: &str = "0.20.2";
 
-/// The real clients, as the Python package index names them, and what drives a browser.
+/// PyPI packages: the real clients, and Selenium to drive a browser.
 const CLIENTS: &[&str] = &[
     "python-openstackclient==10.5.0",
     "python-glanceclient==4.14.0",
@@ -20,12 +20,12 @@ const CLIENTS: &[&str] = &[
     "selenium==4.51.0",
 ];
 
-/// cargo-deny, built once. It has a target directory of its own, since its dependencies are none
-/// of ours, and its debug profile, since it is run far less often than it would be built.
+/// Builds cargo-deny once and returns its path. It uses a separate target directory because it shares no dependency
+/// builds with this workspace, and the debug profile because build time matters much more than run time.
 pub(crate) fn cargo_deny(workspace: &Workspace) -> Result<PathBuf, String> {
     let folder = workspace.folder("tools")?;
     let tool = folder.join("bin").join("cargo-deny");
-    // One of another version may have been left by another checkout.
+    // Another checkout may have installed a different version.
     let told = command::output(Command::new(&tool).arg("--version"));
     if told.is_ok_and(|version| version.contains(CARGO_DENY)) {
         return Ok(tool);
@@ -50,7 +50,7 @@ pub(crate) fn cargo_deny(workspace: &Workspace) -> Result<PathBuf, String> {
     Ok(tool)
 }
 
-/// The reference service that answers are compared with, the program that serves it, and its clients of S3 and Swift.
+/// PyPI packages: Glance, which responses are compared with, its WSGI server, and its S3, Swift and MySQL clients.
 const REFERENCE: &[&str] = &[
     "glance==33.0.0",
     "glance_store==5.7.0",
@@ -64,55 +64,56 @@ const REFERENCE: &[&str] = &[
 /// The linter and the type checker for Python.
 const LINTERS: &[&str] = &["ruff==0.17.8", "mypy==2.5.0"];
 
-/// The folder with the programs `ruff` and `mypy`.
+/// Installs `ruff` and `mypy` if necessary, and returns the directory that contains them.
 pub(crate) fn linters(workspace: &Workspace) -> Result<PathBuf, String> {
     Ok(venv(workspace, "venv-linters", LINTERS)?.join("bin"))
 }
 
-/// What reads and what tries the description of the API.
+/// PyPI packages: the validator and the fuzzer for the OpenAPI description.
 const OPENAPI: &[&str] = &["openapi-spec-validator==0.9.0", "schemathesis==4.32.5"];
 
-/// The folder of their programs.
+/// Installs the OpenAPI validator and fuzzer if necessary, and returns the directory that contains them.
 pub(crate) fn openapi(workspace: &Workspace) -> Result<PathBuf, String> {
     Ok(venv(workspace, "venv-openapi", OPENAPI)?.join("bin"))
 }
 
-/// The folder of the programs of a Python environment that has the real clients.
+/// Returns the `bin` directory of a Python virtual environment with the real clients.
 pub(crate) fn clients(workspace: &Workspace) -> Result<PathBuf, String> {
     Ok(venv(workspace, "venv", CLIENTS)?.join("bin"))
 }
 
-/// A Python environment that has the reference service.
+/// Returns the path of a Python virtual environment with Glance.
 pub(crate) fn reference(workspace: &Workspace) -> Result<PathBuf, String> {
     venv(workspace, "venv-reference", REFERENCE)
 }
 
-/// The identity service and the key manager, and what serves them.
+/// PyPI packages: Keystone, Barbican and a WSGI server for them.
 const KEYSTONE: &[&str] = &["keystone==30.0.0", "barbican==23.0.0", "waitress"];
 
-/// The Python of an environment that has a Keystone and a Barbican.
+/// Returns the interpreter of a Python virtual environment with Keystone and Barbican.
 pub(crate) fn keystone(workspace: &Workspace) -> Result<PathBuf, String> {
     Ok(venv(workspace, "venv-keystone", KEYSTONE)?
         .join("bin")
         .join("python"))
 }
 
-/// The tests by which a cloud shows that it is one.
+/// PyPI packages for Tempest, OpenStack's integration test suite.
 const TEMPEST: &[&str] = &["tempest==47.0.0", "python-subunit", "setuptools"];
 
-/// The Python of an environment that has Tempest.
+/// Returns the interpreter of a Python virtual environment with Tempest.
 pub(crate) fn tempest(workspace: &Workspace) -> Result<PathBuf, String> {
     Ok(venv(workspace, "venv-tempest", TEMPEST)?
         .join("bin")
         .join("python"))
 }
 
-/// A Python environment with these packages below the target directory, made once.
+/// Creates a `python3` virtual environment with `packages` under the target directory, unless it already exists.
 fn venv(workspace: &Workspace, name: &str, packages: &[&str]) -> Result<PathBuf, String> {
     venv_from(workspace, Path::new("python3"), name, packages)
 }
 
-/// Creates an environment of the interpreter `python` with these packages below the target directory, unless it is there.
+/// Creates a virtual environment for the interpreter `python` with `packages` under the target directory, unless it
+/// already exists.
 pub(crate) fn venv_from(
     workspace: &Workspace,
     python: &Path,
@@ -149,7 +150,7 @@ pub(crate) fn program(name: &str, package: &str) -> Result<(), String> {
     }
 }
 
-/// The library that gives a program another time of day.
+/// Installs libfaketime if necessary and returns its path. The library fakes the wall clock of a program.
 pub(crate) fn faketime() -> Result<PathBuf, String> {
     let folder = format!("/usr/lib/{}-linux-gnu/faketime", std::env::consts::ARCH);
     let library = Path::new(&folder).join("libfaketimeMT.so.1");
@@ -159,7 +160,7 @@ pub(crate) fn faketime() -> Result<PathBuf, String> {
     Ok(library)
 }
 
-/// Chromium and the program that drives it, installed where they are missing.
+/// Installs Chromium and ChromeDriver if they are missing.
 pub(crate) fn browser() -> Result<(), String> {
     let start = || {
         ["chromium", "chromedriver"]
@@ -176,15 +177,15 @@ pub(crate) fn browser() -> Result<(), String> {
     }
 }
 
-/// The `PATH` on which qemu-img and qemu-io read over HTTP.
+/// Returns a `PATH` whose qemu-img and qemu-io can read over HTTP.
 ///
-/// Debian keeps that driver in a package of its own, which must be of the version of the tools. Tools
-/// that are there without it are left as they are; a matching pair goes below the target directory,
-/// where QEMU finds its drivers beside its programs.
+/// Debian ships the HTTP driver in a separate package, whose version must match the tools. If the tools are installed
+/// without the driver, they are left untouched, and a matching pair of packages is unpacked under the target directory.
+/// QEMU finds its drivers there relative to its executables.
 pub(crate) fn qemu(workspace: &Workspace) -> Result<OsString, String> {
     let installed = std::env::var_os("PATH").unwrap_or_default();
     if !command::succeeds(Command::new("qemu-img").arg("--version")) {
-        // Who is not root gets them unpacked, below.
+        // Without root this fails, and the packages are unpacked below instead.
         apt(&["qemu-utils", "qemu-block-extra"]).unwrap_or_else(|error| println!("{error}"));
     }
     if reads_http(&installed) {
@@ -209,7 +210,8 @@ pub(crate) fn qemu(workspace: &Workspace) -> Result<OsString, String> {
     }
 }
 
-/// Whether QEMU's tools start and have the driver: it is what complains when nobody listens.
+/// Returns true if QEMU's tools start and have the HTTP driver. The driver is detected by its error message for a
+/// closed port.
 fn reads_http(path: &OsStr) -> bool {
     let asked = Command::new("qemu-img")
         .args(["info", "http://127.0.0.1:1/"])
@@ -219,7 +221,7 @@ fn reads_http(path: &OsStr) -> bool {
         && command::succeeds(Command::new("qemu-io").arg("--version").env("PATH", path))
 }
 
-/// Downloads Debian's qemu-utils and qemu-block-extra of one version and unpacks them.
+/// Downloads matching versions of Debian's qemu-utils and qemu-block-extra, and unpacks them into `folder`.
 fn unpack_qemu(folder: &Path) -> Result<(), String> {
     if rustix::process::geteuid().is_root() {
         command::run(&mut apt_get(&["update"]))?;

@@ -15,10 +15,10 @@ use crate::{
 /// The last release.
 const RELEASE: &str = "8c8fe7e378fcf968429fe38224b36cc19ea951a2";
 
-/// A commit with a lower feature level, next to which this build must refuse newer commands.
+/// A commit with a lower feature level. In a cluster with that version, this build must refuse newer commands.
 const LOWER_FEATURE_LEVEL: &str = "705e9ad131ab3bc6f0249ff4ce41f2416948117a";
 
-/// The version number that earlier commits are built with, to tell them from this build.
+/// The version number that earlier commits are built with, to distinguish them from this build.
 const VERSION: &str = "0.0.1";
 
 pub(crate) fn from_release(workspace: &Workspace, _budget: Budget) -> Result<Outcome, String> {
@@ -85,7 +85,7 @@ fn build(workspace: &Workspace, commit: &str) -> Result<PathBuf, String> {
 
 /// Checks `commit` out into `source`, with [`VERSION`] and without its build profiles.
 fn check_out(root: &Path, commit: &str, source: &Path) -> Result<(), String> {
-    // An interrupted run may have left one.
+    // An interrupted run may have left a checkout behind.
     if source.exists() {
         fs::remove_dir_all(source).map_err(|error| format!("{}: {error}", source.display()))?;
     }

@@ -1,4 +1,4 @@
-//! Where things are: the workspace, its target directory, the node's binaries.
+//! Locates the workspace, its target directory and the node's binaries, and builds those binaries.
 
 use std::{
     cell::{OnceCell, RefCell},
@@ -11,27 +11,27 @@ use crate::{command, stores::Servers};
 
 /// The checked-out workspace.
 pub(crate) struct Workspace {
-    /// Folder of the workspace's Cargo.toml.
+    /// The directory that contains the workspace's Cargo.toml.
     pub(crate) root: PathBuf,
     /// Cargo's target directory, wherever the environment or a config puts it.
     pub(crate) target: PathBuf,
-    /// Names of the crates' tests that are programs of their own, without those of [`BLACK_BOX`].
+    /// Names of the integration test binaries of all crates except those in [`BLACK_BOX`].
     pub(crate) tests: Vec<String>,
-    /// The folder that each Keystone begins as a copy of, once a stage has needed it.
+    /// The template directory that each Keystone instance is copied from. It is prepared when a stage first needs it.
     pub(crate) keystone: OnceCell<Result<PathBuf, String>>,
-    /// Ceph and Swift, while stages need them.
+    /// The running Ceph and Swift servers, while stages need them.
     pub(crate) servers: RefCell<Option<Servers>>,
 }
 
-/// What cargo is to build for the node. With any test among it, it chooses the dependencies' features as for all tests, for
-/// which they are built.
+/// Cargo arguments that build the node. Including one test target makes cargo select the same dependency features as
+/// for the tests, so the dependencies are built only once.
 const NODE: [&str; 5] = ["--workspace", "--bin", "glimpse", "--test", "bounds"];
 
-/// The crates whose tests ask a node from outside.
+/// The crates whose tests exercise a node from the outside.
 const BLACK_BOX: [&str; 2] = ["glimpse-tests", "glimpse-bench"];
 
 impl Workspace {
-    /// Asks cargo.
+    /// Locates the workspace with `cargo metadata`.
     pub(crate) fn find() -> Result<Self, String> {
         let mut cargo = cargo();
         cargo.args(["metadata", "--format-version", "1", "--no-deps"]);
@@ -61,8 +61,8 @@ impl Workspace {
         cargo
     }
 
-    /// The node that stages ask. It checks itself as a shipped one does not (overflows, assertions), and is there long
-    /// before one that was optimized.
+    /// Path of the node binary that stages test. It is a debug build: unlike a shipped binary it checks overflows and
+    /// debug assertions, and it compiles much faster.
     pub(crate) fn binary(&self) -> PathBuf {
         self.target.join("debug").join("glimpse")
     }
@@ -72,12 +72,12 @@ impl Workspace {
         command::run(self.cargo().arg("build").args(NODE))
     }
 
-    /// The load harness.
+    /// Path of the load harness binary.
     pub(crate) fn harness(&self) -> PathBuf {
         self.target.join("debug").join("glimpse-bench")
     }
 
-    /// Builds [`Workspace::harness`], with the dependencies' features of [`NODE`].
+    /// Builds [`Workspace::harness`] with the same dependency features as [`NODE`].
     pub(crate) fn build_harness(&self) -> Result<(), String> {
         let mut cargo = self.cargo();
         cargo
@@ -87,7 +87,7 @@ impl Workspace {
         command::run(&mut cargo)
     }
 
-    /// The node as it is packaged and measured.
+    /// Path of the optimized node binary, which is packaged and benchmarked.
     pub(crate) fn dist_binary(&self) -> PathBuf {
         self.target.join("dist").join("glimpse")
     }
@@ -99,7 +99,7 @@ impl Workspace {
         command::run(&mut cargo)
     }
 
-    /// A folder below the target directory, made when absent.
+    /// Returns a directory under the target directory, creating it if necessary.
     pub(crate) fn folder(&self, name: &str) -> Result<PathBuf, String> {
         let folder = self.target.join(name);
         std::fs::create_dir_all(&folder)
@@ -107,14 +107,14 @@ impl Workspace {
         Ok(folder)
     }
 
-    /// Waits until nobody else has the lock of this name, and holds it for as long as the file is open.
+    /// Waits for the exclusive file lock called `name`. The lock is held until the returned file is closed.
     pub(crate) fn lock(&self, name: &str) -> Result<File, String> {
         let path = self.folder("locks")?.join(name);
         let locked = File::create(&path).and_then(|file| file.lock().map(|()| file));
         locked.map_err(|error| format!("{}: {error}", path.display()))
     }
 
-    /// A path below the root.
+    /// Resolves a path relative to the workspace root.
     pub(crate) fn path(&self, relative: impl AsRef<Path>) -> PathBuf {
         self.root.join(relative)
     }
@@ -132,11 +132,11 @@ fn tests(metadata: &serde_json::Value) -> Vec<String> {
         .collect()
 }
 
-/// The cargo that runs this program, so that a chosen toolchain stays chosen.
+/// Returns a command for the same cargo that runs xtask, so that the selected toolchain is kept.
 fn cargo() -> Command {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    // What `cargo run` has said of this package. The build of ring looks at it, so that ring and all above it would be
-    // built anew after each cargo that was run by hand.
+    // Remove the variables that `cargo run` has set for the xtask package. The build script of ring watches them, so
+    // ring and its dependents would be rebuilt after every manual cargo run.
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {

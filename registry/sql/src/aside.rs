@@ -1,11 +1,11 @@
-//! Work on the rows that have come, on another thread, while the database is asked for the next.
+//! Processes fetched rows on a blocking thread while the caller queries the database for the next page.
 
 use glimpse_replication::Fault;
 use tokio::task::JoinHandle;
 
 use crate::error::Result;
 
-/// Work that is under way.
+/// A handle to work that is running on a blocking thread.
 pub(crate) struct Aside<T>(JoinHandle<Result<T>>);
 
 impl<T: Send + 'static> Aside<T> {
@@ -13,7 +13,7 @@ impl<T: Send + 'static> Aside<T> {
         Self(tokio::task::spawn_blocking(work))
     }
 
-    /// Waits for it.
+    /// Waits for the work to finish and returns its result.
     pub(crate) async fn end(self) -> Result<T> {
         self.0.await.map_err(|cause| Fault {
             what: "taking rows over",

@@ -1,4 +1,4 @@
-//! Looks at a whole database, and changes nothing.
+//! Read-only consistency check and statistics for a whole database.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,17 +26,18 @@ use crate::{
     share::Share,
 };
 
-/// What is wrong with a database.
+/// The problems that a consistency check has found.
 #[derive(Default)]
 pub(crate) struct Checked {
-    /// Records that are not what their rows say, though the inbox does not tell of it.
+    /// Records that disagree with their rows although the inbox has no pending entry for them.
     pub(crate) behind: Vec<Finding>,
-    /// Rows that break the rules.
+    /// Rows that are invalid or inconsistent.
     pub(crate) flaws: Vec<Finding>,
 }
 
-/// Finds rows that break the rules, and records that are not what their rows say though the inbox does not tell of it.
-/// `scratch`: an empty mirror. Blocks on its file.
+/// Finds inconsistent rows, and records that disagree with their rows although the inbox has no pending entry for them.
+///
+/// `scratch` must be an empty mirror. This function does blocking I/O on the mirror's file.
 pub async fn check(
     config: &Config,
     scratch: Mirror,
@@ -50,21 +51,23 @@ pub async fn check(
     Ok(findings)
 }
 
-/// A snapshot of the database, and the records of that moment.
+/// A snapshot transaction in the database, with the mirror's records at the same point in time.
 struct Moment {
     db: Connection,
     view: View,
-    /// What is in the inbox: kinds and ids.
+    /// The kind and ID of each pending inbox entry.
     waiting: BTreeSet<(String, String)>,
 }
 
-/// What is wrong with rows, by their names.
+/// Descriptions of inconsistent rows, keyed by the name of the affected object.
 type Flaws = Mutex<BTreeMap<String, String>>;
 
 impl Session {
-    /// Brings the mirror up to date, and compares it with all rows: half of them on each of two connections, since the server
-    /// gives one a single core. Each half is of one moment. Where a connection is lost it begins again with smaller pages,
-    /// `retries` times at most: that the mirror has got further meanwhile is no progress here.
+    /// Brings the mirror up to date and compares it with all rows.
+    ///
+    /// The rows are split between two connections, because the server uses only one core per connection. Each half is
+    /// read from one snapshot. After a lost connection or a conflict the check restarts, at most `retries` times, and a
+    /// lost connection also reduces the page size. Progress of the mirror does not reset that count.
     pub(crate) async fn check(&mut self) -> Result<Checked> {
         for _ in 0..self.config.retries {
             match self.check_once().await {
@@ -96,7 +99,8 @@ impl Session {
         Ok(checked)
     }
 
-    /// It gets the connection; the session makes another.
+    /// Starts a snapshot and brings the mirror up to it. The result takes over the session's connection, and the
+    /// session gets a new one.
     async fn moment(&mut self) -> Result<Moment> {
         self.db.begin_snapshot().await?;
         let head = ledger::head(&mut self.db, false).await?;
@@ -136,7 +140,7 @@ impl Moment {
     }
 }
 
-/// Rows of images that are not there, which foreign keys prevent only where they are checked.
+/// Finds child rows whose image has no row. Foreign keys prevent these only where they are enforced.
 pub(crate) async fn orphans(db: &mut Connection, share: &Share) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     let children = GLANCE
@@ -159,7 +163,7 @@ pub(crate) async fn orphans(db: &mut Connection, share: &Share) -> Result<Vec<Fi
     Ok(findings)
 }
 
-/// How many rows each table has, and the version of the records as `changes`.
+/// Returns the row count of each table, preceded by the current version of the records under the name `changes`.
 pub async fn stats(config: &Config) -> Result<Vec<(&'static str, u64)>> {
     let mut db = connect(config).await?;
     let head = again(&mut db, config, async |db| verify(db, config).await).await?;

@@ -1,5 +1,7 @@
-//! Glance's encryption of locations (`metadata_encryption_key`, image-api 8.2): AES-CBC under a random vector, which goes
-//! first; behind the text a zero byte, then bytes that are not zero up to the end of a block. It proves nothing.
+//! Glance's encryption of locations with `metadata_encryption_key`.
+//!
+//! The format is a random IV followed by AES-CBC ciphertext. The plaintext is padded with one zero byte and then
+//! non-zero bytes up to the end of a block. The ciphertext is not authenticated.
 
 use aes::{
     Aes128, Aes192, Aes256,
@@ -12,7 +14,7 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE};
 
 const BLOCK: usize = 16;
 
-/// A key.
+/// An AES key for Glance's encryption of locations.
 #[derive(Clone)]
 pub struct Cipher {
     key: Vec<u8>,
@@ -20,7 +22,7 @@ pub struct Cipher {
     decrypt: Pass,
 }
 
-/// With a key and a vector over whole blocks, in place.
+/// Encrypts or decrypts whole blocks in place. The arguments are the key, the IV and the blocks.
 type Pass = fn(&[u8], &[u8], &mut [u8]) -> Option<()>;
 
 fn encrypt<C: BlockCipherEncrypt + KeyInit>(key: &[u8], iv: &[u8], it: &mut [u8]) -> Option<()> {
@@ -35,7 +37,7 @@ fn decrypt<C: BlockCipherDecrypt + KeyInit>(key: &[u8], iv: &[u8], it: &mut [u8]
 }
 
 impl Cipher {
-    /// `None` unless the key has 16, 24 or 32 bytes.
+    /// Creates a cipher. Returns `None` unless the key is 16, 24 or 32 bytes long.
     pub fn new(key: &[u8]) -> Option<Self> {
         let (encrypt, decrypt): (Pass, Pass) = match key.len() {
             16 => (encrypt::<Aes128>, decrypt::<Aes128>),
@@ -50,7 +52,7 @@ impl Cipher {
         })
     }
 
-    /// Tells this key from another one, in the database of that cluster.
+    /// Returns a short fingerprint that identifies this key in the database of the given cluster.
     pub(crate) fn fingerprint(&self, cluster_id: &str) -> String {
         let mut hasher = blake3::Hasher::new_derive_key("glimpse 2026-12 metadata_encryption_key");
         let hash = hasher.update(cluster_id.as_bytes()).update(&self.key);
@@ -63,13 +65,13 @@ impl Cipher {
         let whole = blocks.len().next_multiple_of(BLOCK);
         blocks.resize_with(whole, || rand::random_range(1..=u8::MAX));
         if (self.encrypt)(&self.key, &iv, &mut blocks).is_none() {
-            // Key and blocks have their lengths; and if not, nothing plain gets out.
+            // This cannot happen, because key and blocks have valid lengths. If it does, no plaintext must leak.
             blocks.clear();
         }
         [&iv, blocks.as_slice()].concat()
     }
 
-    /// Under another key: `None`, or noise.
+    /// Decrypts `sealed`. With the wrong key, returns `None` or garbage.
     pub(crate) fn open(&self, sealed: &[u8]) -> Option<Vec<u8>> {
         let (iv, blocks) = sealed.split_at_checked(BLOCK)?;
         let mut blocks = blocks.to_vec();

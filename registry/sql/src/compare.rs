@@ -1,7 +1,9 @@
-//! Compares a registry with the rows of a database, which needs none of our tables for that, or with another registry.
+//! Compares a registry with another registry or with the rows of a database. The database does not need Glimpse's own
+//! tables for this.
 //!
-//! Rows are compared by adopting them on trial: what that would change is a difference. So what they cannot tell (versions,
-//! manifests, fractions of seconds) is none.
+//! Rows are compared by applying them to a draft that is then discarded: every record that would change is a
+//! difference. Data that rows cannot represent (versions, manifests, fractions of a second) therefore never counts as a
+//! difference.
 
 use std::{
     collections::BTreeMap,
@@ -35,20 +37,20 @@ use crate::{
     walk::{Walk, Way, without_rows},
 };
 
-/// Findings of one sort that are told at most.
+/// Maximum number of findings of one kind that are reported.
 pub(crate) const MOST: usize = 1000;
 
-/// Something that is wrong, or differs.
+/// An inconsistency or a difference found by a check or comparison.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Finding {
-    /// The row or the record.
+    /// The name of the affected row or record.
     pub subject: String,
-    /// What. Never with a value: locations may hold secrets.
+    /// A description of the problem. It never includes a value, because locations may contain secrets.
     pub wrong: String,
 }
 
 impl Finding {
-    /// Of those.
+    /// Creates a finding from its subject and a description of the problem.
     pub fn new(subject: impl Into<String>, wrong: impl Into<String>) -> Self {
         Self {
             subject: subject.into(),
@@ -57,13 +59,13 @@ impl Finding {
     }
 }
 
-/// A look at all rows, share by share.
+/// A scan that compares all rows with the records, one ID range at a time.
 pub(crate) struct Survey<'c> {
     config: &'c Config,
-    /// Images or tasks that are asked for at once.
+    /// Number of images or tasks fetched per query.
     page: usize,
     now: Timestamp,
-    /// Images and tasks so far.
+    /// Number of images and tasks compared so far.
     seen: AtomicU64,
 }
 
@@ -77,7 +79,8 @@ impl<'c> Survey<'c> {
         }
     }
 
-    /// Shows each record of a share that the rows would change, in a snapshot that is begun already.
+    /// Calls `found` for each record in the ID range `share` that the rows would change. `db` must already be in a
+    /// snapshot transaction.
     pub(crate) async fn of(
         &self,
         share: &Share,
@@ -130,7 +133,7 @@ impl<'c> Survey<'c> {
     }
 }
 
-/// The records that these rows would change.
+/// Returns the records that would change if `rows` were applied to `view`.
 fn on_trial(rows: &Loaded, view: &View, now: Timestamp) -> Result<Vec<Changed>> {
     let mut draft = Draft::over(view)?;
     let mut keys = rows.adopt(&mut draft, now)?;
@@ -149,7 +152,8 @@ async fn load(db: &mut Connection, config: &Config, subjects: Subjects) -> Resul
     Loaded::load(db, config.cipher.as_ref(), subjects, false).await
 }
 
-/// A snapshot of a database of Glance's; whether it has our tables.
+/// Connects to a Glance database and starts a snapshot transaction. Also returns whether the database has Glimpse's own
+/// tables.
 async fn snapshot(config: &Config) -> Result<(Connection, bool)> {
     let mut db = connect(config).await?;
     let tables = names(&mut db, "table").await?;
@@ -163,8 +167,8 @@ async fn snapshot(config: &Config) -> Result<(Connection, bool)> {
     Ok((db, is_migrated))
 }
 
-/// Fills an empty mirror with all that a database has at one moment, and changes nothing there. Gives the rows that break the
-/// rules. Blocks on the mirror's file.
+/// Fills an empty mirror from one snapshot of a database, without modifying the database. Returns the inconsistent
+/// rows. Does blocking I/O on the mirror's file.
 pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Result<Vec<Finding>> {
     let (mut db, is_migrated) = snapshot(config).await?;
     let (cipher, mut way) = (config.cipher.as_ref(), Way::OldestFirst);
@@ -208,7 +212,7 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
     Ok(findings)
 }
 
-/// What a registry has noted of rows that break the rules.
+/// Returns the inconsistent rows that the registry has recorded in its internal key-value records.
 pub(crate) fn flaws(view: &View) -> Result<Vec<Finding>> {
     let notes = view.notes_under(FLAW, MOST)?.into_iter();
     Ok(Vec::from_iter(
@@ -220,7 +224,8 @@ pub(crate) fn cache_notes(view: &View) -> Result<Notes> {
     Ok(view.notes_under(CACHED, usize::MAX)?.into_iter().collect())
 }
 
-/// What makes the notes of a registry those of Glance's caches.
+/// Returns the changes that make the registry's internal key-value records match `rows`, the contents of Glance's cache
+/// tables.
 pub(crate) fn cache_changes(view: &View, rows: &Notes) -> Result<Vec<(Key, Option<Record>)>> {
     let known = cache_notes(view)?;
     let gone = known.keys().filter(|key| !rows.contains_key(*key));
@@ -234,7 +239,8 @@ pub(crate) fn cache_changes(view: &View, rows: &Notes) -> Result<Vec<(Key, Optio
     Ok(gone.chain(changed).map(record).collect())
 }
 
-/// In what the rows of a database differ from a registry, at one moment. `names`: of the registry and of the database.
+/// Returns the differences between a registry and one snapshot of a database. `names` are the labels for the registry
+/// and the database in the findings.
 pub async fn compare(
     view: &View,
     config: &Config,
@@ -253,7 +259,7 @@ pub async fn compare(
     Survey::new(config, config.page, now)
         .of(&Share::ALL, &mut db, view, found)
         .await?;
-    // No registry has such a row as it is.
+    // An inconsistent row is always a difference, because no registry can represent it exactly.
     findings.extend(
         flaws
             .into_iter()
@@ -263,7 +269,8 @@ pub async fn compare(
         let before = view.record_of(&key)?;
         Changed { key, before, after }.tell(names, &mut findings);
     }
-    // One way only: a database also keeps the rows of what a registry has deleted without a trace.
+    // Soft-deleted rows are compared in one direction only: a database also keeps rows for things that a registry has
+    // deleted without a trace.
     let mut page = remains::page(view, None, config.page)?;
     while let Some((last, _)) = page.last() {
         let room = MOST.saturating_sub(findings.len());
@@ -275,7 +282,7 @@ pub async fn compare(
     Ok(findings)
 }
 
-/// In what two registries differ, by their names. Blocks.
+/// Returns the differences between two registries. `names` are their labels in the findings. Does blocking I/O.
 pub fn differences([one, other]: [&View; 2], names: [&str; 2]) -> Result<Vec<Finding>, Fault> {
     let mut findings = Vec::new();
     let all = one.keys().map(|key| (key, true));
@@ -292,7 +299,7 @@ pub fn differences([one, other]: [&View; 2], names: [&str; 2]) -> Result<Vec<Fin
 }
 
 impl Changed {
-    /// As people know it.
+    /// Returns a name for the record that an operator recognizes. A namespace is shown by name instead of by ID.
     pub(crate) fn subject(&self) -> String {
         let record = self.after.as_ref().or(self.before.as_ref());
         match record.and_then(Record::namespace) {
@@ -301,7 +308,7 @@ impl Changed {
         }
     }
 
-    /// Follows it, if it is of a note on rows that break the rules.
+    /// Applies this change to `flaws` if it concerns the internal key-value record of an inconsistent row.
     pub(crate) fn note_flaw(self, flaws: &mut BTreeMap<String, String>) {
         let Key::Note(key) = &self.key else { return };
         let Some(subject) = key.strip_prefix(FLAW) else {
@@ -313,7 +320,8 @@ impl Changed {
         }
     }
 
-    /// Adds it to the differences, unless it is the business of each home's own nodes.
+    /// Adds this change to `findings`, unless the record is specific to one metadata backend: the cluster record, or an
+    /// internal key-value record that does not describe Glance's caches.
     pub(crate) fn tell(&self, [one, other]: [&str; 2], findings: &mut Vec<Finding>) {
         let is_own = self.key == Key::Cluster
             || matches!(&self.key, Key::Note(key) if !key.starts_with(CACHED));
@@ -332,7 +340,7 @@ impl Changed {
     }
 }
 
-/// The names of what differs.
+/// Returns the names of the fields in which two image records differ.
 fn fields(a: &ImageRecord, b: &ImageRecord) -> Vec<&'static str> {
     let mut fields = Vec::new();
     macro_rules! look {

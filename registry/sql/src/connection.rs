@@ -1,4 +1,5 @@
-//! One connection, made when it is needed and dropped when it is in doubt. No statement waits for ever.
+//! A single database connection that is opened on demand and dropped whenever its state is uncertain. Every statement
+//! has a timeout.
 
 use std::time::Duration;
 
@@ -17,15 +18,16 @@ use crate::{
     value::{Cell, Row, cells, marks},
 };
 
-/// Values of one statement at most: SQLite's bound is 32,766, that of MySQL 65,535.
+/// Limit on bound values per statement. SQLite allows 32,766 and MySQL 65,535.
 const MOST_VALUES: usize = 8192;
-/// What a statement of many rows is cut at, in bytes.
+/// Size in bytes at which a multi-row statement is split.
 const MOST_BYTES: usize = 1 << 20;
-/// SQLite's bound on a value.
+/// SQLite's limit on the size of a value, in bytes.
 const SQLITE_PACKET: usize = 1_000_000_000;
 
-/// Galera may roll a transaction back without a word, if it loses a conflict while a statement is being prepared. Its savepoint
-/// goes with it, and without `autocommit` the statements after that wait in a new one, which is never committed.
+/// A savepoint that detects a silent rollback. Galera may roll a transaction back without an error if it loses a
+/// conflict while a statement is being prepared. The savepoint then disappears too. With `autocommit` off, later
+/// statements run in a new transaction, which is never committed.
 const WITNESS: &str = "SAVEPOINT witness";
 
 enum Open {
@@ -33,7 +35,7 @@ enum Open {
     MySql(MySqlConnection),
 }
 
-/// The same code for each kind of connection, which have no type in common.
+/// Runs the same code on either kind of connection. This is a macro because the two have no common type.
 macro_rules! on {
     ($open:expr, $it:ident => $work:expr) => {
         match $open {
@@ -43,7 +45,8 @@ macro_rules! on {
     };
 }
 
-/// A statement with its values. Its text is the program's own: whatever comes from outside is a value.
+/// Builds a query with bound values. The SQL text must come from this program; all external input must be passed as
+/// values.
 macro_rules! bound {
     ($sql:expr, $values:expr) => {
         ($values.iter()).fold(
@@ -58,32 +61,33 @@ macro_rules! bound {
     };
 }
 
-/// What the queries of a transaction see.
+/// The isolation level of a transaction.
 #[derive(Clone, Copy)]
 pub(crate) enum Sees {
-    /// What is committed by then.
+    /// Each query sees everything committed before it (`READ COMMITTED`).
     EachCommit,
-    /// What was committed before the first one that takes no lock.
+    /// All queries see what was committed before the first non-locking query (`REPEATABLE READ`).
     OneMoment,
 }
 
-/// A way to a database.
+/// A connection to a database that is opened on demand.
 pub(crate) struct Connection {
     target: Target,
     timeout: Duration,
     causal_reads: bool,
     open: Option<Open>,
-    /// `max_allowed_packet`
+    /// The server's `max_allowed_packet`, in bytes.
     packet: usize,
     is_galera: bool,
-    /// A transaction is under way that has the [`WITNESS`].
+    /// Whether a transaction with the [`WITNESS`] savepoint is in progress.
     is_witnessed: bool,
-    /// What the server has said of a trigger that it has [`MISREAD`], until it is made to read it again.
+    /// The server's last [`MISREAD`] error message about a trigger. It is kept until the server is asked to reload that
+    /// trigger.
     misread: Option<String>,
 }
 
 impl Connection {
-    /// Not connected yet.
+    /// Creates a connection to `target` without opening it.
     pub(crate) fn to(target: &Target, config: &Config) -> Self {
         Self {
             target: target.clone(),
@@ -101,17 +105,18 @@ impl Connection {
         self.target.dialect()
     }
 
-    /// Bytes of a statement at most.
+    /// Returns the maximum size of a statement in bytes.
     pub(crate) const fn packet(&self) -> usize {
         self.packet
     }
 
-    /// As a column takes it.
+    /// Formats a timestamp for a time column of this database.
     pub(crate) fn time(&self, time: Timestamp) -> Cell {
         times::text(time, self.dialect()).into()
     }
 
-    /// What ends a query whose rows nobody else is to change. In SQLite one writer has all.
+    /// Returns the query suffix that locks the selected rows. It is empty for SQLite, where a writer locks the whole
+    /// database.
     pub(crate) const fn for_update(&self) -> &'static str {
         match self.dialect() {
             Dialect::Sqlite => "",
@@ -119,7 +124,8 @@ impl Connection {
         }
     }
 
-    /// What follows a table whose rows are locked by their keys. A small one would be scanned, and the rows of others waited for.
+    /// Returns the index hint for a query that locks rows by primary key. Without it MySQL would scan a small table and
+    /// wait for unrelated locked rows.
     pub(crate) const fn by_key(&self) -> &'static str {
         match self.dialect() {
             Dialect::Sqlite => "",
@@ -127,7 +133,8 @@ impl Connection {
         }
     }
 
-    /// A condition for who pages by ids. SQLite takes bytes for one: they sort behind all text, and as text they would lead back.
+    /// Returns a condition for queries that page by ID. SQLite accepts a blob as an ID. Blobs sort after all text, so
+    /// reading one as text would move the cursor backwards.
     pub(crate) const fn id_is_no_blob(&self) -> &'static str {
         match self.dialect() {
             Dialect::Sqlite => "typeof(id) <> 'blob'",
@@ -135,7 +142,8 @@ impl Connection {
         }
     }
 
-    /// Connects unless it is connected. Statements never do: half a transaction must not go on in another session.
+    /// Opens the connection unless it is open. Statements never reconnect by themselves, because a transaction must not
+    /// continue in a new session.
     pub(crate) async fn connect(&mut self) -> Result<()> {
         if self.open.is_some() {
             return Ok(());
@@ -165,8 +173,9 @@ impl Connection {
         if self.dialect() == Dialect::Sqlite {
             return Ok(());
         }
-        // A node that hangs within a transaction loses its locks with its session. The triggers pass over `@glimpse`.
-        // Behind who waits for the lock of a table, all of Glance waits.
+        // `wait_timeout` ends the session of a node that hangs in a transaction, which releases its locks. The
+        // triggers ignore sessions that set `@glimpse`. `lock_wait_timeout` is short because all of Glance queues
+        // behind a session that waits for a table lock.
         let seconds = self.timeout.as_secs().max(2);
         let (lock, idle) = (seconds / 2, seconds * 3);
         self.script(&format!(
@@ -189,7 +198,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Begins a transaction that writes.
+    /// Begins a write transaction.
     pub(crate) async fn begin(&mut self, sees: Sees) -> Result<()> {
         self.connect().await?;
         let begin = match (self.dialect(), sees) {
@@ -207,7 +216,7 @@ impl Connection {
         self.script(&begin).await
     }
 
-    /// Begins one that reads one moment, and keeps nobody waiting.
+    /// Begins a read-only transaction that sees one snapshot and blocks no other session.
     pub(crate) async fn begin_snapshot(&mut self) -> Result<()> {
         self.connect().await?;
         self.script(match self.dialect() {
@@ -219,7 +228,8 @@ impl Connection {
         .await
     }
 
-    /// Fails if the transaction is gone (see [`WITNESS`]), so that what was read since its locks may be of a later moment.
+    /// Fails if Galera has silently rolled the transaction back (see [`WITNESS`]). Its locks are then gone, so rows
+    /// read after taking them may be from a later state.
     pub(crate) async fn confirm(&mut self) -> Result<()> {
         if !self.is_witnessed {
             return Ok(());
@@ -232,12 +242,12 @@ impl Connection {
             return self.script("COMMIT").await;
         }
         let done = self.script(&format!("RELEASE {WITNESS}; COMMIT")).await;
-        // Apart: that this fails must not look as if the commit had.
+        // Reset the session in a separate statement, so that a failure here does not look like a failed commit.
         self.roll_back().await;
         done
     }
 
-    /// Ends a transaction without its changes, one way or another.
+    /// Rolls the transaction back. If that fails, drops the connection, which has the same effect.
     pub(crate) async fn roll_back(&mut self) {
         let end = match std::mem::take(&mut self.is_witnessed) {
             true => "ROLLBACK; SET autocommit = 1",
@@ -247,7 +257,7 @@ impl Connection {
             self.open = None;
         }
         if let Some(said) = self.misread.take() {
-            // Where it fails, the next try comes here again.
+            // If the reload fails, the next attempt hits the same error and gets here again.
             let outcome = self.reread_triggers(&said).await;
             tracing::warn!(
                 said,
@@ -257,7 +267,8 @@ impl Connection {
         }
     }
 
-    /// Has the server close the table of the trigger that it has named, or of all if it has named none; which these are.
+    /// Makes the server close and reopen the table of the trigger named in its error message `said`, or every table
+    /// with a trigger if the message names none. Returns the names of those tables.
     async fn reread_triggers(&mut self, said: &str) -> Result<Vec<String>> {
         let sql = "SELECT DISTINCT event_object_table FROM information_schema.triggers \
                    WHERE trigger_schema = DATABASE() AND ? IN ('', trigger_name)";
@@ -265,7 +276,7 @@ impl Connection {
         let rows = self.query(sql, &cells![name.unwrap_or_default()]).await?;
         let tables: Vec<String> = rows.into_iter().map(|mut row| row.word()).collect();
         for table in &tables {
-            // InnoDB has nothing to repair; unlike FLUSH this needs no global right.
+            // On InnoDB, REPAIR only reopens the table. Unlike FLUSH it needs no global privilege.
             let table = table.replace('`', "``");
             self.script(&format!("REPAIR LOCAL TABLE `{table}`"))
                 .await?;
@@ -273,7 +284,7 @@ impl Connection {
         Ok(tables)
     }
 
-    /// Ends the session in order, so that SQLite leaves one whole file.
+    /// Closes the connection cleanly, so that SQLite leaves a single self-contained file.
     pub(crate) async fn close(&mut self) {
         if let Some(open) = self.open.take() {
             let closing = async { on!(open, it => sqlx::Connection::close(it).await) };
@@ -281,7 +292,7 @@ impl Connection {
         }
     }
 
-    /// Runs statements without values.
+    /// Runs one or more statements without bound values.
     pub(crate) async fn script(&mut self, sql: &str) -> Result<()> {
         let (timeout, open) = (self.timeout, self.ready(sql, &[])?);
         let script = sqlx::raw_sql(AssertSqlSafe(sql));
@@ -290,7 +301,7 @@ impl Connection {
         self.judge(done)
     }
 
-    /// Runs a statement; how many rows it has found.
+    /// Runs a statement and returns the number of rows it matched.
     pub(crate) async fn execute(&mut self, sql: &str, values: &[Cell]) -> Result<u64> {
         let (timeout, open) = (self.timeout, self.ready(sql, values)?);
         let done =
@@ -298,18 +309,19 @@ impl Connection {
         let done = within(timeout, done).await;
         let is_final = |error: &Error| error.is_of_values() || matches!(error, Error::Refused(_));
         if done.as_ref().is_err_and(is_final) {
-            // Not if the transaction is gone: then a key may be the winner's, and a row be without its parent.
+            // The error is not final if the transaction was silently rolled back: a duplicate key may then belong to
+            // the transaction that won, and a row may have lost its parent.
             self.confirm().await?;
         }
         self.judge(done)
     }
 
-    /// Runs a query. Times have to be asked for as text.
+    /// Runs a query and returns all rows. Time columns must be cast to text in the query.
     pub(crate) async fn query(&mut self, sql: &str, values: &[Cell]) -> Result<Vec<Row>> {
         let (timeout, open) = (self.timeout, self.ready(sql, values)?);
         let rows = async {
             on!(open, it => {
-                // Each as it comes, while the server finds the next.
+                // Decode each row as it arrives, while the server produces the next.
                 let rows = bound!(sql, values).try_map(|row| cells_of(&row));
                 rows.fetch_all(it).await
             })
@@ -318,12 +330,12 @@ impl Connection {
         self.judge(rows)
     }
 
-    /// The first row of a query.
+    /// Runs a query and returns its first row, if any.
     pub(crate) async fn row(&mut self, sql: &str, values: &[Cell]) -> Result<Option<Row>> {
         Ok(self.query(sql, values).await?.into_iter().next())
     }
 
-    /// Runs `<head> VALUES (...), (...) <tail>` in as few statements as the server takes.
+    /// Runs `<head> VALUES (...), (...) <tail>`, split into as few statements as the size limits allow.
     pub(crate) async fn insert(
         &mut self,
         head: &str,
@@ -347,7 +359,8 @@ impl Connection {
         Ok(())
     }
 
-    /// A server answers a statement that is too large by hanging up.
+    /// Returns the open connection if the statement fits the packet limit. The size is checked here because a server
+    /// closes the connection on an oversized statement.
     fn ready(&mut self, sql: &str, values: &[Cell]) -> Result<&mut Open> {
         let (size, most) = (values.iter().map(Cell::size).sum::<usize>(), self.packet);
         if size.max(sql.len()) >= most {
@@ -358,7 +371,8 @@ impl Connection {
         self.open.as_mut().ok_or_else(lost)
     }
 
-    /// After a failover the same address leads to another server, which only a new connection reaches.
+    /// Updates the connection's state from a statement's result. A lost or read-only connection is dropped: after a
+    /// failover the same address leads to another server, which only a new connection reaches.
     fn judge<T>(&mut self, result: Result<T>) -> Result<T> {
         if matches!(result, Err(Error::Lost(_) | Error::ReadOnly(_))) {
             self.hang_up();
@@ -371,7 +385,7 @@ impl Connection {
         result
     }
 
-    /// The next use connects anew.
+    /// Drops the connection, so that the next use reconnects.
     pub(crate) fn hang_up(&mut self) {
         self.open = None;
     }

@@ -1,4 +1,4 @@
-//! What goes wrong with a database, by what is to be done about it.
+//! Database errors, classified by how the caller should react to them.
 
 use std::io::ErrorKind;
 
@@ -6,28 +6,28 @@ use glimpse_registry::outcome::Rejection;
 use glimpse_replication::{Fault, Unavailable};
 use sqlx::mysql::MySqlDatabaseError;
 
-/// Why the database has not done something.
+/// Why a database operation failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
-    /// No connection, or no answer: whether a commit has happened is not known.
+    /// The connection failed or timed out. The outcome of a commit in progress is unknown.
     #[error("the database does not answer: {0}")]
     Lost(String),
-    /// A deadlock, a lock that is held, a failed certification: worth another try.
+    /// A deadlock, a lock wait timeout or a failed Galera certification. The transaction can be retried.
     #[error("the database has given the transaction up: {0}")]
     Conflict(String),
-    /// The server takes no writes.
+    /// The server does not accept writes.
     #[error("the database is read-only: {0}")]
     ReadOnly(String),
-    /// Its disk is full.
+    /// The database's disk is full.
     #[error("the database is full: {0}")]
     Full(String),
-    /// A value does not fit.
+    /// A value does not fit its column or exceeds a size limit.
     #[error("the database does not take it: {0}")]
     Unstorable(String),
-    /// A unique key is there already.
+    /// A row with the same unique key already exists.
     #[error("the database has that key already: {0}")]
     Duplicate(String),
-    /// The tables are not as this program needs them.
+    /// The schema is not the one that this version needs.
     #[error("{0}")]
     Schema(String),
     /// The database lacks commits that this node has seen.
@@ -36,41 +36,42 @@ pub enum Error {
          a replica, let it catch up; else see ops/DATABASE.md, \"When the database goes back\""
     )]
     WentBack {
-        /// Its version.
+        /// The version that the database is at.
         has: u64,
-        /// That of this node.
+        /// The version that this node has seen.
         seen: u64,
     },
-    /// This node is further behind than the history goes.
+    /// This node is further behind than the database's change history reaches.
     #[error(
         "this node has missed more changes than the database remembers: its next start makes its mirror anew"
     )]
     Forgotten,
-    /// An import or an export would lose or double something; says what to do.
+    /// An import or export would lose or duplicate data. The message says what to do.
     #[error("{0}")]
     InTheWay(String),
-    /// The inbox is long.
+    /// The inbox has a backlog of external changes that are still being applied.
     #[error("what others have written to the database is still being taken over")]
     Busy,
-    /// Anything else that the server says: a wrong password, a missing right.
+    /// Any other error from the server, such as a wrong password or a missing privilege.
     #[error("the database refuses: {0}")]
     Refused(String),
-    /// The mirror has failed.
+    /// The node's local mirror has failed.
     #[error(transparent)]
     Fault(#[from] Fault),
 }
 
-/// What MariaDB says of a sound trigger after a statement was killed while it opened the table, as Galera kills those that
-/// lose a conflict. It keeps the table open like that, and refuses whoever writes to it next.
+/// Part of the error that MariaDB reports for a valid trigger after a statement was killed while opening the trigger's
+/// table. Galera kills statements that lose a conflict. MariaDB keeps the table open in that state and rejects the next
+/// write to it.
 pub(crate) const MISREAD: &str = "has an error in its body";
 
-/// Shorthand.
+/// A result whose default error is this crate's.
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl From<sqlx::Error> for Error {
     fn from(error: sqlx::Error) -> Self {
         let Some(said) = error.as_database_error() else {
-            // A certificate that is refused comes as data that is invalid.
+            // A rejected TLS certificate is reported as `InvalidData`, and is not a lost connection.
             let is_lost = matches!(&error, sqlx::Error::Io(it) if it.kind() != ErrorKind::InvalidData)
                 || matches!(error, sqlx::Error::Protocol(_) | sqlx::Error::WorkerCrashed);
             return if is_lost { Self::Lost } else { Self::Refused }(with_advice(
@@ -85,7 +86,7 @@ impl From<sqlx::Error> for Error {
     }
 }
 
-/// Words in an error of the server or of rustls, and what the operator can do about that error.
+/// Substrings of errors from the server or rustls, each with advice for the operator.
 const ADVICE: [(&str, &str); 3] = [
     (
         "log_bin_trust_function_creators",
@@ -109,15 +110,15 @@ fn with_advice(message: String) -> String {
     }
 }
 
-/// By the server's error reference. Galera tells a failed certification as a deadlock.
+/// Classifies a MySQL or MariaDB error by its number. Galera reports a failed certification as a deadlock.
 fn of_mysql(number: u16, message: &str) -> fn(String) -> Error {
     match number {
         1020 | 1205 | 1213 | 1412 => Error::Conflict,
-        // The savepoint is gone, and so is its transaction.
+        // The savepoint does not exist, so its transaction has been rolled back.
         1305 => Error::Conflict,
         1064 if message.contains(MISREAD) => Error::Conflict,
         1021 | 1114 => Error::Full,
-        // Errors of the operating system, passed on.
+        // These numbers wrap errors of the operating system.
         3 | 1026 | 1030 | 1180 if message.contains("No space left") => Error::Full,
         1040 | 1047 | 1053 | 1158..=1161 | 1180 | 1317 | 1927 | 4031 => Error::Lost,
         1290 | 1792 | 1836 => Error::ReadOnly,
@@ -128,7 +129,7 @@ fn of_mysql(number: u16, message: &str) -> fn(String) -> Error {
     }
 }
 
-/// By SQLite's extended result codes, whose low byte is the primary one.
+/// Classifies an SQLite error by its extended result code, whose low byte is the primary code.
 fn of_sqlite(code: u32) -> fn(String) -> Error {
     match (code & 0xff, code) {
         (5 | 6, _) => Error::Conflict,
@@ -152,17 +153,18 @@ impl From<glimpse_registry::Error> for Error {
 }
 
 impl Error {
-    /// Whether the server wants a password, and was given none. Its error number is that of a wrong one.
+    /// Returns true if the server requires a password and none was given. The message is checked because a wrong
+    /// password has the same error number.
     pub fn lacks_password(&self) -> bool {
         matches!(self, Self::Refused(cause) if cause.contains("using password: NO"))
     }
 
-    /// Whether it is the fault of what was to be stored.
+    /// Returns true if the error was caused by the values being stored.
     pub(crate) const fn is_of_values(&self) -> bool {
         matches!(self, Self::Unstorable(_) | Self::Duplicate(_))
     }
 
-    /// The same, where it says what was to be stored.
+    /// Prefixes the message with `subject` if the error was caused by the values being stored.
     pub(crate) fn about(mut self, subject: impl std::fmt::Display) -> Self {
         if let Self::Unstorable(cause) | Self::Duplicate(cause) = &mut self {
             *cause = format!("{subject}: {cause}");
@@ -170,7 +172,7 @@ impl Error {
         self
     }
 
-    /// What a read is told.
+    /// Converts this error into the one that a read returns.
     pub(crate) fn unavailable(&self) -> Unavailable {
         match matches!(self, Self::Full(_)) {
             true => Unavailable::Full,
@@ -178,7 +180,7 @@ impl Error {
         }
     }
 
-    /// What a write is told that was not applied.
+    /// Converts this error into the one returned for a write that was not applied.
     pub(crate) fn refusal(&self) -> glimpse_registry::Error {
         match self {
             Self::Unstorable(cause) => Rejection::Unstorable(cause.clone()).into(),

@@ -1,5 +1,8 @@
-//! The way into a database: it is closed while its records and rows are made those of another registry. Only what differs is
-//! written, so an export that was broken off goes on, and one into the database of before is short.
+//! Exports a registry into a database.
+//!
+//! The database is closed to nodes and to Glance while its records and rows are made equal to the source. Only
+//! differences are written, so an interrupted export resumes, and an export back into the registry's original database
+//! is quick.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,44 +38,45 @@ use crate::{
     writes::insist,
 };
 
-/// What the note begins with that closes the database; its end tells one run from another.
+/// Prefix of the internal key-value record that closes the database during an export. A random suffix identifies the
+/// run.
 pub(crate) const FILLING: &str = "an export into this database has not ended";
 
-/// What a database is to a registry that is to move there.
+/// The state of a database as the target of an export.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Readiness {
-    /// It has no images and no tasks, and may not be there yet.
+    /// The database has no images and no tasks, or does not exist yet.
     Empty,
-    /// The registry came from there, or an export of it was begun.
+    /// The database is closed, because the registry was imported from it or an export to it has begun.
     Closed,
-    /// It is in use, and of the same cluster.
+    /// The database is in use by the same cluster.
     Open,
 }
 
-/// An export that is under way.
+/// An export in progress.
 pub struct Export {
     session: Session,
-    /// Its note.
+    /// The value of the internal key-value record with which this export has closed the database.
     why: String,
-    /// The last state of the source that anything was stored of.
+    /// The latest position of the source from which records were stored.
     source: Mark,
-    /// What the database does not take, and why.
+    /// Records that the database has rejected, with the reasons.
     refused: BTreeMap<Key, String>,
     left_out: Vec<Finding>,
     written: u64,
 }
 
 impl Export {
-    /// Looks at a database for the `source`, which is of that cluster, and changes nothing.
+    /// Checks whether the database can receive `source`, the registry of cluster `cluster_id`. Changes nothing.
     ///
     /// # Errors
-    /// [`Error::InTheWay`]: it holds another registry.
+    /// [`Error::InTheWay`] if the database holds another registry.
     pub async fn look(config: &Config, cluster_id: &str, source: &View) -> Result<Readiness> {
         if matches!(&config.target.0, Place::File(path) if !path.exists()) {
             return Ok(Readiness::Empty);
         }
         let (mut db, cipher) = (connect(config).await?, config.cipher.as_ref());
-        // The cut-over drops a trigger after the source has been closed.
+        // Check the trigger privilege early: the cut-over drops a trigger after the source has been closed.
         again(&mut db, config, fence::probe).await?;
         let tables = names(&mut db, "table").await?;
         let head = ledger::head_if_any(&mut db, &tables).await?;
@@ -115,8 +119,10 @@ impl Export {
         readiness.map_err(in_the_way)
     }
 
-    /// Makes a database ready for the `source`, and closes it. `scratch`: a file that it may make, and its memory. Blocks on
-    /// that, as all methods do.
+    /// Prepares the database to receive `source`, and closes it.
+    ///
+    /// `scratch` is a path where a temporary mirror may be created, and `memory` is that mirror's memory budget. This
+    /// function and all methods do blocking I/O on that file.
     pub async fn begin(
         config: &Config,
         cluster_id: &str,
@@ -135,7 +141,8 @@ impl Export {
         let mut session = match is_empty {
             true => {
                 take(config, cluster_id, source).await?;
-                // What it has is adopted only once it is closed: broken off before, it would seem in use.
+                // Apply existing rows only after the database is closed. Otherwise an interrupted export would leave
+                // it looking in use.
                 Session::new(config, cluster_id, anew(scratch, memory)?, clock)?
             }
             false => begin(config, cluster_id, scratch, memory, clock).await?,
@@ -165,7 +172,8 @@ impl Export {
         })
     }
 
-    /// Lets Glance into a database that is [`Readiness::Open`]: an export may have been broken off at its very end.
+    /// Lets Glance write to a database that is [`Readiness::Open`]. This completes an export that was interrupted at
+    /// its last step.
     pub async fn conclude(config: &Config) -> Result<()> {
         let mut db = connect(config).await?;
         again(&mut db, config, fence::lower).await?;
@@ -173,23 +181,24 @@ impl Export {
         Ok(())
     }
 
-    /// Records that it has written.
+    /// Returns the number of records written so far.
     pub const fn written(&self) -> u64 {
         self.written
     }
 
-    /// Records that the database does not take, as they are now.
+    /// Returns the records whose current version the database has rejected.
     pub fn refused(&self) -> Vec<Finding> {
         let refused = self.refused.iter().take(MOST);
         Vec::from_iter(refused.map(|(key, why)| Finding::new(key.to_string(), why)))
     }
 
-    /// Deleted rows that the database has not taken. They stop nothing.
+    /// Returns the soft-deleted rows that the database has rejected. These do not block the export.
     pub fn left_out(&self) -> &[Finding] {
         &self.left_out
     }
 
-    /// Makes all records those of the source, and stores the rows that it has kept for the way back.
+    /// Makes all records equal to those of `source`. Also restores the soft-deleted rows and the rows of Glance's cache
+    /// tables that the source has kept for this purpose.
     pub async fn copy(&mut self, source: &View) -> Result<()> {
         let (own, page) = (self.session.mirror.view(), self.session.config.page);
         let is_metadef = |key: &Key| matches!(key, Key::Namespace(_) | Key::ResourceType(_));
@@ -199,7 +208,7 @@ impl Export {
                     .take_while(|key| key.as_ref().is_ok_and(is_metadef)),
             )
         };
-        // All at once: names pass from one to another.
+        // Store all metadata definitions in one batch, because a name can move from one record to another.
         let metadefs = [first(&own), first(source)].into_iter().flatten();
         self.carry(source.records(metadefs.collect::<Result<_, _>>()?)?)
             .await?;
@@ -241,7 +250,7 @@ impl Export {
         Ok(())
     }
 
-    /// In what the rows differ from the source, of which they are to be a [`Export::copy`].
+    /// Returns the differences between the database's rows and `source`. Call it after [`Export::copy`].
     pub async fn compare(&mut self, source: &View) -> Result<Vec<Finding>> {
         let compare = async |it: &mut Session| {
             let (mut findings, now) = (Vec::new(), it.now());
@@ -256,7 +265,7 @@ impl Export {
         insist(&mut self.session, None, compare).await
     }
 
-    /// Makes some records those of the source.
+    /// Stores a batch of the source's records in the database, replacing the existing ones.
     pub async fn carry(
         &mut self,
         Records {
@@ -269,7 +278,7 @@ impl Export {
         let (own, mut first) = (self.session.mirror.view(), Vec::new());
         for (key, record) in &mut records {
             if let Some(Record::Cluster(cluster)) = record {
-                // Their owners end with the source.
+                // Drop the leases of singleton tasks: their holders stop when the source is closed.
                 cluster.duties.clear();
             }
             self.refused.remove(key);
@@ -280,7 +289,7 @@ impl Export {
                 first.push((key.clone(), None));
             }
         }
-        // Namespaces before the types that they name.
+        // Delete namespaces before the resource types that they refer to.
         first.reverse();
         self.put(&first).await?;
         self.put(&records).await
@@ -300,20 +309,21 @@ impl Export {
                 (Err(error), [(key, _)]) => {
                     drop(self.refused.insert(key.clone(), error.to_string()))
                 }
-                // The others are not to fail for it.
+                // Split the batch, so that one rejected record does not fail the others.
                 (Err(_), _) => tries.extend(some.chunks(some.len().div_ceil(2)).rev()),
             }
         }
         Ok(())
     }
 
-    /// Whether the database answers, and is closed by this export.
+    /// Returns true if the database is reachable and still closed by this export.
     pub async fn is_still_held(&mut self) -> bool {
         self.session.catch_up().await.is_ok()
             && holding(&self.why)(&self.session.mirror.view()).is_ok()
     }
 
-    /// Opens the database, to nodes and to Glance. The source has to be closed, and all of it carried.
+    /// Opens the database to nodes and to Glance. The source must be closed, and all of its records must have been
+    /// stored.
     pub async fn open(mut self) -> Result<()> {
         self.session.open(self.source, &holding(&self.why)).await?;
         self.session.db.close().await;
@@ -321,11 +331,11 @@ impl Export {
     }
 }
 
-/// Makes an empty database that of a cluster, by whose id stores know their owner.
+/// Assigns an empty database to a cluster. Stores identify their owner by this cluster ID.
 async fn take(config: &Config, cluster_id: &str, source: &View) -> Result<()> {
     let mut db = connect(config).await?;
     again(&mut db, config, fence::raise).await?;
-    // Glance may have written until now.
+    // Check again, because Glance could write until the fence was raised.
     if let Err(error) = Export::look(config, cluster_id, source).await {
         again(&mut db, config, fence::lower).await?;
         return Err(error);
@@ -352,7 +362,8 @@ fn in_the_way(why: &str) -> Error {
     Error::InTheWay(format!("{why}; take an empty database"))
 }
 
-/// Whether the rows of a record are removed before it is stored anew: where no single command would lead from one to the other.
+/// Returns true if a record's rows must be deleted before `after` is stored, because no single command leads from
+/// `before` to `after`.
 fn must_go(before: &Record, after: Option<&Record>) -> bool {
     match (before, after) {
         (_, None) => true,
@@ -360,7 +371,7 @@ fn must_go(before: &Record, after: Option<&Record>) -> bool {
             (&old.attributes.name, old.created_at) != (&new.attributes.name, new.created_at)
         }
         (Record::Image(old), Some(Record::Image(new))) => match (&old.image, &new.image) {
-            // Its id was purged, and taken again.
+            // The image's ID was purged and then reused.
             (None, Some(_)) => true,
             (Some(a), Some(b)) => {
                 a.row != b.row || (a.is_deleted() && b.is_deleted() && old != new)

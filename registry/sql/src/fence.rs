@@ -1,5 +1,7 @@
-//! Keeps Glance from writing to a database whose registry is closed. Each of its writes goes through the inbox, so one more
-//! trigger there fails them all; and that is only made once those that are under way have ended.
+//! The fence: a trigger that keeps Glance from writing to a database whose registry is closed.
+//!
+//! Every write by Glance inserts into the inbox table, so one trigger on that table makes them all fail. The server
+//! creates the trigger only after the writes in progress have finished.
 
 use crate::{
     connection::Connection,
@@ -9,7 +11,8 @@ use crate::{
 
 const WHY: &str = "The image registry has moved: see glimpse registry reopen --help";
 
-/// Nodes pass it on a server. In SQLite nobody does, so they take it down within their transactions.
+/// Creates the fence trigger unless it exists. On MySQL, nodes' sessions are exempt from it. SQLite cannot exempt a
+/// session, so nodes drop the trigger inside their own transactions.
 pub(crate) async fn raise(db: &mut Connection) -> Result<()> {
     let there = crate::migrate::names(db, "trigger").await?;
     if there.contains("glimpse_fence") {

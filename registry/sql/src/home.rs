@@ -1,4 +1,7 @@
-//! The [`Home`]: a thread with two connections, and the queues that lead to it.
+//! The SQL implementation of the metadata backend trait [`Home`].
+//!
+//! One thread owns two database connections, one for transactions and one for read checks. Callers reach it through two
+//! bounded queues.
 
 use std::{
     fs,
@@ -32,25 +35,26 @@ use crate::{
     writes::{self, Errand, Write},
 };
 
-/// The file of the mirror, in the directory of the registry.
+/// The mirror's file name in the registry directory.
 pub const MIRROR: &str = "mirror.redb";
 
-/// What the thread and its callers have in common.
+/// State shared between the database thread and its callers.
 pub(crate) struct Shared {
     pub(crate) limits: glimpse_replication::Config,
     pub(crate) errands: mpsc::Sender<Errand>,
     reads: mpsc::Sender<Read>,
-    /// Why the database could not be read last.
+    /// Why the database is unavailable for reads, or `None` if it is available.
     away: Mutex<Option<Arc<str>>>,
     is_wrong: AtomicBool,
-    /// What went wrong last, so that it is said once.
+    /// The last logged error, so that a repeated error is logged only once.
     said: Mutex<String>,
     durable: AtomicU64,
     ended: watch::Sender<Option<Result<(), Fault>>>,
 }
 
 impl Shared {
-    /// Notes how the database has answered reads, or writes. A fault: the node cannot go on.
+    /// Updates the database's health from the result of a read (`of_reads`) or a write, and passes the result through.
+    /// The outer error is fatal for the node.
     pub(crate) fn judge<T>(&self, result: Result<T>, of_reads: bool) -> Result<Result<T>, Fault> {
         let error = match &result {
             Ok(_) => {
@@ -66,7 +70,7 @@ impl Shared {
             Err(error) => error,
         };
         let cause = error.to_string();
-        // Where only writes fail the node is ready: it serves the rest.
+        // If only writes fail, the node stays ready, because it can still serve reads.
         let is_wrong = matches!(error, Error::WentBack { .. } | Error::Schema(_));
         if of_reads || is_wrong {
             *self.away.lock() = Some(cause.as_str().into());
@@ -78,7 +82,8 @@ impl Shared {
         Ok(result)
     }
 
-    /// Whether the database was last found to be another than it must be: no replica can say that this is over.
+    /// Returns true if the database was last found to have lost commits or to have the wrong schema or identity. A read
+    /// replica cannot confirm that this has been fixed.
     pub(crate) fn is_wrong(&self) -> bool {
         self.is_wrong.load(Ordering::Relaxed)
     }
@@ -101,8 +106,8 @@ fn fault(what: &'static str, cause: impl ToString) -> Fault {
     Fault { what, cause }
 }
 
-/// Opens the registry in the database of that cluster ([`crate::identify`]), and brings its mirror up to date. Blocks, for
-/// as long as that takes.
+/// Opens the registry in the database of cluster `cluster_id` (see [`crate::identify`]). Blocks until the mirror is up
+/// to date, however long that takes.
 pub fn open(
     config: &Config,
     cluster_id: &str,
@@ -164,7 +169,7 @@ pub fn open(
     Ok(Registry::at_home(Arc::new(home), reader, registry, clock))
 }
 
-/// A session whose mirror is up to date. One that cannot be brought there is made anew.
+/// Returns a session with an up-to-date mirror. A mirror that is damaged or too far behind is rebuilt.
 pub(crate) async fn begin(
     config: &Config,
     cluster_id: &str,
@@ -189,7 +194,7 @@ pub(crate) async fn begin(
     start(anew(path, memory)?).await
 }
 
-/// An empty mirror, whatever was there.
+/// Creates an empty mirror at `path`, replacing any existing file.
 pub(crate) fn anew(path: &Path, memory: usize) -> Result<Mirror, Fault> {
     const WHAT: &str = "making a mirror";
     if path.exists() {
@@ -205,7 +210,8 @@ struct Home {
 }
 
 impl Home {
-    /// Queues something, which is given until when it may be tried, and waits for its answer.
+    /// Queues a request and waits for its response. `question` builds the request from its deadline and the response
+    /// channel.
     async fn ask<Q, A>(
         &self,
         queue: &mpsc::Sender<Q>,
@@ -213,7 +219,7 @@ impl Home {
     ) -> Result<A, Unavailable> {
         let (timeout, (answer, answered)) = (self.shared.limits.timeout, oneshot::channel());
         let stopped = || Unavailable::Stopped("the database is closed".into());
-        // Sooner than the caller gives up, so that he is told why.
+        // The request's deadline is earlier than the caller's timeout, so that the caller gets the real error.
         match queue.try_send(question(Instant::now() + timeout * 3 / 4, answer)) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => return Err(Unavailable::Overloaded),
@@ -267,7 +273,7 @@ impl glimpse_registry::home::Home for Home {
         self.ask(&self.shared.reads, read).await?
     }
 
-    /// As that of a group in which each node leads.
+    /// Returns the status in the form of a Raft group in which every node reports itself as leader.
     fn status(&self) -> Status {
         let (shared, view) = (&self.shared, self.reader.view());
         let (own, known) = (shared.limits.raft_id, view.cluster().unwrap_or_default());

@@ -1,4 +1,7 @@
-//! The way out of a database: a mirror follows it as that of a node does, until the database is closed.
+//! Imports a registry from a database.
+//!
+//! A mirror follows the database just as a node's mirror does. At the cut-over the database is closed, and the mirror
+//! then holds the complete registry.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -30,19 +33,21 @@ use crate::{
     writes::insist,
 };
 
-/// Key of the note that says which import has closed a database. It stays in the registry that came of it, which knows its
-/// database by it.
+/// Key of the internal key-value record that names the import that closed a database. The imported registry keeps the
+/// record, and uses it to recognize its original database.
 pub(crate) const IMPORTED_BY: &str = "imported-by";
 
-/// Key of a note of the mirror alone: the version from which on records may have deleted rows that it lacks.
+/// Key of an internal key-value record that exists only in the mirror. Its value is the first version whose
+/// soft-deleted rows may not have been copied yet.
 const FOLLOWED: &str = "remains-followed";
 
-/// Who catches up in so little time is as near as it gets. No key: writers wait for one more such round.
+/// A catch-up round shorter than this means that the mirror is as close as it can get. This is not configurable: it is
+/// only the time that writers wait for one more round.
 const NEAR: Duration = Duration::from_millis(50);
-/// Rounds after which it gets no nearer.
+/// Maximum number of catch-up rounds. More would not bring the mirror closer.
 const MOST_ROUNDS: usize = 20;
 
-/// An import that is under way.
+/// An import in progress.
 pub struct Import {
     session: Session,
     name: String,
@@ -50,8 +55,8 @@ pub struct Import {
 }
 
 impl Import {
-    /// Brings the mirror at `path` up to date, from where it is. `name`: of this import, and of no other. Blocks on that file,
-    /// as all methods do.
+    /// Starts or resumes an import by bringing the mirror at `path` up to date. `name` must identify this import
+    /// uniquely. This function and all methods do blocking I/O on the mirror's file.
     pub async fn begin(
         config: &Config,
         name: &str,
@@ -60,7 +65,8 @@ impl Import {
     ) -> Result<Self> {
         let has_closed = Self::has_closed(config, name).await?;
         if !has_closed {
-            // The operator stops Glance after this run, and the cut-over then needs a trigger.
+            // Check the privilege early: the operator stops Glance after this run, and the cut-over then needs a
+            // trigger.
             require_trigger_privilege(config).await?;
         }
         let session = begin(config, &identify(config).await?, path, memory, clock).await?;
@@ -71,17 +77,17 @@ impl Import {
         };
         let followed = import.view().note(FOLLOWED)?.filter(|_| has_closed);
         match followed.and_then(|version| version.parse().ok()) {
-            // All writers wait, and the run that has closed it has swept.
+            // Skip the full scan: all writers are waiting, and the run that closed the database has already done it.
             Some(version) => import.remains.place = (version, String::new()),
             None => import.sweep().await?,
         }
         Ok(import)
     }
 
-    /// Whether the import of that name has closed the database.
+    /// Returns true if the import called `name` has closed the database.
     ///
     /// # Errors
-    /// [`Error::InTheWay`]: something else has.
+    /// [`Error::InTheWay`] if something else has closed it.
     pub async fn has_closed(config: &Config, name: &str) -> Result<bool> {
         let (mut db, cipher) = (connect(config).await?, config.cipher.as_ref());
         let why = ledger::note(&mut db, cipher, CLOSED).await?;
@@ -90,30 +96,30 @@ impl Import {
         is_own(why, by, name)
     }
 
-    /// What it has.
+    /// Returns a view of the records imported so far.
     pub fn view(&self) -> View {
         self.session.mirror.view()
     }
 
-    /// As [`crate::counts`] when it last caught up, at no cost.
+    /// Returns the same counts as [`crate::counts`], as of the last catch-up, without scanning the soft-deleted rows.
     pub fn counts(&self) -> Result<Vec<(&'static str, u64)>> {
         Ok([self.view().counts()?, vec![(COUNTED_AS, self.remains.rows)]].concat())
     }
 
-    /// Compares it with every row. Gives what differs, and the rows that break the rules. Deleted rows that differ are taken anew:
-    /// Glance may have purged them.
+    /// Compares the mirror with every row. Returns the differences and the inconsistent rows. Also copies the
+    /// soft-deleted rows again where they differ, because Glance may have purged them.
     pub async fn compare(&mut self) -> Result<[Vec<Finding>; 2]> {
         let Checked { behind, flaws } = self.session.check().await?;
         self.sweep().await?;
         Ok([behind, flaws])
     }
 
-    /// The rows that it has not as they are, since they break the rules.
+    /// Returns the inconsistent rows, which the mirror cannot represent exactly.
     pub fn flaws(&self) -> Result<Vec<Finding>> {
         flaws(&self.view())
     }
 
-    /// Follows until next to nothing is left to fetch, or to write down.
+    /// Follows the database until almost nothing is left to fetch or to write to disk.
     pub async fn catch_up(&mut self) -> Result<()> {
         let session = &mut self.session;
         let guard = |view: &View| may_close(view, &self.name);
@@ -135,7 +141,7 @@ impl Import {
         Ok(())
     }
 
-    /// Fetches what is new, once.
+    /// Fetches new records and their soft-deleted rows once.
     async fn follow(&mut self) -> Result<()> {
         self.session.catch_up().await?;
         let remains = &mut self.remains;
@@ -146,7 +152,7 @@ impl Import {
         insist(&mut self.session, None, follow).await
     }
 
-    /// Looks at all deleted rows, and follows between their pages.
+    /// Scans all soft-deleted rows, and fetches new changes between pages.
     async fn sweep(&mut self) -> Result<()> {
         let mut next = Sweep::START;
         while let Some(at) = next {
@@ -169,7 +175,7 @@ impl Import {
         Ok(self.session.mirror.put_own_notes([note])?)
     }
 
-    /// Makes the node that is to have the registry known to those on the database.
+    /// Registers the node that will take over the registry, so that the nodes using the database know it.
     pub async fn introduce(&mut self, node: Node) -> Result<()> {
         let command = [Envelope {
             id: CommandId {
@@ -191,7 +197,7 @@ impl Import {
         })
         .await?;
         let why = match outcomes.first() {
-            // Its own words are those for a node that joins.
+            // The rejection's own message is worded for a node that joins a cluster.
             Some(Outcome::Rejected(Rejection::NodeNameTaken)) => {
                 "one of them has its name; take another node.name".to_owned()
             }
@@ -203,11 +209,11 @@ impl Import {
         )))
     }
 
-    /// Closes the database, whose nodes are told `why`, and fetches the last of what was committed there.
+    /// Closes the database and fetches its last commits. `why` is the reason that its nodes will report.
     pub async fn close(&mut self, why: &str) -> Result<()> {
         let (session, guard) = (&mut self.session, |view: &View| may_close(view, &self.name));
         if session.db.dialect() == Dialect::MySql {
-            // What Glance has written last is adopted while the nodes still write.
+            // Fence Glance off first, so that its last writes are applied while the nodes can still write.
             session.fence().await?;
             session.catch_up().await?;
         }
@@ -218,7 +224,7 @@ impl Import {
         self.note_followed(None)
     }
 
-    /// What it has: all, once it has closed the database.
+    /// Returns the mirror. It holds the complete registry once this import has closed the database.
     pub fn into_mirror(self) -> Mirror {
         self.session.mirror
     }
@@ -237,7 +243,8 @@ fn is_own(closed: Option<String>, by: Option<String>, name: &str) -> Result<bool
     }
 }
 
-/// Opens a database again that an import has closed. `scratch`: a file that it may make, and its memory.
+/// Reopens a database that an import has closed. `scratch` is a path where a temporary mirror may be created, and
+/// `memory` is that mirror's memory budget.
 pub async fn reopen(
     config: &Config,
     (scratch, memory): (&Path, usize),

@@ -1,11 +1,11 @@
-//! Our tables.
+//! Queries on the four tables that Glimpse adds to Glance's database.
 //!
-//! | table | |
+//! | table | contents |
 //! | --- | --- |
-//! | `glimpse_head` | one row: the last commit. Who has its lock is the only node that writes |
-//! | `glimpse_history` | version and stamp of the commits since `forgotten`: whether a database has a commit |
-//! | `glimpse_records` | each record at the commit that changed it last; null: it was removed |
-//! | `glimpse_inbox` | what others have touched and no node has looked at. Its ids say nothing of the order of commits |
+//! | `glimpse_head` | One row that describes the last commit. Only the node that holds its lock may write. |
+//! | `glimpse_history` | Version and stamp of each commit since `forgotten`. Shows whether the database has a given commit. |
+//! | `glimpse_records` | Each record with the version that last changed it. A null record has been removed. |
+//! | `glimpse_inbox` | External changes that no node has applied yet. The IDs do not reflect commit order. |
 
 use std::collections::BTreeSet;
 
@@ -26,12 +26,13 @@ use crate::{
 /// The row of `glimpse_head`.
 #[derive(Debug, Clone)]
 pub(crate) struct Head {
-    /// Of our tables.
+    /// The schema revision of Glimpse's own tables.
     pub(crate) revision: u32,
     pub(crate) cluster_id: String,
-    /// See [`Cipher::fingerprint`]; empty without a key.
+    /// The encryption key's [`Cipher::fingerprint`], or empty if there is no key.
     pub(crate) key_print: String,
-    /// Commits before this version are not in the history, and what they removed is not told any more.
+    /// The start of the history. Earlier commits have been pruned, along with the markers of the records that they
+    /// removed.
     pub(crate) forgotten: u64,
     pub(crate) mark: Mark,
 }
@@ -54,7 +55,7 @@ fn headless() -> Error {
     Error::Schema("glimpse_head is empty: run `glimpse registry migrate`".to_owned())
 }
 
-/// The head; locked until the end of the transaction on wish.
+/// Reads the head row. With `locked`, locks it until the transaction ends.
 pub(crate) async fn head(db: &mut Connection, locked: bool) -> Result<Head> {
     let sql = format!(
         "SELECT revision, cluster_id, key_print, forgotten, version, stamp, clock, newest, next_row, last_sequence \
@@ -78,7 +79,7 @@ pub(crate) async fn head(db: &mut Connection, locked: bool) -> Result<Head> {
     })
 }
 
-/// The head of a database with these tables, if it has got one.
+/// Reads the head row if it exists. `tables` are the names of the database's tables.
 pub(crate) async fn head_if_any(
     db: &mut Connection,
     tables: &BTreeSet<String>,
@@ -91,11 +92,11 @@ pub(crate) async fn head_if_any(
     }
 }
 
-/// What a read has to know, of one moment.
+/// The state that a read needs in order to know whether the mirror is current. It comes from a single statement.
 pub(crate) struct Look {
     /// Version and stamp of the head.
     pub(crate) at: (u64, i64),
-    /// The inbox has something.
+    /// Whether the inbox has pending entries.
     pub(crate) is_touched: bool,
     pub(crate) is_read_only: bool,
 }
@@ -117,14 +118,14 @@ pub(crate) async fn look(db: &mut Connection) -> Result<Look> {
     })
 }
 
-/// Whether that commit is in the history.
+/// Returns true if the commit `mark` is in the history.
 pub(crate) async fn has(db: &mut Connection, mark: Mark) -> Result<bool> {
     let sql = "SELECT 1 FROM glimpse_history WHERE version = ? AND stamp = ?";
     let found = db.row(sql, &cells![mark.version, mark.stamp]).await?;
     Ok(found.is_some())
 }
 
-/// The oldest rows of the inbox.
+/// Returns up to `most` inbox entries, lowest ID first.
 pub(crate) async fn inbox(db: &mut Connection, most: usize) -> Result<Vec<Touch>> {
     let sql = "SELECT id, kind, subject FROM glimpse_inbox ORDER BY id LIMIT ?";
     let rows = db.query(sql, &cells![most as u64]).await?;
@@ -136,11 +137,12 @@ pub(crate) async fn inbox(db: &mut Connection, most: usize) -> Result<Vec<Touch>
     Ok(rows.into_iter().map(touch).collect())
 }
 
-/// Takes rows out of the inbox, by their ids: one below the last may have been committed since.
+/// Deletes these entries from the inbox. They are deleted by exact ID, because an entry with a lower ID may have been
+/// committed since they were read.
 pub(crate) async fn strike(db: &mut Connection, touches: &[Touch]) -> Result<()> {
     if !touches.is_empty() {
         let ids: Vec<Cell> = touches.iter().map(|touch| touch.id.into()).collect();
-        // Only that form takes a hint.
+        // MySQL accepts an index hint only in the multi-table form of DELETE.
         let which = if db.by_key().is_empty() {
             ""
         } else {
@@ -153,14 +155,15 @@ pub(crate) async fn strike(db: &mut Connection, touches: &[Touch]) -> Result<()>
     Ok(())
 }
 
-/// The greatest id in the inbox.
+/// Returns the highest ID in the inbox, or `None` if it is empty.
 pub(crate) async fn last_touch(db: &mut Connection) -> Result<Option<i64>> {
     let row = db.row("SELECT MAX(id) FROM glimpse_inbox", &[]).await?;
     Ok(row.and_then(|mut row| row.int()))
 }
 
-/// Takes out of the inbox what this transaction has touched itself, behind the `last` row that was there. Only SQLite's
-/// triggers cannot tell, and there nobody else writes meanwhile.
+/// Deletes the inbox entries that this transaction's own writes have caused, which are those after the ID `last`. Only
+/// SQLite needs this, because its triggers cannot recognize a node's session. SQLite has no concurrent writers, so no
+/// other entry is lost.
 pub(crate) async fn strike_own(db: &mut Connection, last: Option<i64>) -> Result<()> {
     if db.dialect() == Dialect::Sqlite {
         let after = cells![last.unwrap_or(i64::MIN)];
@@ -170,10 +173,11 @@ pub(crate) async fn strike_own(db: &mut Connection, last: Option<i64>) -> Result
     Ok(())
 }
 
-/// Version and name of a record: their order.
+/// A cursor into `glimpse_records`: a record's version and name, which is the order in which records are read.
 pub(crate) type Place = (u64, String);
 
-/// Puts the records behind a place into a draft, and moves that; whether there may be more.
+/// Puts up to `most` records after the cursor `place` into `draft`, and advances the cursor. Returns true if there may
+/// be more.
 pub(crate) async fn read_page(
     db: &mut Connection,
     cipher: Option<&Cipher>,
@@ -191,7 +195,7 @@ pub(crate) async fn read_page(
     Ok(is_full)
 }
 
-/// The keys of the records behind a place, which it moves.
+/// Returns the keys of up to `most` records after the cursor `place`, and advances the cursor.
 pub(crate) async fn changed_keys(
     db: &mut Connection,
     place: &mut Place,
@@ -218,7 +222,7 @@ async fn behind(
     db.query(&sql, &values).await
 }
 
-/// The note under a key.
+/// Reads the value of an internal key-value record directly from the database.
 pub(crate) async fn note(
     db: &mut Connection,
     cipher: Option<&Cipher>,
@@ -247,7 +251,8 @@ fn entry(mut row: Row, cipher: Option<&Cipher>) -> Result<Entry> {
     })
 }
 
-/// Makes records and head those of a commit. With a key records are encrypted: they hold locations.
+/// Writes the changed records, the head and the history entry of the commit `mark`. If a key is configured, records are
+/// encrypted, because they contain locations.
 pub(crate) async fn advance(
     db: &mut Connection,
     cipher: Option<&Cipher>,
@@ -291,13 +296,14 @@ pub(crate) async fn advance(
     db.execute(history, &cells![version, stamp]).await.map(drop)
 }
 
-/// Forgets what lies more than `keep` changes back, once that is worth a statement.
+/// Prunes history and removal markers that are more than `keep` versions old. Does nothing until enough have
+/// accumulated to be worth the statements.
 pub(crate) async fn forget(db: &mut Connection, head: &Head, keep: u64) -> Result<()> {
     let (from, step) = (head.forgotten, keep.div_ceil(64));
     if head.mark.version.saturating_sub(keep) < from + step {
         return Ok(());
     }
-    // Bounded, also where `keep` was larger before.
+    // Limit the work per call, even if `keep` has been reduced.
     let to = (head.mark.version - keep).min(from + step * 4);
     let removed =
         "DELETE FROM glimpse_records WHERE version > ? AND version <= ? AND record IS NULL";

@@ -1,17 +1,18 @@
-//! The home of a registry in an SQL database of Glance's schema (image-api 9), which Glance may go on using.
+//! The SQL metadata backend: keeps a registry in a database with Glance's schema, which Glance may use at the same
+//! time.
 //!
-//! Glance's tables are the truth (`glance`). Beside them are four of ours (`ledger`): the registry's records with their
-//! versions, a head that says how far they are, its history, and the inbox in which triggers note what anybody else has
-//! touched. Each node keeps a [`Mirror`] of the records, with all indexes.
+//! Glance's tables are the source of truth (`glance`). Glimpse adds four tables (`ledger`): the registry's records with
+//! their versions, a head row with the last commit, the history of commits, and an inbox in which triggers log changes
+//! by other writers. Each node keeps a local [`Mirror`] of the records with all indexes.
 //!
-//! A write is one transaction under the lock of the head (`session`): catch up, have the machine
-//! decide, compare the rows that this concerns, store. What is in the inbox is adopted before, in one of its own.
-//! A read asks in one statement whether there is anything new (`reads`),
-//! and is answered by the mirror.
+//! A write is one transaction that holds the lock on the head row (`session`). It brings the mirror up to date, runs
+//! the commands through the state machine, checks that the affected rows match the records, and stores the result.
+//! Pending inbox entries are applied to the records ("adopted") first, in a separate transaction. A read checks with
+//! one statement whether anything has changed (`reads`), and is then served from the mirror.
 //!
-//! A mirror that has all is a whole registry, so the way out (`import`) is to follow as a node does, close the database, and keep
-//! the mirror. The way in (`export`) stores the records of another registry in a database that is closed meanwhile (`put`).
-//! Deleted rows, which no record stands for, travel beside them (`remains`).
+//! An up-to-date mirror is a complete registry. An import therefore follows the database as a node does, closes the
+//! database and keeps the mirror (`import`). An export stores another registry's records in a database that is closed
+//! in the meantime (`export`, `put`). Soft-deleted rows have no records and are transferred separately (`remains`).
 //!
 //! [`Mirror`]: glimpse_registry::mirror::Mirror
 
@@ -57,34 +58,34 @@ pub use crate::{
     target::{Dialect, Target},
 };
 
-/// Is told what is being done, and how much of it is.
+/// A progress callback. It receives a description of what is being counted and the count so far.
 pub type Progress = Arc<dyn Fn(&str, u64) + Send + Sync>;
 
-/// Settings of the database. Queues, batches and timeouts of calls are those of [`glimpse_registry::Config`].
+/// Database settings. Queue lengths, batch sizes and request timeouts come from [`glimpse_registry::Config`].
 #[derive(Clone)]
 pub struct Config {
-    /// Where it is.
+    /// The database to connect to.
     pub target: Target,
-    /// A replica that reads ask instead: they are as old as it is behind.
+    /// A read replica that reads check instead of the primary. Reads can then be stale by the replication lag.
     pub replica: Option<Target>,
-    /// Of Glance's `metadata_encryption_key`.
+    /// The cipher for Glance's `metadata_encryption_key`, if that is set.
     pub cipher: Option<Cipher>,
-    /// Whether a node of Galera waits for what the others have committed before it answers.
+    /// Whether a Galera server must apply the other servers' commits before it answers a query.
     pub causal_reads: bool,
-    /// How long a statement may take.
+    /// Timeout of a single statement.
     pub timeout: Duration,
-    /// How often a transaction is begun again after a deadlock, a failed certification or a lost connection.
+    /// How many times a transaction is retried after a deadlock, a failed certification or a lost connection.
     pub retries: u32,
-    /// The longest pause between two tries.
+    /// The maximum backoff between two attempts.
     pub retry_interval: Duration,
-    /// How often a node looks for changes while no client has it do so.
+    /// How often a node polls for changes when no client read triggers a check.
     pub poll_interval: Duration,
-    /// Records that are read or adopted at once.
+    /// Number of records that are read or updated from their rows in one batch.
     pub page: usize,
-    /// Changes that a node may be behind without having to make its mirror anew.
+    /// Number of changes that a node may fall behind before it must rebuild its mirror.
     pub history: u64,
-    /// At which Glance reaches this node, to pass on imports of what is staged here.
+    /// The URL at which Glance reaches this node, to forward import requests for data staged here.
     pub self_url: Option<String>,
-    /// Told of long work, often.
+    /// Called frequently during long operations.
     pub progress: Progress,
 }

@@ -1,4 +1,4 @@
-//! Makes a database ready, says whether it is, and leaves it as it was.
+//! Adds Glimpse's tables and triggers to a database, verifies that they are in place, and removes them again.
 
 use std::{collections::BTreeSet, fs::OpenOptions, os::unix::fs::OpenOptionsExt as _};
 
@@ -18,21 +18,22 @@ use crate::{
 
 const MIGRATE: &str = "run `glimpse registry migrate`";
 
-/// Ids in the inbox of what was there before the triggers: before all that those note.
+/// The base of the inbox IDs for rows that existed before the triggers. These IDs are negative, so they sort before all
+/// entries that triggers add.
 const FIRST: i64 = -(1 << 62);
 
 /// What [`migrate`] has done.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Migrated {
-    /// The database was empty, and has Glance's tables now.
+    /// Whether the database was empty and Glance's tables were created.
     pub made_schema: bool,
-    /// Triggers that were missing.
+    /// Number of missing triggers that were created.
     pub triggers: usize,
-    /// Images and tasks that the nodes are to look at; `None`: they know all.
+    /// Number of images and tasks queued for the nodes to read, or `None` if the records were already up to date.
     pub to_adopt: Option<u64>,
 }
 
-/// Proves that a database is one that a node can use, and says which cluster it is of.
+/// Verifies that a node can use the database, and returns the ID of the cluster that it belongs to.
 pub async fn identify(config: &Config) -> Result<String> {
     let mut db = connect(config).await?;
     let head = again(&mut db, config, async |db| verify(db, config).await).await;
@@ -40,7 +41,7 @@ pub async fn identify(config: &Config) -> Result<String> {
     Ok(head?.cluster_id)
 }
 
-/// Proves that a database has Glance's schema, with or without our tables.
+/// Verifies that the database has Glance's schema, with or without Glimpse's tables.
 pub async fn require_glance(config: &Config) -> Result<()> {
     let mut db = connect(config).await?;
     let tables = names(&mut db, "table").await?;
@@ -49,7 +50,8 @@ pub async fn require_glance(config: &Config) -> Result<()> {
     verified
 }
 
-/// Proves that the user may create and drop triggers, as a migration and a cut-over do. Changes nothing.
+/// Verifies that the database user may create and drop triggers, which a migration and a cut-over require. Changes
+/// nothing.
 pub async fn require_trigger_privilege(config: &Config) -> Result<()> {
     let mut db = connect(config).await?;
     let probed = again(&mut db, config, fence::probe).await;
@@ -57,7 +59,7 @@ pub async fn require_trigger_privilege(config: &Config) -> Result<()> {
     probed
 }
 
-/// Why the registry in a database is closed, if it is.
+/// Returns the reason why the registry in the database is closed, or `None` if it is open.
 pub async fn closed(config: &Config) -> Result<Option<String>> {
     let mut db = connect(config).await?;
     let why = ledger::note(&mut db, config.cipher.as_ref(), CLOSED).await;
@@ -65,8 +67,8 @@ pub async fn closed(config: &Config) -> Result<Option<String>> {
     why
 }
 
-/// Does something with the schema in short tries: between them the users of a table go on, and Galera gives statements up
-/// while any schema is changed.
+/// Runs a schema operation and retries it after a conflict. Short attempts let other users of a table proceed in
+/// between. Retries are also needed because Galera aborts statements during any schema change.
 pub(crate) async fn again<T>(
     db: &mut Connection,
     config: &Config,
@@ -116,7 +118,8 @@ pub(crate) async fn verify(db: &mut Connection, config: &Config) -> Result<Head>
     }
 }
 
-/// Whether our tables are whole, of this program, and under this key.
+/// Verifies that Glimpse's tables are fully migrated, have a revision that this version supports, and use the
+/// configured encryption key.
 pub(crate) fn check_head(head: &Head, config: &Config) -> Result<()> {
     if head.revision == 0 {
         return Err(Error::Schema(format!(
@@ -188,7 +191,7 @@ pub(crate) async fn verify_glance(db: &mut Connection, tables: &BTreeSet<String>
     Ok(())
 }
 
-/// Those of each `table` or `trigger`.
+/// Returns the names of all tables or all triggers. `kind` is `table` or `trigger`.
 pub(crate) async fn names(db: &mut Connection, kind: &str) -> Result<BTreeSet<String>> {
     let sql = match db.dialect() {
         Dialect::Sqlite => format!("SELECT name FROM sqlite_master WHERE type = '{kind}'"),
@@ -206,11 +209,14 @@ async fn missing_triggers(db: &mut Connection) -> Result<Vec<(String, String)>> 
     Ok(all.filter(|(name, _)| !there.contains(name)).collect())
 }
 
-/// Adds our tables and triggers to a database of Glance's, which may be in use, or makes all in an empty one. What is
-/// there stays, so it can be broken off and run again. `all`: the nodes look at all rows once more.
+/// Adds Glimpse's tables and triggers to a Glance database, which may be in use. In an empty database, also creates
+/// Glance's tables.
+///
+/// Existing objects are kept, so an interrupted migration can be run again. With `all`, the nodes reread every row.
 pub async fn migrate(config: &Config, all: bool) -> Result<Migrated> {
     if let Place::File(path) = &config.target.0 {
-        // Locations may hold secrets. To close a file ends the process' locks on it, so one that is there is not opened.
+        // Restrict the file's mode, because locations may contain secrets. Never open an existing file here: closing
+        // it would release this process's locks on it.
         let made = OpenOptions::new()
             .write(true)
             .create_new(true)
@@ -232,7 +238,8 @@ pub async fn migrate(config: &Config, all: bool) -> Result<Migrated> {
 async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<Migrated> {
     let (tables, dialect) = (names(db, "table").await?, db.dialect());
     let head = ledger::head_if_any(db, &tables).await?;
-    // Ours are made first: so a schema of Glance's that was begun here is told from one that somebody else has left in half.
+    // Glimpse's tables are created first. This distinguishes a partial Glance schema that this function began from one
+    // that another tool left behind.
     let is_unfinished = head.as_ref().is_none_or(|head| head.revision == 0);
     let has_revision = tables.contains("alembic_version")
         && db
@@ -254,7 +261,7 @@ async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<M
         fence::probe(db).await?;
     }
     if dialect == Dialect::Sqlite {
-        // Else readers and the writer wait for each other, and a commit takes three syncs.
+        // Without WAL, readers and the writer block each other, and a commit takes three syncs.
         db.script("PRAGMA journal_mode = WAL").await?;
     }
     for table in OURS {
@@ -283,7 +290,7 @@ async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<M
     }
     let revision = "UPDATE glimpse_head SET revision = ? WHERE id = 1";
     if !missing.is_empty() {
-        // Until all rows are in the inbox the records may be behind them.
+        // Mark the migration as unfinished: the records may be stale until all rows are queued in the inbox.
         db.execute(revision, &cells![0_u32]).await?;
     }
     for (_, trigger) in &missing {
@@ -301,7 +308,8 @@ async fn migrate_on(db: &mut Connection, config: &Config, all: bool) -> Result<M
     })
 }
 
-/// Whether the newest location can be read with the key, or without one.
+/// Verifies that the newest active location yields a URL with the configured key, or without decryption if there is no
+/// key.
 pub(crate) async fn check_key(db: &mut Connection, config: &Config) -> Result<()> {
     let sql = "SELECT id, value FROM image_locations WHERE deleted = 0 AND status = 'active' ORDER BY id DESC LIMIT 1";
     let Some(mut row) = db.row(sql, &[]).await? else {
@@ -321,7 +329,8 @@ pub(crate) async fn check_key(db: &mut Connection, config: &Config) -> Result<()
     }
 }
 
-/// Puts all that there is into the inbox, oldest first, and all that there was. Keeps nobody waiting.
+/// Queues every image and task in the inbox, oldest first, including those that have a record but no row any more. Also
+/// queues the metadata definitions. Blocks no other session, and returns the number of images and tasks.
 async fn touch_all(db: &mut Connection, config: &Config) -> Result<u64> {
     const HEAD: &str = "INSERT INTO glimpse_inbox (id, kind, subject)";
     let last = db
@@ -342,11 +351,11 @@ async fn touch_all(db: &mut Connection, config: &Config) -> Result<u64> {
     Ok(count)
 }
 
-/// Drops our triggers and tables, and with them all that only nodes know. Glance's stay as they are.
+/// Drops Glimpse's triggers and tables, which loses all data that only nodes use. Glance's tables are not changed.
 pub async fn remove(config: &Config) -> Result<()> {
     let mut db = connect(config).await?;
     let dialect = db.dialect();
-    // First: without the inbox they would fail Glance's writes.
+    // Drop the triggers first: without the inbox table they would make Glance's writes fail.
     for (name, _) in GLANCE.iter().flat_map(|table| table.triggers(dialect)) {
         let sql = format!("DROP TRIGGER IF EXISTS {name}");
         again(&mut db, config, async |db| db.script(&sql).await).await?;

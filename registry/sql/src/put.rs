@@ -1,4 +1,5 @@
-//! Stores whole records past the machine: those of another registry, and the note that closes this one.
+//! Stores whole records directly, bypassing the state machine. This is used for the records of another registry, and
+//! for the internal key-value record that closes this one.
 
 use glimpse_registry::{
     View,
@@ -22,13 +23,14 @@ use crate::{
     writes::insist,
 };
 
-/// A record under its key; `None`: there is to be none.
+/// A key and the record to store under it. `None` deletes the record.
 pub(crate) type Put = (Key, Option<Record>);
 
-/// Says of the registry as it is under the lock whether it may be changed: another command may have taken it meanwhile.
+/// A check that runs under the head lock and fails if the registry must not be changed. Another import or export may
+/// have taken the database over in the meantime.
 pub(crate) type Guard<'g> = &'g dyn Fn(&View) -> Result<()>;
 
-/// A note as a record.
+/// Builds the entry that sets an internal key-value record, or deletes it if `text` is `None`.
 pub(crate) fn note(key: &str, text: Option<&str>) -> Put {
     (
         Key::Note(key.to_owned()),
@@ -37,8 +39,10 @@ pub(crate) fn note(key: &str, text: Option<&str>) -> Put {
 }
 
 impl Session {
-    /// Makes records and rows these, in one transaction; how many were others. `of`: the state of the registry that they are
-    /// of, whose versions, rows and sequences this one goes on behind.
+    /// Stores `records` and updates their rows in one transaction. Returns the number of records that changed.
+    ///
+    /// `of` is the position of the registry that the records come from. This registry's version, row numbers and
+    /// sequence numbers continue after it.
     pub(crate) async fn put(
         &mut self,
         records: &[Put],
@@ -79,7 +83,7 @@ impl Session {
         for change in &changes {
             draft.put(&change.key, change.after.clone(), mark.version)?;
         }
-        // Nothing is forgotten here: versions jump, and a node that follows would seem far behind.
+        // Do not prune the history here: versions jump, so a node that follows would appear to be far behind.
         let records = changes.iter().map(|it| (&it.key, it.after.clone()));
         ledger::advance(&mut self.db, cipher, records, mark).await?;
         self.leave_fence(last_touch, &draft.view()).await?;
@@ -88,7 +92,7 @@ impl Session {
         Ok(changes.len())
     }
 
-    /// Stores deleted rows, in one transaction; those that the database has not taken.
+    /// Stores soft-deleted rows in one transaction. Returns the rows that the database has rejected.
     pub(crate) async fn put_remains<'r>(
         &mut self,
         kept: &'r [(Key, Remains)],
@@ -106,7 +110,8 @@ impl Session {
         insist(self, None, put).await
     }
 
-    /// Lets this transaction write Glance's tables, also in SQLite. Gives the last row of the inbox.
+    /// Lets this transaction write Glance's tables, which in SQLite requires dropping the fence trigger. Returns the
+    /// highest ID in the inbox.
     async fn pass_fence(&mut self) -> Result<Option<i64>> {
         if self.db.dialect() == Dialect::Sqlite {
             fence::lower(&mut self.db).await?;
@@ -114,7 +119,8 @@ impl Session {
         ledger::last_touch(&mut self.db).await
     }
 
-    /// Leaves no trace of that, where the registry is now as `view` has it.
+    /// Removes this transaction's own inbox entries, and restores the fence trigger in SQLite if `view` shows the
+    /// registry as closed.
     async fn leave_fence(&mut self, last_touch: Option<i64>, view: &View) -> Result<()> {
         ledger::strike_own(&mut self.db, last_touch).await?;
         if self.db.dialect() == Dialect::Sqlite && view.note(CLOSED)?.is_some() {
@@ -123,19 +129,20 @@ impl Session {
         Ok(())
     }
 
-    /// Shuts Glance out. Once this returns, all that it has committed is in the inbox or adopted.
+    /// Blocks Glance's writes. After this returns, everything that Glance has committed is either in the inbox or
+    /// already in the records.
     pub(crate) async fn fence(&mut self) -> Result<()> {
         self.db.connect().await?;
         again(&mut self.db, &self.config, fence::raise).await
     }
 
-    /// Lets the nodes in, and then Glance.
+    /// Reopens the database, first to the nodes and then to Glance.
     pub(crate) async fn open(&mut self, of: Mark, guard: Guard<'_>) -> Result<()> {
         self.put(&[note(CLOSED, None)], of, guard).await?;
         again(&mut self.db, &self.config, fence::lower).await
     }
 
-    /// Brings the mirror to what was committed before this call, however long that takes.
+    /// Brings the mirror up to date with everything committed before this call. There is no deadline.
     pub(crate) async fn catch_up(&mut self) -> Result<()> {
         insist(self, None, async |it| it.refresh(None).await).await
     }

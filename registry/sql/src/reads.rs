@@ -1,5 +1,7 @@
-//! Asks the database whether the mirror lacks anything: one statement for all reads that wait, on a connection of its own,
-//! so that none waits for a write.
+//! Checks whether the mirror is up to date before reads are served from it.
+//!
+//! One statement serves all waiting reads. It runs on a dedicated connection, so that the check never waits for a
+//! write. If the mirror is behind, the reads are handed to the session, which catches up first.
 
 use std::sync::Arc;
 
@@ -13,11 +15,11 @@ use tokio::{
 
 use crate::{Config, connection::Connection, error::Result, home::Shared, ledger, writes::Errand};
 
-/// A read that waits.
+/// A read that is waiting for confirmation that the mirror is up to date.
 pub(crate) struct Read {
-    /// It is not tried again after that.
+    /// The deadline after which the read is not retried.
     pub(crate) until: Instant,
-    /// `None`: it is the node's own look.
+    /// The response channel, or `None` for the node's own periodic poll.
     pub(crate) waiting: Option<oneshot::Sender<Result<LogIndex, Unavailable>>>,
 }
 
@@ -29,7 +31,7 @@ impl Read {
     }
 }
 
-/// Runs for as long as it is polled. `mark`: that of the mirror.
+/// Serves queued reads until the future is dropped. `mark` is the mirror's current position.
 pub(crate) async fn run(
     config: Config,
     mark: Arc<Mutex<Mark>>,
@@ -51,7 +53,7 @@ pub(crate) async fn run(
         }
         let before = *mark.lock();
         let found = look(&mut db, config.replica.is_some()).await;
-        // A write of this node may have ended meanwhile.
+        // A write by this node may have finished in the meantime.
         let now = *mark.lock();
         let has = |at: &(u64, i64)| {
             let is_behind = config.replica.is_some() && at.0 < now.version;
@@ -64,11 +66,11 @@ pub(crate) async fn run(
                 .for_each(|read| read.answer(Ok(now.version)));
             continue;
         }
-        // This connection may lead to a server that the others have left.
+        // The server is behind the mirror, so this connection may lead to a server that is no longer the primary.
         if found.is_ok_and(|at| at.is_some_and(|at| at.0 < before.version)) {
             db.hang_up();
         }
-        // What is new and what is wrong, the session finds out.
+        // Leave it to the session to fetch the changes or to diagnose the error.
         if let Err(full) = shared.errands.try_send(Errand::Refresh(waiting))
             && let Errand::Refresh(waiting) = full.into_inner()
         {
@@ -79,11 +81,11 @@ pub(crate) async fn run(
     }
 }
 
-/// Version and stamp of the head; `None`: the inbox has something.
+/// Returns the head's version and stamp, or `None` if the inbox has pending entries.
 pub(crate) async fn look(db: &mut Connection, is_replica: bool) -> Result<Option<(u64, i64)>> {
     db.connect().await?;
     let mut found = ledger::look(db).await?;
-    // A primary that was demoted keeps its connections and stands still. The address leads to the new one.
+    // A demoted primary keeps its connections but gets no more writes. Reconnecting reaches the new primary.
     if found.is_read_only && !is_replica {
         db.hang_up();
         db.connect().await?;

@@ -1,5 +1,7 @@
-//! Carries deleted rows (`glance::remains`) out of a database and back. A registry that has left its database keeps them as a note
-//! for each image or task. Those notes are never among the records in a database, which has the rows themselves.
+//! Carries soft-deleted rows (`glance::remains`) out of a database during an import, and back during an export.
+//!
+//! An imported registry keeps them in one internal key-value record per image or task. These records are never stored
+//! in a database, which has the rows themselves.
 
 use std::collections::BTreeSet;
 
@@ -20,13 +22,15 @@ use crate::{
     ledger::{self, Place},
 };
 
-/// What their number is told as.
+/// The label under which the number of soft-deleted rows is reported.
 pub(crate) const COUNTED_AS: &str = "deleted_rows";
 
-/// A page ends once its notes have so many bytes. No key: it only makes `registry.page` smaller where rows are huge.
+/// A page ends once its records exceed this many bytes. This is not configurable, because it only shortens pages of
+/// `registry.page` entries when rows are huge.
 const PAGE_BYTES: usize = 4 << 20;
 
-/// How many a registry has of what, with the deleted rows that it keeps. Reads all of those.
+/// Returns the registry's object counts by kind, plus the number of preserved soft-deleted rows. Reads all of those
+/// rows.
 pub fn counts(view: &View) -> Result<Vec<(&'static str, u64)>> {
     Ok([view.counts()?, vec![(COUNTED_AS, count(view)?)]].concat())
 }
@@ -41,14 +45,15 @@ fn rows_in(remains: &Remains) -> u64 {
 }
 
 fn decode(note: &str) -> Result<Remains, Fault> {
-    // Not in the parser's words, which quote values.
+    // Discard the parser's message, because it may quote stored values.
     serde_json::from_str(note).map_err(|_| Fault {
         what: "reading deleted rows",
         cause: "their note is of another form".to_owned(),
     })
 }
 
-/// What a registry keeps of the owners behind one, of `most` at most; nothing at the end.
+/// Returns the preserved soft-deleted rows of up to `most` images or tasks after the key `after`. The result is empty
+/// at the end.
 pub(crate) fn page(view: &View, after: Option<&Key>, most: usize) -> Result<Vec<(Key, Remains)>> {
     let from = after.map(|key| format!("{key}\0")).unwrap_or_default();
     let (mut page, mut bytes) = (Vec::new(), 0);
@@ -63,12 +68,13 @@ pub(crate) fn page(view: &View, after: Option<&Key>, most: usize) -> Result<Vec<
     Ok(page)
 }
 
-/// How far a look at all deleted rows is.
+/// The position of a full scan of the soft-deleted rows.
 #[derive(Clone)]
 pub(crate) enum Sweep {
-    /// At the notes that there are, behind that of this owner.
+    /// Rechecking the rows already preserved, after the image or task with this key.
     Notes(Option<Key>),
-    /// At rows whose owners have none: in one of [`TABLES`], behind this id.
+    /// Searching for rows whose image or task has none preserved yet. Holds an index into [`TABLES`] and the last row
+    /// ID seen.
     Rows(usize, String),
 }
 
@@ -80,19 +86,19 @@ impl Sweep {
     }
 }
 
-/// Keeps the notes of a mirror as the rows are. Each call can be repeated after an error.
+/// Keeps a mirror's copy of the soft-deleted rows in sync with the database. Every call can be retried after an error.
 pub(crate) struct Keeper {
     config: Config,
-    /// It has seen to the records that changed up to there.
+    /// The cursor up to which changed records have been processed.
     pub(crate) place: Place,
-    /// In all notes.
+    /// Total number of preserved rows.
     pub(crate) rows: u64,
-    /// Owners that sweeps have looked at.
+    /// Number of images and tasks that full scans have visited.
     seen: u64,
 }
 
 impl Keeper {
-    /// One that follows from the version of that mirror on.
+    /// Creates an instance that follows changes after the mirror's current version.
     pub(crate) fn of(mirror: &Mirror, config: &Config) -> Result<Self> {
         Ok(Self {
             config: config.clone(),
@@ -102,8 +108,10 @@ impl Keeper {
         })
     }
 
-    /// Sees to those whose records have changed, as far as the mirror is. That finds all that nodes delete. Glance can also
-    /// purge rows, or make and delete one between two adoptions: only a sweep finds that.
+    /// Updates the soft-deleted rows of every record that has changed, up to the mirror's version.
+    ///
+    /// This finds everything that nodes delete. Glance can also purge rows, or create and delete a row between two
+    /// reads of the inbox. Only a full scan finds those changes.
     pub(crate) async fn follow(
         &mut self,
         db: &mut Connection,
@@ -122,7 +130,8 @@ impl Keeper {
         Ok(())
     }
 
-    /// Does one page of a sweep, which needs none of our tables. Says where that goes on; `None`: it has ended.
+    /// Processes one page of a full scan, which does not need Glimpse's own tables. Returns the next position, or
+    /// `None` when the scan is complete.
     pub(crate) async fn sweep(
         &mut self,
         db: &mut Connection,
@@ -163,7 +172,7 @@ impl Keeper {
         Ok(Some(next))
     }
 
-    /// Makes the notes of some images and tasks what their rows are now.
+    /// Updates the mirror's copy of the soft-deleted rows of the given images and tasks.
     async fn keep(
         &mut self,
         db: &mut Connection,
@@ -185,8 +194,8 @@ impl Keeper {
     }
 }
 
-/// Gives a database the rows that it lacks of some remains, and says which it still lacks then. One that it does not take stops
-/// nothing: nobody could change it.
+/// Writes the rows in `kept` that the database lacks, and returns those still missing afterwards. A rejected row is not
+/// an error, because the operator has no way to change it.
 pub(crate) async fn restore<'r>(
     db: &mut Connection,
     cipher: Option<&Cipher>,
@@ -197,7 +206,7 @@ pub(crate) async fn restore<'r>(
         return Ok(lacks);
     }
     if !takes(db, cipher, &lacks).await? {
-        // A task's `task_info` cannot do without it.
+        // If a task's row is rejected, skip its `task_info` row, which depends on it.
         let mut refused_tasks = BTreeSet::<&Key>::new();
         for lack in remains::lacking(db, cipher, kept).await? {
             let owner = lack.owner;
@@ -217,7 +226,7 @@ async fn takes(db: &mut Connection, cipher: Option<&Cipher>, rows: &[Lack<'_>]) 
 }
 
 impl Lack<'_> {
-    /// For people. `database`: the name of the one that lacks it.
+    /// Describes the missing row for the operator. `database` is the label of the database that lacks it.
     pub(crate) fn finding(&self, database: &str) -> Finding {
         let wrong = format!(
             "a deleted row of {} is missing or differs in {database}",

@@ -1,8 +1,9 @@
-//! The tables, Glance's (image-api 9) and ours, and the triggers between them.
+//! Definitions of Glance's tables, of Glimpse's own tables, and of the triggers that log changes to Glance's tables in
+//! the inbox.
 
 use crate::target::Dialect;
 
-/// The revision of Glance's schema that a new database gets: that of every release since 2024.1.
+/// The revision of Glance's schema that a new database gets. Every release since 2024.1 uses it.
 pub(crate) const GLANCE_REVISION: &str = "2024_1_contract01";
 /// The revisions of Wallaby to 2023.2. They differ from [`GLANCE_REVISION`] only in that they lack [`CACHE_TABLES`].
 pub(crate) const EARLIER_REVISIONS: [&str; 5] = [
@@ -14,22 +15,23 @@ pub(crate) const EARLIER_REVISIONS: [&str; 5] = [
 ];
 /// The tables of Glance's image cache, which nodes do not use.
 pub(crate) const CACHE_TABLES: [&str; 2] = ["node_reference", "cached_images"];
-/// That of our tables. 0 stands in their head while they are being made.
+/// The schema revision of Glimpse's own tables. The head row holds 0 while a migration is in progress.
 pub(crate) const REVISION: u32 = 1;
 
-/// A table.
+/// The definition of a table.
 pub(crate) struct Table {
     pub(crate) name: &'static str,
-    /// Each with its type. In capitals and braces what the dialects say differently.
+    /// Column definitions. An upper-case word in braces is a placeholder for a type that differs between dialects.
     columns: &'static [&'static str],
     constraints: &'static [&'static str],
-    /// Name and columns.
+    /// The name and the columns of each index.
     indexes: &'static [(&'static str, &'static str)],
-    /// What a change of a row is noted as in the inbox: a kind, and the column that says which.
+    /// How a change to a row is logged in the inbox: the entry's kind, and the column that holds the subject's ID.
+    /// `None` if the table has no triggers.
     pub(crate) touches: Option<(&'static str, Option<&'static str>)>,
 }
 
-/// Kinds of what is in the inbox.
+/// The kinds of inbox entries.
 pub(crate) const IMAGE: &str = "image";
 pub(crate) const TASK: &str = "task";
 pub(crate) const METADEFS: &str = "metadefs";
@@ -46,7 +48,7 @@ const KEY: &str = "PRIMARY KEY (id)";
 const OF_IMAGE: &str = "FOREIGN KEY (image_id) REFERENCES images (id)";
 const OF_NAMESPACE: &str = "FOREIGN KEY (namespace_id) REFERENCES metadef_namespaces (id)";
 
-/// Glance's; each after those that it refers to.
+/// Glance's tables. Each comes after the tables that it refers to.
 #[rustfmt::skip]
 pub(crate) const GLANCE: &[Table] = &[
     Table {
@@ -208,7 +210,8 @@ pub(crate) const GLANCE: &[Table] = &[
     },
 ];
 
-/// Ours, which `ledger` explains. None refers to one of Glance's, whose purge would be refused then.
+/// Glimpse's own tables, which are described in `ledger`. None has a foreign key to Glance's tables, because that would
+/// make Glance's purge fail.
 #[rustfmt::skip]
 pub(crate) const OURS: &[Table] = &[
     Table {
@@ -246,7 +249,7 @@ pub(crate) const OURS: &[Table] = &[
     },
 ];
 
-/// A word, and what SQLite and MySQL say for it.
+/// Type placeholders, each with its replacement for SQLite and for MySQL.
 #[rustfmt::skip]
 const WORDS: [(&str, &str, &str); 5] = [
     ("{SERIAL}", "INTEGER NOT NULL", "INTEGER NOT NULL AUTO_INCREMENT"),
@@ -257,7 +260,7 @@ const WORDS: [(&str, &str, &str); 5] = [
 ];
 
 impl Table {
-    /// What makes it, unless it is there.
+    /// Returns the SQL that creates the table and its indexes unless they exist.
     pub(crate) fn create(&self, dialect: Dialect) -> String {
         let name = self.name;
         let mut body = [self.columns, self.constraints].concat().join(", ");
@@ -286,14 +289,14 @@ impl Table {
         format!("CREATE TABLE IF NOT EXISTS {name} ({body}){after}")
     }
 
-    /// A query that fails if it lacks a column.
+    /// Returns a query that fails if the table lacks one of its columns.
     pub(crate) fn probe(&self) -> String {
         let columns = self.columns.iter().filter_map(|it| it.split(' ').next());
         let columns: Vec<&str> = columns.collect();
         format!("SELECT {} FROM {} LIMIT 0", columns.join(", "), self.name)
     }
 
-    /// Its triggers: their names, and what makes them.
+    /// Returns the name and the `CREATE TRIGGER` statement of each of the table's triggers.
     pub(crate) fn triggers(&self, dialect: Dialect) -> Vec<(String, String)> {
         let Some((kind, column)) = self.touches else {
             return Vec::new();
@@ -304,7 +307,7 @@ impl Table {
         };
         let trigger = |(event, mut body): (&str, String)| {
             let (table, lower) = (self.name, event.to_lowercase());
-            // A row that an operator gives to another image changes both.
+            // If an operator moves a row to another image, both images change.
             if let ("UPDATE", Some(column)) = (event, column) {
                 let (moved, old) = (format!("OLD.{column} <> NEW.{column}"), note("OLD"));
                 body += &match dialect {

@@ -1,4 +1,8 @@
-//! The transactions of a node: one that catches up, one that adopts, and one that writes.
+//! The three transactions of a node: one brings the mirror up to date, one applies external changes from the inbox, and
+//! one writes.
+//!
+//! Only the holder of the lock on the head row changes records. Changes are made in a draft, which is published to the
+//! mirror after the commit.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -23,32 +27,34 @@ use crate::{
     reads,
 };
 
-/// How often commands are decided anew because rows were not as the mirror had them. Each time more of those are locked.
+/// Maximum number of times that a batch is evaluated when rows turn out to differ from the mirror. Each round locks
+/// more of the rows.
 const MOST_DECISIONS: usize = 8;
 
-/// Pages of the inbox in one transaction: each but the first is fetched while the one before is taken over.
+/// Number of inbox pages per transaction. Each page's rows are fetched while the previous page is being applied.
 const PAGES_AT_ONCE: usize = 6;
 
-/// A mirror, and the connection that keeps it up to date.
+/// A mirror and the connection that keeps it up to date.
 pub(crate) struct Session {
     pub(crate) config: Config,
     pub(crate) db: Connection,
     pub(crate) mirror: Mirror,
     clock: Arc<dyn Clock>,
-    /// Whose database it has to be.
+    /// The cluster that the database must belong to.
     cluster_id: String,
-    /// That of the mirror, for those who read.
+    /// The mirror's position, shared with the task that serves reads.
     pub(crate) mark: Arc<Mutex<Mark>>,
-    /// Records that are asked for at once: fewer after a connection was lost, since they may be too large to come in time.
+    /// Number of records fetched per query. It shrinks after a lost connection, because the records may be too large to
+    /// arrive within the timeout.
     pub(crate) page: usize,
 }
 
-/// Commands on their way, over all tries.
+/// A batch of commands, with the state that is kept across retries.
 pub(crate) struct Batch<'e> {
     commands: &'e [Envelope],
-    /// See [`Subjects::of_changes`].
+    /// Whether to look for existing rows of new records too. See [`Subjects::of_changes`].
     thorough: bool,
-    /// Commits that were asked for and not answered. One at most has happened.
+    /// Commits whose result is unknown, each with its outcomes. At most one of them has succeeded.
     doubts: Vec<(Mark, Vec<Outcome>)>,
 }
 
@@ -61,14 +67,14 @@ impl<'e> Batch<'e> {
         }
     }
 
-    /// Whether it may have been committed.
+    /// Returns true if an earlier attempt may have committed the batch.
     pub(crate) const fn is_in_doubt(&self) -> bool {
         !self.doubts.is_empty()
     }
 }
 
 impl Session {
-    /// With the database of that cluster.
+    /// Creates a session for the database of cluster `cluster_id`, without connecting.
     pub(crate) fn new(
         config: &Config,
         cluster_id: &str,
@@ -86,7 +92,7 @@ impl Session {
         })
     }
 
-    /// Ends a transaction that has failed.
+    /// Rolls back a failed transaction. After a lost connection, also reduces the page size.
     pub(crate) async fn recover(&mut self, error: &Error) {
         self.db.roll_back().await;
         if matches!(error, Error::Lost(_)) {
@@ -94,9 +100,10 @@ impl Session {
         }
     }
 
-    /// Brings the mirror to what was committed before this call, by anybody. Takes no lock unless others have written.
+    /// Brings the mirror up to date with everything that any writer committed before this call. Takes no lock unless
+    /// the inbox has entries.
     pub(crate) async fn refresh(&mut self, until: Option<Instant>) -> Result<()> {
-        // This connection too may be to a primary that was demoted.
+        // Reconnect if this connection leads to a demoted primary.
         reads::look(&mut self.db, false).await?;
         self.db.begin_snapshot().await?;
         let head = ledger::head(&mut self.db, false).await?;
@@ -109,16 +116,17 @@ impl Session {
         Ok(())
     }
 
-    /// Takes over all that is in the inbox, some pages in each transaction. What is left at `until` is left to the next call.
+    /// Applies all inbox entries to the records, several pages per transaction. Entries that remain at the deadline
+    /// `until` are left for the next call.
     ///
-    /// No row of Glance's is locked for it: Glance answers most deadlocks with 500.
+    /// This locks none of Glance's rows, because Glance responds to most deadlocks with status 500.
     async fn adopt(&mut self, until: Option<Instant>) -> Result<()> {
         loop {
             self.db.begin(Sees::OneMoment).await?;
-            // The moment is that of the first read behind this lock.
+            // The snapshot starts at the first read after this lock is taken.
             let head = ledger::head(&mut self.db, true).await?;
             self.follow(&head).await?;
-            // More than the history has would be too much for the nodes that follow.
+            // Stay within the history's length, or the other nodes could not follow the commit.
             let most = (self.page * PAGES_AT_ONCE).min(self.page.max(self.config.history as usize));
             let touches = ledger::inbox(&mut self.db, most).await?;
             let is_last = touches.len() < most;
@@ -136,7 +144,8 @@ impl Session {
         }
     }
 
-    /// A draft that has the rows of these as they are, and the keys of what that has changed. Takes them out of the inbox.
+    /// Loads the rows that `touches` name into a new draft, and deletes those entries from the inbox. Returns the draft
+    /// and the keys of the changed records.
     async fn take_over(&mut self, touches: &[Touch]) -> Result<(Draft, BTreeSet<Key>)> {
         let draft = self.mirror.draft()?;
         let mut adopting = Aside::begin(|| Ok((draft, BTreeSet::new())));
@@ -155,7 +164,7 @@ impl Session {
         adopting.end().await
     }
 
-    /// Applies commands behind all that was committed before this call, and gives their outcomes.
+    /// Applies the batch after everything committed before this call, and returns the commands' outcomes.
     pub(crate) async fn write(
         &mut self,
         batch: &mut Batch<'_>,
@@ -163,7 +172,7 @@ impl Session {
     ) -> Result<Vec<Outcome>> {
         let mut head = self.lock().await?;
         let mut last_touch = ledger::last_touch(&mut self.db).await?;
-        // Once: what comes after that is no older than this call.
+        // Drain the inbox only once: later entries are concurrent with this call.
         if last_touch.is_some() && !batch.is_in_doubt() {
             self.db.roll_back().await;
             self.adopt(until).await?;
@@ -193,7 +202,8 @@ impl Session {
         Ok(outcomes)
     }
 
-    /// Begins a transaction in which this node is the one that writes, and has all that the others have.
+    /// Begins a write transaction, locks the head row so that no other node can write, and brings the mirror up to
+    /// date.
     pub(crate) async fn lock(&mut self) -> Result<Head> {
         self.db.begin(Sees::EachCommit).await?;
         let head = ledger::head(&mut self.db, true).await?;
@@ -201,7 +211,8 @@ impl Session {
         Ok(head)
     }
 
-    /// Stores the records of a draft that have changed, if any have; the state that this is.
+    /// Stores the draft's changed records as a new commit and returns its position. If nothing changed, returns the
+    /// head's position.
     async fn advance(
         &mut self,
         head: &Head,
@@ -219,7 +230,8 @@ impl Session {
         Ok(mark)
     }
 
-    /// Has the machine decide on rows that are locked, and stores what it has changed in Glance's tables.
+    /// Runs the commands through the state machine, locks the affected rows, and writes the changes to Glance's tables.
+    /// Starts over if the locked rows differ from the records.
     async fn decide(
         &mut self,
         batch: &Batch<'_>,
@@ -244,7 +256,7 @@ impl Session {
             let rows = self
                 .load(Subjects::of_changes(&changes, batch.thorough), true)
                 .await?;
-            // Somebody may have committed since the inbox was read.
+            // An external writer may have committed since the inbox was read.
             let newer = rows.adopt(draft, self.now())?;
             if !newer.is_empty() {
                 changed.extend(newer);
@@ -266,8 +278,8 @@ impl Session {
         Loaded::load(&mut self.db, self.config.cipher.as_ref(), subjects, locked).await
     }
 
-    /// Brings the mirror to a head that stays as it is, by its lock or in a snapshot. Readers see all of that at once; the
-    /// history bounds how much it is.
+    /// Brings the mirror up to `head`, which must be held stable by its lock or by a snapshot. Readers see the whole
+    /// update at once. The history's length limits its size.
     pub(crate) async fn follow(&mut self, head: &Head) -> Result<()> {
         if head.cluster_id != self.cluster_id {
             let cause = "this is another database than the node began with";
@@ -283,7 +295,7 @@ impl Session {
         }
         self.may_go_on(head, own.version, own).await?;
         let (mut draft, mut place) = (self.mirror.draft()?, (own.version + 1, String::new()));
-        // An export stores more records than it makes versions.
+        // Limit the number of records too, because an export stores more records than it creates versions.
         let mut left = self.config.history.saturating_mul(2);
         while self.read_page(&mut draft, &mut place).await? {
             left = left.checked_sub(self.page as u64).ok_or(Error::Forgotten)?;
@@ -291,7 +303,7 @@ impl Session {
         self.publish(draft, head.mark)
     }
 
-    /// Reads all records into a mirror that had none, page by page, and goes on from there if it was broken off.
+    /// Reads all records into an empty mirror, page by page. Resumes an earlier attempt that was interrupted.
     async fn fill(&mut self, head: &Head) -> Result<()> {
         let (began, mut place) = match self.mirror.halfway()? {
             Some(Halfway { began, last, place }) => {
@@ -315,13 +327,13 @@ impl Session {
         }
     }
 
-    /// Whether the database still tells all that has happened `since` that version, and has the commit `seen`.
+    /// Fails unless the database's history reaches back to version `since` and contains the commit `seen`.
     async fn may_go_on(&mut self, head: &Head, since: u64, seen: Mark) -> Result<()> {
         if since < head.forgotten {
             return Err(Error::Forgotten);
         }
         if !ledger::has(&mut self.db, seen).await? {
-            // The address may lead to the right server again.
+            // Reconnect next time, because the address may lead to the right server again.
             self.db.hang_up();
             let (has, seen) = (head.mark.version, seen.version);
             return Err(Error::WentBack { has, seen });
@@ -345,7 +357,7 @@ impl Session {
         Ok(())
     }
 
-    /// After a page that has come in time.
+    /// Grows the page size towards the configured value. Called after a page has arrived within the timeout.
     pub(crate) fn widen(&mut self) {
         self.page = (self.page + self.page.div_ceil(8)).min(self.config.page);
     }

@@ -1,22 +1,23 @@
-//! Parts of all ids, by their first digits: for work that is done side by side, or that one statement would take too long for.
+//! Splits the ID space into ranges by first hex digit, for work that runs in parallel or would take too long in one
+//! statement.
 
 use std::ops::Range;
 
-/// The ids whose first digit is one of these. What is no id belongs to one share, too.
+/// The IDs whose first hex digit is in this range. A malformed ID also falls into exactly one range.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Share(Range<u8>);
 
 impl Share {
     pub(crate) const ALL: Self = Self(0..16);
-    /// Both spellings of an id are in the same one.
+    /// The two halves of the ID space. The upper-case and lower-case forms of an ID are in the same half.
     pub(crate) const HALVES: [Self; 2] = [Self(0..8), Self(8..16)];
 
-    /// One for each of its digits.
+    /// Splits the range into one range per digit.
     pub(crate) fn split(&self) -> impl Iterator<Item = Self> {
         self.0.clone().map(|digit| Self(digit..digit + 1))
     }
 
-    /// Whether what has no id is its, too.
+    /// Returns true for the first range, which also covers the records that have no ID.
     pub(crate) const fn is_first(&self) -> bool {
         self.0.start == 0
     }
@@ -25,7 +26,7 @@ impl Share {
         self.0.contains(&(id[0] >> 4))
     }
 
-    /// The condition that a column is in it.
+    /// Returns the SQL condition that `column` is in this range.
     pub(crate) fn of(&self, column: &str) -> String {
         let Range { start, end } = self.0;
         match (start, end) {

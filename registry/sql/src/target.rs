@@ -1,4 +1,4 @@
-//! Where a database is, from a URL as Glance's `[database] connection` has it.
+//! Parses a database URL in the format of Glance's `[database] connection` option.
 
 use std::{fmt, path::PathBuf};
 
@@ -6,16 +6,16 @@ use percent_encoding::percent_decode_str;
 use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
 use url::Url;
 
-/// Whose SQL it speaks.
+/// The SQL dialect of a database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Dialect {
     /// SQLite.
     Sqlite,
-    /// MySQL and MariaDB, with Galera too.
+    /// MySQL or MariaDB, including Galera.
     MySql,
 }
 
-/// A database, and how to log in to it. Shown without its password.
+/// A database's address and credentials. Its `Display` output omits the password.
 #[derive(Clone)]
 pub struct Target(pub(crate) Place);
 
@@ -26,11 +26,12 @@ pub(crate) enum Place {
 }
 
 impl Target {
-    /// Reads `sqlite:///relative`, `sqlite:////absolute` or `mysql[+driver]://user[:password]@host[:port]/name[?...]`.
-    /// `password` takes the place of one in the URL.
+    /// Parses `sqlite:///relative`, `sqlite:////absolute` or `mysql[+driver]://user[:password]@host[:port]/name[?...]`.
+    /// `password` overrides a password in the URL.
     ///
     /// # Errors
-    /// For people, without anything secret. A parameter that is not known is one: it may ask for TLS.
+    /// Returns a message for the operator that contains no secrets. An unknown parameter is an error, because it might
+    /// be a request for TLS.
     pub fn parse(url: &str, password: Option<&str>) -> Result<Self, String> {
         if let Some(rest) = url.strip_prefix("sqlite:///") {
             let path = rest.split('?').next().unwrap_or_default();
@@ -60,7 +61,7 @@ impl Target {
         Ok(Self(Place::Server(Box::new(parameters(options, &url)?))))
     }
 
-    /// Whose SQL it speaks.
+    /// Returns the database's SQL dialect.
     pub const fn dialect(&self) -> Dialect {
         match self.0 {
             Place::File(_) => Dialect::Sqlite,
@@ -92,14 +93,14 @@ fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnec
                 mode = Some(said.map_err(|_| format!("has an ssl_mode that is not {known}"))?);
                 options
             }
-            // PyMySQL's words for what any `ssl` parameter implies here.
+            // These PyMySQL options request verification, which any `ssl` parameter already implies here.
             "ssl_verify_cert" | "ssl_verify_identity" | "ssl_check_hostname"
                 if value.eq_ignore_ascii_case("true") =>
             {
                 options
             }
             "unix_socket" => options.socket(&*value),
-            // Python's own business.
+            // These options matter only to the Python driver.
             "charset" | "plugin" => options,
             _ => {
                 let known = "ssl_ca, ssl_cert, ssl_key, ssl_mode, unix_socket";
@@ -113,7 +114,8 @@ fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnec
     })))
 }
 
-/// Reads a PEM file. Returns `None` if the system refuses: the file may be meant for another machine, and connecting reports it.
+/// Reads a PEM file. Returns `None` on an operating system error: the file may be meant for another machine, and
+/// connecting reports the error.
 fn read_pem(path: &str) -> Result<Option<Vec<u8>>, String> {
     match glimpse_text::read(path) {
         Ok(text) => Ok(Some(text.into_bytes())),

@@ -1,5 +1,7 @@
-//! Times as Glance's tables have them: UTC without a zone; whole seconds in MySQL, text with microseconds in SQLite. All are
-//! the nodes': the clock of the server is never asked.
+//! Converts timestamps to and from the format of Glance's tables.
+//!
+//! Times are UTC without a zone: whole seconds in MySQL, and text with microseconds in SQLite. All times come from the
+//! nodes' clocks, never from the database server's.
 
 use glimpse_registry::image::Timestamp;
 use jiff::{civil::DateTime, tz::Offset};
@@ -8,7 +10,7 @@ use crate::target::Dialect;
 
 const SECOND: u64 = 1_000_000;
 
-/// As a column takes it. MySQL would round a fraction up.
+/// Formats a timestamp for a time column. For MySQL the fraction is truncated, because the server might round it up.
 pub(crate) fn text(time: Timestamp, dialect: Dialect) -> String {
     let micros = i64::try_from(time.0).unwrap_or(i64::MAX);
     let moment = jiff::Timestamp::from_microsecond(micros).unwrap_or(jiff::Timestamp::MAX);
@@ -19,13 +21,14 @@ pub(crate) fn text(time: Timestamp, dialect: Dialect) -> String {
     moment.strftime(format).to_string()
 }
 
-/// `None`: it is no time, as MySQL's zero date, or one before 1970.
+/// Parses a time column. Returns `None` for an invalid time, such as MySQL's zero date, or a time before 1970.
 pub(crate) fn parse(text: &str) -> Option<Timestamp> {
     let moment = Offset::UTC.to_timestamp(text.parse::<DateTime>().ok()?);
     moment.ok()?.as_microsecond().try_into().ok().map(Timestamp)
 }
 
-/// The time of a row, or the finer one that is known of it.
+/// Returns `known` if it is in the same second as the row's time `stored`, and otherwise `stored`. This preserves the
+/// precision that the row lacks.
 pub(crate) fn refined(stored: Timestamp, known: Option<Timestamp>) -> Timestamp {
     let same = known.filter(|known| known.0 / SECOND == stored.0 / SECOND);
     same.unwrap_or(stored)

@@ -1,10 +1,10 @@
-//! Values of statements and of rows, the same for all dialects.
+//! Dialect-independent types for statement parameters and result rows.
 
 use glimpse_registry::image::Timestamp;
 
 use crate::times;
 
-/// One value.
+/// A single parameter or column value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Cell {
     Null,
@@ -13,14 +13,14 @@ pub(crate) enum Cell {
     Bytes(Vec<u8>),
 }
 
-/// Values of any types that are [`Cell`]s.
+/// Builds a vector of [`Cell`]s from values of any convertible types.
 macro_rules! cells {
     ($($value:expr),* $(,)?) => { Vec::from([$($crate::value::Cell::from($value)),*]) };
 }
 pub(crate) use cells;
 
 impl Cell {
-    /// About how many bytes it takes on its way.
+    /// Returns the approximate number of bytes needed to send this value.
     pub(crate) fn size(&self) -> usize {
         16 + match self {
             Self::Null | Self::Int(_) => 0,
@@ -72,7 +72,8 @@ impl<T: Into<Self>> From<Option<T>> for Cell {
     }
 }
 
-/// A row, read from left to right. What is not of the type that is asked for is none: SQLite lets any column have any.
+/// A result row whose columns are consumed from left to right. A value that cannot be read as the requested type yields
+/// `None`, because SQLite allows any type in any column.
 #[derive(Debug)]
 pub(crate) struct Row(pub(crate) std::vec::IntoIter<Cell>);
 
@@ -91,7 +92,7 @@ impl Row {
         Some(text.unwrap_or_else(|it| String::from_utf8_lossy(it.as_bytes()).into_owned()))
     }
 
-    /// Of a column that is not null.
+    /// Reads the next column as text, for a `NOT NULL` column. Null yields an empty string.
     pub(crate) fn word(&mut self) -> String {
         self.text().unwrap_or_default()
     }
@@ -103,7 +104,7 @@ impl Row {
         }
     }
 
-    /// Of a column that is not null.
+    /// Reads the next column as a number, for a `NOT NULL` column. Null or an out-of-range value yields the default.
     pub(crate) fn number<T: TryFrom<i64> + Default>(&mut self) -> T {
         let number = self.int().and_then(|number| number.try_into().ok());
         number.unwrap_or_default()
@@ -118,7 +119,7 @@ impl Row {
     }
 }
 
-/// `?, ?, ?`
+/// Returns `count` comma-separated placeholders, such as `?, ?, ?`.
 pub(crate) fn marks(count: usize) -> String {
     vec!["?"; count].join(", ")
 }

@@ -1,4 +1,4 @@
-//! The ids of all images and tasks, page by page: those that have rows, and on wish those that have only records.
+//! Pages through the IDs of all images and tasks that have rows, and optionally those that have only a record.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use crate::{
     value::cells,
 };
 
-/// Kind, table, and whether it is the turn of the records.
+/// The phases of the scan, in order: the inbox kind, the table, and whether the phase reads records instead of rows.
 const LEGS: [(&str, &str, bool); 4] = [
     (IMAGE, "images", false),
     (IMAGE, "images", true),
@@ -19,17 +19,18 @@ const LEGS: [(&str, &str, bool); 4] = [
     (TASK, "tasks", true),
 ];
 
-/// Before all times, as text and for MySQL.
+/// A cursor value that sorts before every time, both as text and as a MySQL date.
 const NEVER: &str = "0000-00-00 00:00:00";
 
-/// Which ids, and in what order.
+/// Which IDs a scan returns, and in what order.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) enum Way {
-    /// Those of the rows in a share, as the server sorts them.
+    /// The IDs of the rows in one ID range, in the server's sort order.
     ById(Share),
-    /// Those of rows, as a registry is to get them.
+    /// The IDs of all rows by creation time, which is the order in which a registry must receive them.
     OldestFirst,
-    /// The same, and then those of records without rows. Needs our tables.
+    /// The IDs of all rows by creation time, followed by those of records that have no row. Requires Glimpse's own
+    /// tables.
     WithRecords,
 }
 
@@ -37,7 +38,7 @@ pub(crate) struct Walk {
     way: Way,
     page: usize,
     leg: usize,
-    /// Time and id of the last one.
+    /// The cursor: creation time and ID of the last item returned.
     after: (String, String),
 }
 
@@ -51,7 +52,7 @@ impl Walk {
         }
     }
 
-    /// A kind of the inbox, and some ids of it.
+    /// Returns the next page of IDs with their inbox kind, or `None` at the end.
     pub(crate) async fn next(
         &mut self,
         db: &mut Connection,
@@ -75,7 +76,8 @@ impl Walk {
         let is_text = db.id_is_no_blob();
         let (sql, values) = match &self.way {
             Way::ById(share) => {
-                // An empty id is one, too, and MySQL sorts some before that.
+                // The first page has no lower bound: an ID may be empty, and MySQL sorts some strings before the empty
+                // one.
                 let (behind, values) = match time == NEVER {
                     true => ("", cells![most]),
                     false => ("AND id > ?", cells![&*id, most]),
@@ -99,7 +101,7 @@ impl Walk {
             self.after = (row.word(), row.word());
             ids.push(self.after.1.clone());
         }
-        // Text that is no UTF-8 may never be passed.
+        // Stop if the cursor has not moved. It may never get past text that is not valid UTF-8.
         Ok((self.after != (time, id)).then_some(ids))
     }
 
@@ -110,7 +112,7 @@ impl Walk {
         table: &str,
     ) -> Result<Option<Vec<String>>> {
         let sql = "SELECT name FROM glimpse_records WHERE name > ? AND name < ? AND record IS NOT NULL ORDER BY name LIMIT ?";
-        // `0` follows `/`.
+        // `0` is the character after `/`, so this range covers all names with the prefix.
         let values = cells![
             format!("{kind}/{}", self.after.1),
             format!("{kind}0"),
@@ -128,7 +130,7 @@ impl Walk {
     }
 }
 
-/// Those of some ids that have no row in a table.
+/// Returns those of `ids` that have no row in `table`.
 pub(crate) async fn without_rows(
     db: &mut Connection,
     table: &str,

@@ -1,4 +1,5 @@
-//! Takes what waits for the database together, and tries it until it is done or its time is over.
+//! The loop that drives a node's database session. It collects queued writes and refresh requests into a batch, and
+//! retries the batch until it succeeds or its deadline passes.
 
 use std::time::Duration;
 
@@ -16,26 +17,26 @@ use crate::{
     session::{Batch, Session},
 };
 
-/// A command that waits.
+/// A queued command.
 pub(crate) struct Write {
     pub(crate) envelope: Envelope,
-    /// Its bytes.
+    /// The encoded size of the command in bytes.
     pub(crate) size: usize,
-    /// It is not begun after that.
+    /// The deadline after which the command is not started.
     pub(crate) until: Instant,
     pub(crate) answer: oneshot::Sender<glimpse_registry::Result<Outcome>>,
 }
 
-/// What the session is wanted for.
+/// A request to the database session.
 pub(crate) enum Errand {
     Write(Box<Write>),
-    /// Reads that have found the mirror behind.
+    /// Reads that need the mirror to be brought up to date first.
     Refresh(Vec<Read>),
-    /// All before it is done first.
+    /// Stops the session after all earlier requests are done.
     Stop,
 }
 
-/// Runs until it is told to stop, or the mirror is of no more use.
+/// Processes requests until it receives a stop request or the mirror becomes unusable.
 pub(crate) async fn run(
     session: &mut Session,
     errands: &mut mpsc::Receiver<Errand>,
@@ -62,7 +63,7 @@ pub(crate) async fn run(
                 next = errands.try_recv().ok();
             }
         }
-        // A write has caught up on its way.
+        // A successful write has already brought the mirror up to date.
         if !write_all(session, writes, shared).await? && !reads.is_empty() {
             let until = reads.iter().map(|read| read.until).max();
             let fresh = insist(session, until, async |it| it.refresh(until).await).await;
@@ -83,7 +84,7 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Answers them all; whether a transaction went through.
+/// Applies the writes and responds to each of them. Returns true if the last transaction succeeded.
 async fn write_all(
     session: &mut Session,
     writes: Vec<Write>,
@@ -100,7 +101,7 @@ async fn write_all(
     let (mut done, mut is_open) = attempt(session, Batch::new(&commands, false), until).await;
     let mut answers = answers.into_iter();
     if !is_open && done.as_ref().is_err_and(Error::is_of_values) {
-        // The others are not to fail for it.
+        // Retry each command on its own, so that one rejected value does not fail the others.
         for (command, answer) in commands.chunks(1).zip(&mut answers) {
             (done, is_open) = attempt(session, Batch::new(command, true), until).await;
             tell(&done, is_open, [answer]);
@@ -110,7 +111,7 @@ async fn write_all(
     Ok(shared.judge(done, false)?.is_ok())
 }
 
-/// The outcomes; and where there are none, whether it may have been committed all the same.
+/// Writes a batch with retries. Returns the result, and whether the batch may have been committed despite an error.
 async fn attempt(
     session: &mut Session,
     mut batch: Batch<'_>,
@@ -128,7 +129,7 @@ fn tell(
     for (place, answer) in answers.into_iter().enumerate() {
         drop(answer.send(match done {
             Ok(outcomes) => (outcomes.get(place).cloned()).ok_or(Unavailable::Timeout.into()),
-            // The mirror may have failed after the commit.
+            // The outcome is unknown: the mirror may have failed after the commit.
             Err(Error::Fault(fault)) => Err(Unavailable::Stopped(fault.to_string().into()).into()),
             Err(_) if is_open => Err(Unavailable::Timeout.into()),
             Err(error) => Err(error.refusal()),
@@ -136,7 +137,8 @@ fn tell(
     }
 }
 
-/// Does a transaction again for as long as that may help, `retries` times and until that time at most.
+/// Runs a transaction and retries it with backoff after transient errors, at most `retries` times and not past the
+/// deadline `until`.
 pub(crate) async fn insist<T>(
     session: &mut Session,
     until: Option<Instant>,
@@ -150,14 +152,14 @@ pub(crate) async fn insist<T>(
             Err(error) => error,
         };
         session.recover(&error).await;
-        // A start has no deadline, and goes on for as long as it gets anywhere.
+        // Startup has no deadline, and keeps retrying as long as the mirror makes progress.
         if until.is_none() && session.mirror.applied() > had {
             tries = 0;
         }
-        // Once: a new connection may lead to the server that has taken over.
+        // Retry a read-only error once: after a failover a new connection may reach the new primary.
         let may_have_moved = matches!(error, Error::ReadOnly(_)) && tries == 0;
         let may_help = may_have_moved || matches!(error, Error::Lost(_) | Error::Conflict(_));
-        // At once the first time, as for a connection that the server has closed while it was idle.
+        // The first retry is immediate, which suits a connection that the server closed while it was idle.
         let longest =
             Duration::from_millis((1 << tries.min(20)) - 1).min(session.config.retry_interval);
         let pause = longest.mul_f64(rand::random_range(0.5..1.0));

@@ -1,7 +1,7 @@
-//! What every [`Home`](glimpse_registry::home::Home) has to do, through the registry that is kept in it. The measure is the
-//! machine by itself, on tables of its own.
+//! Conformance tests that every metadata backend ([`Home`](glimpse_registry::home::Home)) must pass, run through the
+//! registry API. The expected results come from the state machine running alone on its own tables.
 //!
-//! Those on MySQL need `MARIADB_PORTS` and the client `mariadb`, which stage `database` sees to.
+//! The MySQL tests need `MARIADB_PORTS` and the `mariadb` client, which the `database` stages provide.
 
 #![allow(
     clippy::unwrap_used,
@@ -64,7 +64,7 @@ in_every_home!(
     while_it_is_closed_it_applies_nothing_and_confirms_no_read,
 );
 
-/// A time of day that is set.
+/// A clock whose time the test sets, in microseconds.
 #[derive(Default)]
 struct SetClock(AtomicU64);
 
@@ -78,7 +78,7 @@ impl Clock for SetClock {
     }
 }
 
-/// Where a registry is kept.
+/// The storage of a registry under test: a directory, and a database unless the backend is the replicated one.
 struct Place {
     folder: TempDir,
     database: Option<glimpse_sql::Config>,
@@ -136,7 +136,7 @@ impl Place {
         }
     }
 
-    /// As the node of that name has it.
+    /// Opens the registry as the node called `node`.
     async fn open(&self, node: &str) -> Registry {
         let config = glimpse_registry::Config {
             dir: self.folder.path().join(node),
@@ -171,10 +171,10 @@ impl Place {
 }
 
 const IDS: u128 = 40;
-/// Stands for the version that an image has, which is each home's own.
+/// A placeholder for an image's current version, which differs between backends.
 const CURRENT: u64 = u64::MAX - 1;
 
-/// The command for a registry that is as that view.
+/// Adapts a generated command to the registry that `view` shows, by filling in its expected versions.
 fn fitted(mut command: Command, view: &View) -> Command {
     if let Command::UpdateImage { id, expected, .. }
     | Command::SetData { id, expected, .. }
@@ -195,7 +195,8 @@ fn fitted(mut command: Command, view: &View) -> Command {
     {
         *expected = expected.map(|_| u64::MAX);
     }
-    // The API renames no association, and the machine makes no type for one that is.
+    // The API never renames a resource type association, and the state machine would not create the type for the new
+    // name.
     if let Command::Metadef(MetadefCommand::UpdateDefinition {
         name, definition, ..
     }) = &mut command
@@ -214,7 +215,7 @@ fn without_versions(thing: impl std::fmt::Debug) -> String {
         .collect()
 }
 
-/// All that a view tells, a line for each thing.
+/// Returns the whole contents of a view as text, one line per item.
 fn everything(view: &View) -> Vec<String> {
     let mut all = vec![format!(
         "{:?} {}",
@@ -264,7 +265,7 @@ fn seeded() -> StdRng {
     StdRng::seed_from_u64(seed)
 }
 
-/// One that is often lawful in that view, once it is [`fitted`].
+/// Generates a random command that is often valid for `view` after it has been passed through [`fitted`].
 fn next_command(random: &mut StdRng, view: &View, now: u64) -> Command {
     let known = |id| {
         let upload = view.image(id).unwrap()?.upload.as_ref().map(|it| it.id);
@@ -432,7 +433,7 @@ async fn while_it_is_closed_it_applies_nothing_and_confirms_no_read(place: Place
     registry.stop().await.unwrap();
 }
 
-/// By turns a new export goes on from the one before, and follows.
+/// Each round starts a new export that resumes the previous one and then follows the source's changes.
 async fn whatever_a_replicated_one_comes_to_is_exported(place: Place) {
     let (from, database) = (Place::new(None).await, place.database.as_ref().unwrap());
     let (source, mut random) = (from.open("source").await, seeded());

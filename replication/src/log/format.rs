@@ -1,48 +1,49 @@
-//! The format of the log on disk, version 1. It is a contract: a change gets a new number.
+//! The on-disk format of the log, version 1. Any change to it requires a new version number.
 //!
-//! The log is a row of files, its *segments*, named by a number of 16 hex digits
-//! (`0000000000000001.log`). Each is preallocated and reads as zeros where nothing was written.
-//! A segment is a row of *frames*, each at a multiple of 512 bytes, so that no later write touches
-//! a sector of a frame that is already durable. A frame is one write and one fdatasync, and is
-//! written only once the frame before it is durable. All integers are little-endian.
+//! The log is a sequence of files called *segments*, each named by a number of 16 hex digits (`0000000000000001.log`).
+//! A segment is preallocated and reads as zeros where nothing was written. It contains a sequence of *frames*. Each
+//! frame starts at a multiple of 512 bytes, so that no later write touches a sector of a frame that is already durable.
+//! A frame takes one write and one fdatasync, and is written only after the previous frame is durable. All integers are
+//! little-endian.
 //!
-//! | at | bytes | what |
+//! | offset | bytes | field |
 //! | --- | --- | --- |
 //! | 0 | 4 | magic `GLOG` |
 //! | 4 | 4 | format version |
-//! | 8 | 8 | id of this log, chosen when it was made; no command can know it and fake a frame |
-//! | 16 | 8 | sequence number: one more than that of the frame before, across segments |
-//! | 24 | 4 | bytes of payload |
+//! | 8 | 8 | ID of this log, chosen at creation; a command cannot know it, so it cannot forge a frame |
+//! | 16 | 8 | sequence number: one more than in the previous frame, across segments |
+//! | 24 | 4 | payload length in bytes |
 //! | 28 | 4 | CRC-32 (IEEE) of the payload |
 //! | 32 | 4 | zero |
-//! | 36 | 4 | CRC-32 of the 36 bytes before |
-//! | 40 | | payload: records; then zeros up to the next multiple of 512 |
+//! | 36 | 4 | CRC-32 of the preceding 36 bytes |
+//! | 40 | | payload: records, then zeros up to the next multiple of 512 |
 //!
-//! The header keeps its layout in all versions, so that an unknown version can be told from a
-//! damaged one. The records are described in [`super::record`].
+//! The header has the same layout in all versions, so that an unknown version can be distinguished from corruption. The
+//! records are described in [`super::record`].
 //!
-//! The segment that comes next is preallocated as a file named `spare`, which is renamed when it is
-//! begun. Nothing in it counts before.
+//! The next segment is preallocated as a file named `spare`, which is renamed when it comes into use. Its contents are
+//! ignored until then.
 //!
-//! The first frame of each segment repeats everything but the entries (hard state, membership,
-//! compaction point), so that the segments before it may be removed once their entries are.
+//! The first frame of each segment repeats all state except the entries (hard state, membership, compaction point).
+//! Earlier segments can therefore be removed once their entries are compacted.
 //!
-//! At start-up frames are read in order until one is bad or missing. That frame was durable if a header with a later
-//! sequence number follows it, or if the sync marker ([`super::marker`]) has reached it. Then the log is damaged, and
-//! nothing is changed. Otherwise the frame counts as a torn write: it is saved ([`super::torn`]) and overwritten with zeros.
+//! At startup, frames are read in order until one is bad or missing. That frame was durable if a header with a later
+//! sequence number follows it, or if the sync marker ([`super::marker`]) has reached it. In that case the log is
+//! damaged, and nothing is changed. Otherwise the frame counts as a torn write: it is saved ([`super::torn`]) and
+//! overwritten with zeros.
 
 use std::{fs, io, os::unix::fs::FileExt as _, path::Path};
 
-/// Frames begin at multiples of this: the unit that a disk writes whole or not at all.
+/// The unit in bytes that a disk writes atomically. Frames start at multiples of it.
 pub(crate) const SECTOR: usize = 512;
-/// Bytes of a frame header.
+/// Size of a frame header in bytes.
 pub(crate) const HEADER: usize = 40;
-/// The version of the log that this program writes, and the only one it reads.
+/// The log format version that this build writes, and the only one that it reads.
 pub const LOG_FORMAT: u32 = 1;
-/// What every frame begins with.
+/// The first bytes of every frame.
 pub(crate) const MAGIC: [u8; 4] = *b"GLOG";
 
-/// A frame header whose own checksum is right.
+/// A frame header whose own checksum is valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) version: u32,
@@ -93,19 +94,21 @@ impl Header {
         bytes
     }
 
-    /// Bytes that the frame takes on disk, padding included.
+    /// Returns the frame's size on disk in bytes, including header and padding.
     pub(crate) fn frame_bytes(&self) -> u64 {
         (HEADER as u64 + u64::from(self.length)).next_multiple_of(SECTOR as u64)
     }
 }
 
-/// Empties `buffer` and leaves room for the header; the payload is appended next, then [`seal`].
+/// Starts a frame by clearing `buffer` and reserving space for the header. The caller then appends the payload and
+/// calls [`seal`].
 pub(crate) fn begin(buffer: &mut Vec<u8>) {
     buffer.clear();
     buffer.resize(HEADER, 0);
 }
 
-/// Completes the frame in `buffer`: header and padding. `false` if it is too long for the format.
+/// Completes the frame in `buffer` by writing its header and padding. Returns false if the payload is too long for the
+/// format.
 pub(crate) fn seal(buffer: &mut Vec<u8>, log: u64, sequence: u64) -> bool {
     let payload = buffer.get(HEADER..).unwrap_or_default();
     let Ok(length) = u32::try_from(payload.len()) else {
@@ -123,8 +126,8 @@ pub(crate) fn seal(buffer: &mut Vec<u8>, log: u64, sequence: u64) -> bool {
     true
 }
 
-/// The name of the segment that is preallocated and has no number yet. Removed at start-up: it gives
-/// a full disk the room to start.
+/// The file name of the preallocated next segment, which has no number yet. It is removed at startup, which frees
+/// enough space to start on a full disk.
 pub(crate) const SPARE: &str = "spare";
 
 /// The file name of a segment.
@@ -139,8 +142,8 @@ pub(crate) fn segment_number(name: &str) -> Option<u64> {
     (segment_name(number) == name).then_some(number)
 }
 
-/// What the segments in `dir` say of their format: of several the one that is not [`LOG_FORMAT`],
-/// `None` if none says anything. Reads their first headers only, and writes nothing.
+/// Returns the format version of the segments in `dir`, or `None` if none has a valid header. If they differ, returns a
+/// version other than [`LOG_FORMAT`]. Reads only each segment's first header, and writes nothing.
 pub fn found_format(dir: &Path) -> io::Result<Option<u32>> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -159,7 +162,7 @@ pub fn found_format(dir: &Path) -> io::Result<Option<u32>> {
         }
         let mut header = [0; HEADER];
         let read = fs::File::open(entry.path()).and_then(|f| f.read_exact_at(&mut header, 0));
-        // What cannot be read is for the log to judge.
+        // Skip an unreadable header here. Opening the log deals with it.
         if let (Ok(()), Some(header)) = (read, Header::decode(&header))
             && (found.is_none() || header.version != LOG_FORMAT)
         {

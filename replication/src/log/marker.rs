@@ -61,7 +61,8 @@ pub(super) fn read(disk: &dyn Disk) -> io::Result<Option<Synced>> {
 pub(super) struct Marker(Option<Box<dyn File>>);
 
 impl Marker {
-    /// Records a durable frame. On a full disk the marker stays behind, because the log must still accept deletes.
+    /// Records a durable frame. A full disk is not an error, because the log must still accept deletes; the marker then
+    /// lags behind.
     pub(super) fn write(&mut self, disk: &dyn Disk, synced: Synced) -> io::Result<()> {
         let mut write = || {
             let file = match &mut self.0 {

@@ -1,8 +1,8 @@
-//! The append-only log: what Raft must not forget. One frame and one fdatasync per group of
-//! changes; the format is in [`mod@format`].
+//! The append-only log that holds Raft's durable state. Each batch of changes takes one frame and one fdatasync. The
+//! format is described in [`mod@format`].
 //!
-//! A failed write or fsync is never tried again: after it nobody knows what is on disk (the kernel
-//! may have dropped the dirty pages), so the log refuses all further writes and the node stops.
+//! A failed write or fsync is never retried. The contents of the disk are then unknown, because the kernel may have
+//! dropped the dirty pages. The log rejects all further writes and the node stops.
 
 use std::sync::Arc;
 
@@ -44,32 +44,32 @@ pub(crate) struct Log {
     disk: Arc<dyn Disk>,
     segment_bytes: u64,
     id: u64,
-    /// Of the next frame.
+    /// The sequence number of the next frame.
     sequence: u64,
     state: State,
-    /// In order; the last one is written to.
+    /// All segments, oldest first. New frames go to the last one.
     segments: Vec<Segment>,
     file: Box<dyn File>,
-    /// Where the next frame belongs.
+    /// The offset of the next frame in the current segment.
     end: u64,
-    /// Bytes that the current segment has room for.
+    /// The size of the current segment in bytes.
     capacity: u64,
-    /// The next segment, so that a full disk is met while this one still has room.
+    /// The preallocated next segment. It reveals a full disk while the current segment still has space.
     spare: Option<Box<dyn File>>,
     marker: Marker,
-    /// The frame being made; kept for its memory.
+    /// The buffer in which frames are built, kept to reuse its allocation.
     buffer: Vec<u8>,
     /// Bytes written since the log was opened.
     written: u64,
     broken: Option<Fault>,
     run: u64,
-    /// The membership that is in force at the machine's applied index when the log is opened.
+    /// The membership at the state machine's applied index when the log was opened.
     initial: ConfState,
     snapshot: SnapshotSlot,
 }
 
 impl Log {
-    /// The number of the frame that was written when the log was opened: unique to this run.
+    /// Returns the sequence number of the frame written when the log was opened, which uniquely identifies this run.
     pub(crate) fn run(&self) -> u64 {
         self.run
     }
@@ -79,18 +79,18 @@ impl Log {
         self.written
     }
 
-    /// What the log holds.
+    /// Returns the log's contents.
     pub(crate) fn state(&self) -> &State {
         &self.state
     }
 
-    /// Notes a hard state that need not be durable yet (only its commit index moved). It goes to
-    /// disk with the next frame.
+    /// Sets the hard state in memory only. It is written with the next frame, which is enough if only the commit index
+    /// has changed.
     pub(crate) fn note(&mut self, hard: HardState) {
         self.state.hard = hard;
     }
 
-    /// Notes a commit index; see [`Log::note`].
+    /// Sets the commit index in memory only, like [`Log::note`].
     pub(crate) fn note_commit(&mut self, commit: u64) {
         self.state.hard.commit = commit;
     }
@@ -149,7 +149,8 @@ impl Log {
         Ok(())
     }
 
-    /// Begins the next segment; its first frame repeats the state and holds `records` as well.
+    /// Starts the next segment and builds its first frame, which repeats the state and also holds `records`. Returns
+    /// the frame's size.
     fn roll(&mut self, records: &[Record]) -> std::io::Result<u64> {
         format::begin(&mut self.buffer);
         for record in self.state.head() {
@@ -181,8 +182,8 @@ impl Log {
         Ok(size)
     }
 
-    /// Preallocates the next segment, if that is still to be done, and removes one that is no longer needed. A full disk is
-    /// no fault.
+    /// Removes one obsolete segment, and preallocates the next segment if that has not been done. A full disk is not a
+    /// fault.
     pub(crate) fn prepare(&mut self) -> Result<(), Fault> {
         if self.broken.is_some() {
             return Ok(());
@@ -207,7 +208,7 @@ impl Log {
                 Ok(Some(file))
             }
             Err(error) if is_full(&error) => {
-                // What it got of the last room is better used by others.
+                // Release the partial allocation, because other writers need the remaining space more.
                 self.disk.remove(format::SPARE)?;
                 Ok(None)
             }
@@ -215,7 +216,7 @@ impl Log {
         }
     }
 
-    /// Gives the room of the next segment back to the disk.
+    /// Deletes the preallocated next segment to free its space.
     pub(crate) fn release_spare(&mut self) -> Result<(), Fault> {
         if self.spare.take().is_none() {
             return Ok(());
@@ -226,7 +227,7 @@ impl Log {
             .map_err(|error| self.give_up("removing a segment of the log", &error))
     }
 
-    /// Bytes left in the current segment, if there is no next one.
+    /// Returns the bytes left in the current segment, or `None` if the next segment is preallocated.
     pub(crate) fn room(&self) -> Option<u64> {
         match self.spare {
             Some(_) => None,
@@ -234,7 +235,7 @@ impl Log {
         }
     }
 
-    /// Bytes free on the disk.
+    /// Returns the free space on the disk in bytes.
     pub(crate) fn available(&self) -> Result<u64, Fault> {
         self.disk.available().map_err(|error| Fault {
             what: "asking for the room on the disk of the log",
@@ -242,8 +243,8 @@ impl Log {
         })
     }
 
-    /// Forgets the entries up to `index`. Segments that only held such are removed later: all at once would keep the next
-    /// write waiting.
+    /// Discards the entries up to `index`. Segments that become obsolete are removed later, because removing them all
+    /// at once would delay the next write.
     pub(crate) fn compact(&mut self, index: u64) -> Result<(), Fault> {
         if index <= self.state.base.index {
             return Ok(());
@@ -262,7 +263,7 @@ impl Log {
         self.broken.insert(Fault { what, cause }).clone()
     }
 
-    /// Removes so many segments at most that are no longer needed, the oldest first.
+    /// Removes up to `most` obsolete segments, oldest first.
     pub(crate) fn remove_old(&mut self, most: usize) -> Result<(), Fault> {
         for _ in 0..most {
             let [oldest, _, ..] = self.segments.as_slice() else {
@@ -271,7 +272,8 @@ impl Log {
             if oldest.last_index > self.state.base.index {
                 break;
             }
-            // Each durably before the next: a gap in the row would be taken for damage.
+            // Make each removal durable before the next, because a gap in the segment numbers would look like
+            // corruption.
             let name = format::segment_name(oldest.number);
             let removed = self.disk.remove(&name);
             removed
@@ -282,25 +284,25 @@ impl Log {
         Ok(())
     }
 
-    /// Notes durably that the machine is about to be replaced by a snapshot, so that a crash
-    /// between the machine's last step and the log's can be told from damage.
+    /// Records durably that a snapshot is about to replace the state machine. A crash after the state machine is
+    /// replaced, but before the log is updated, can then be distinguished from corruption.
     pub(crate) fn begin_install(&mut self, snapshot: &Snapshot) -> Result<(), Fault> {
         let (at, members) = describe(snapshot);
         self.append(vec![Record::Installing(at, members)])
     }
 
-    /// What replaces the log's content once the machine holds the snapshot.
+    /// Returns the record that resets the log once the state machine holds `snapshot`.
     pub(crate) fn installed(snapshot: &Snapshot) -> Record {
         let (at, members) = describe(snapshot);
         Record::Snapshot(at, members)
     }
 
-    /// Entries as records.
+    /// Wraps Raft entries in log records.
     pub(crate) fn entries(entries: Vec<Entry>) -> impl Iterator<Item = Record> {
         entries.into_iter().map(Record::Entry)
     }
 
-    /// Where a snapshot that Raft asks for is left.
+    /// Returns the slot through which a requested snapshot is passed to Raft.
     pub(crate) fn snapshot_slot(&self) -> &SnapshotSlot {
         &self.snapshot
     }

@@ -1,4 +1,5 @@
-//! Opening a log: scan, check, and only then repair; or make a new one.
+//! Opens an existing log or creates a new one. An existing log is scanned and validated completely before anything is
+//! repaired.
 
 use std::sync::Arc;
 
@@ -10,23 +11,23 @@ use super::{
 };
 use crate::{Beginning, MemberChange, StartError, disk::Disk, members};
 
-/// The term in which a new group's first members wrote themselves into the log.
+/// The term of the initial entries, which add a new group's founding members.
 const FIRST_TERM: u64 = 1;
 
-/// How to open a log.
+/// Options for opening a log.
 pub(crate) struct Options<'a> {
-    /// Size of one segment.
+    /// Size of one segment in bytes.
     pub(crate) segment_bytes: u64,
-    /// The machine has applied up to here; the log must reach from before this to beyond it.
+    /// The state machine's applied index. It must lie between the log's compaction point and its last entry.
     pub(crate) applied: u64,
     /// What to do if there is no log.
     pub(crate) beginning: &'a Beginning,
-    /// The id of a new log; any random number.
+    /// A random number that becomes the log's ID if a new log is created.
     pub(crate) id: u64,
 }
 
 impl Log {
-    /// Opens the log in `disk`, or makes it. Nothing is written before everything is checked.
+    /// Opens the log on `disk`, or creates it. Nothing is written until everything has been validated.
     pub(crate) fn open(disk: Arc<dyn Disk>, options: &Options<'_>) -> Result<Self, StartError> {
         let applied = options.applied;
         let Some(scanned) = scan::scan(disk.as_ref(), applied)? else {
@@ -55,7 +56,7 @@ impl Log {
             )));
         }
         let mut log = Self::repair(disk, options, scanned)?;
-        // What was applied was committed, whether or not the log learned of it.
+        // An applied entry was committed, even if the log has not recorded that.
         log.state.hard.commit = log.state.hard.commit.max(applied);
         if let Some((at, _)) = &unfinished
             && at.term > log.state.hard.term
@@ -63,14 +64,15 @@ impl Log {
             log.state.hard.term = at.term;
             log.state.hard.vote = 0;
         }
-        // This frame proves that the disk can be written, and its number is unique to this run.
+        // This frame verifies that the disk is writable, and its sequence number uniquely identifies this run.
         let records = unfinished.map(|(at, members)| Record::Snapshot(at, members));
         log.append(records.into_iter().collect())?;
         log.initial = log.state.members_at(applied);
         Ok(log)
     }
 
-    /// Saves and erases a torn write, and removes a segment without frames, durably, before any write.
+    /// Saves and erases a torn write, and removes a segment that has no frames. Both are made durable before any new
+    /// frame is written.
     fn repair(
         disk: Arc<dyn Disk>,
         options: &Options<'_>,
@@ -125,7 +127,7 @@ impl Log {
         })
     }
 
-    /// A new log behind a state that is there; see [`crate::begin_at`].
+    /// Creates a log that continues from an existing state at `index`. See [`crate::begin_at`].
     pub(crate) fn begin_at(
         disk: Arc<dyn Disk>,
         raft_id: u64,
@@ -150,7 +152,7 @@ impl Log {
         Ok(())
     }
 
-    /// A new log: the first members write themselves into it, one entry each, already committed.
+    /// Creates a new log with one committed entry for each founding member.
     fn make(
         disk: Arc<dyn Disk>,
         options: &Options<'_>,
@@ -171,7 +173,7 @@ impl Log {
         Ok(log)
     }
 
-    /// A log that has nothing yet, not even on disk.
+    /// Removes any old log files and returns a log without frames.
     fn empty(disk: Arc<dyn Disk>, segment_bytes: u64, id: u64) -> Result<Self, StartError> {
         for number in scan::segment_numbers(disk.as_ref())? {
             disk.remove(&format::segment_name(number))?;

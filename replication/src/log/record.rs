@@ -1,31 +1,31 @@
-//! The records within a frame: a kind byte, then fixed fields, then what has a length.
+//! Encoding of the records in a frame. Each record is a kind byte, then fixed-size fields, then length-prefixed fields.
 //!
 //! | kind | record | fields |
 //! | --- | --- | --- |
-//! | 1 | entry | type u8 (0 normal, 1 change of membership v1, 2 v2), term u64, index u64, context (u32 length, bytes), data (u32 length, bytes) |
+//! | 1 | entry | type u8 (0 normal, 1 membership change v1, 2 v2), term u64, index u64, context (u32 length, bytes), data (u32 length, bytes) |
 //! | 2 | hard state | term u64, vote u64, commit u64 |
-//! | 3 | membership | index u64 of the entry that made it so, then the five parts below |
-//! | 4 | compacted | index u64, term u64: entries up to this one are gone |
-//! | 5 | snapshot | index u64, term u64, membership: the log begins anew after a snapshot |
-//! | 6 | installing | as 5: the machine is about to be replaced by a snapshot |
+//! | 3 | membership | index u64 of the entry that established it, then the five parts below |
+//! | 4 | compacted | index u64, term u64: entries up to this one are discarded |
+//! | 5 | snapshot | index u64, term u64, membership: the log restarts after a snapshot |
+//! | 6 | installing | same fields as 5: a snapshot is about to replace the state machine |
 //!
-//! A membership is four lists of ids (u32 count, u64 each): voters, learners, outgoing voters,
-//! next learners; then one byte: whether a joint membership is left by itself.
+//! A membership is four lists of IDs (u32 count, u64 each): voters, learners, outgoing voters and next learners. One
+//! byte follows, which says whether a joint configuration is left automatically.
 
 use bytes::{Buf as _, Bytes};
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState};
 
-/// An entry's place.
+/// The index and term of an entry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Position {
     pub(crate) index: u64,
     pub(crate) term: u64,
 }
 
-/// One change of the log's state.
+/// One change to the log's state.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Record {
-    /// Replaces everything from its index on.
+    /// A Raft entry. It replaces all existing entries from its index on.
     Entry(Entry),
     HardState(HardState),
     Membership(u64, ConfState),
@@ -117,13 +117,13 @@ impl Record {
     }
 }
 
-/// Reads records from a payload whose checksum is right. What it yields borrows the payload's
-/// memory; nothing is allocated on the word of a length field.
+/// An iterator over the records in a payload whose checksum is valid. The records share the payload's memory, and a
+/// length field is never trusted for an allocation.
 pub(crate) struct Records {
     rest: Bytes,
 }
 
-/// A payload that no version 1 writer makes.
+/// The error for a payload that no version 1 writer could have produced.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct BadRecord(pub(crate) &'static str);
 
@@ -140,7 +140,7 @@ impl Records {
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], BadRecord> {
-        // Not by `take`, whose every piece is another reference to be counted.
+        // Avoid `take`, which updates a reference count for every slice.
         let array = self.rest.first_chunk().copied();
         let array = array.ok_or(BadRecord("a record ends early"))?;
         self.rest.advance(N);

@@ -1,4 +1,4 @@
-//! Reads a log back from its segments, and tells a torn tail from damage. Writes nothing.
+//! Reads a log back from its segments, and distinguishes a torn tail from corruption. Never writes.
 
 use std::io;
 
@@ -15,7 +15,7 @@ use crate::{
     disk::{Disk, File},
 };
 
-/// Read at a time.
+/// Number of bytes read from a segment at a time.
 const CHUNK: usize = 1 << 20;
 
 /// The sequence number of a log's first frame.
@@ -23,28 +23,28 @@ pub(crate) const FIRST_SEQUENCE: u64 = 1;
 /// The number of a log's first segment.
 pub(crate) const FIRST_SEGMENT: u64 = 1;
 
-/// A segment as it was found.
+/// A segment of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Segment {
     pub(crate) number: u64,
-    /// Highest index of an entry in it; 0 without entries.
+    /// The highest entry index in the segment, or 0 if it has no entries.
     pub(crate) last_index: u64,
 }
 
-/// What is on disk.
+/// The result of scanning a log on disk.
 pub(crate) struct Scanned {
     pub(crate) state: State,
-    /// The id in every frame.
+    /// The log's ID, which every frame contains.
     pub(crate) log: u64,
-    /// Of the next frame.
+    /// The sequence number of the next frame.
     pub(crate) sequence: u64,
-    /// In order; the last one is written on.
+    /// All segments with frames, oldest first. New frames go to the last one.
     pub(crate) segments: Vec<Segment>,
-    /// Where the last one's next frame belongs.
+    /// The offset of the next frame in the last segment.
     pub(crate) end: u64,
-    /// The segment and offset of bytes after the last frame that are not all zeros.
+    /// The segment number and offset of non-zero bytes after the last valid frame, if there are any.
     pub(crate) torn: Option<(u64, u64)>,
-    /// A segment that was being begun when the power went; holds nothing.
+    /// The number of a last segment without any valid frame, left by a power failure while it was being started.
     pub(crate) stillborn: Option<u64>,
 }
 
@@ -63,21 +63,20 @@ fn damaged(what: impl Into<String>) -> StartError {
     StartError::Damaged(what.into())
 }
 
-/// What stands at a frame's place.
+/// The result of reading at an offset where a frame is expected.
 enum Found {
     Frame(Header, Bytes),
-    /// A frame of a format that this program does not know.
+    /// A frame with a format version that this build does not support.
     Unknown(u32),
-    /// Nothing, or something that is no whole frame.
+    /// No frame, or an incomplete or corrupt one.
     Bad,
 }
 
-/// A segment as it is read from its beginning to its end: a piece at a time, since most frames are
-/// small.
+/// A buffered sequential reader for a segment. It reads large chunks, because most frames are small.
 struct Pieces<'a> {
     file: &'a dyn File,
     len: u64,
-    /// Where the piece stands.
+    /// The file offset of the buffered chunk.
     at: u64,
     piece: Vec<u8>,
 }
@@ -92,12 +91,12 @@ impl<'a> Pieces<'a> {
         })
     }
 
-    /// Bytes from `at` to the file's end.
+    /// Returns the number of bytes from offset `at` to the end of the file.
     fn left(&self, at: u64) -> u64 {
         self.len.saturating_sub(at)
     }
 
-    /// `size` bytes from `at` on; fewer only at the file's end.
+    /// Returns `size` bytes from offset `at`, or fewer at the end of the file.
     fn bytes(&mut self, at: u64, size: usize) -> io::Result<&[u8]> {
         let left = usize::try_from(self.left(at)).unwrap_or(usize::MAX);
         let size = size.min(left);
@@ -136,12 +135,12 @@ fn read_frame(pieces: &mut Pieces<'_>, at: u64) -> io::Result<Found> {
     if crc32fast::hash(payload) != header.payload_crc {
         return Ok(Found::Bad);
     }
-    // A copy, so that what is kept of a frame does not keep a whole piece.
+    // Copy the payload, so that retained entries do not keep a whole chunk in memory.
     Ok(Found::Frame(header, Bytes::copy_from_slice(payload)))
 }
 
-/// Calls `visit` with pieces of the file from `from` on that are not all zeros, each a multiple of a
-/// sector long (but for the file's end), until it says stop.
+/// Calls `visit` with the offset and contents of each chunk from `from` on that is not all zeros, until it returns
+/// false. Every chunk except the file's last is a whole number of sectors.
 pub(crate) fn walk(
     file: &dyn File,
     from: u64,
@@ -154,7 +153,7 @@ pub(crate) fn walk(
         let size = usize::try_from(len - at).unwrap_or(CHUNK).min(CHUNK);
         chunk.resize(size, 0);
         file.read_at(at, &mut chunk)?;
-        // Most of a segment is. Without a way out the loop looks at many bytes at once.
+        // Most of a segment is zeros. A loop without an early exit can be vectorized.
         let is_zero = chunk.iter().fold(0, |any, byte| any | byte) == 0;
         if !is_zero && !visit(at, &chunk)? {
             break;
@@ -164,18 +163,18 @@ pub(crate) fn walk(
     Ok(())
 }
 
-/// What stands behind the last good frame of a segment.
+/// What follows the last valid frame of a segment.
 #[derive(PartialEq, Eq)]
 enum Behind {
-    /// Zeros.
+    /// Only zeros.
     Nothing,
-    /// Something, but no frame that came later: a write that never completed.
+    /// Non-zero bytes but no later frame, which indicates an incomplete write.
     Torn,
-    /// A header with a sequence number after that of the frame that belongs there.
+    /// A header with a higher sequence number than the frame expected at this position.
     LaterFrame,
 }
 
-/// Looks what stands at or behind `from`, where frame `bad` belongs.
+/// Classifies the bytes from offset `from` on, where the frame with sequence number `bad` was expected.
 fn look_behind(file: &dyn File, from: u64, log: Option<u64>, bad: u64) -> io::Result<Behind> {
     let mut behind = Behind::Nothing;
     walk(file, from, |_, chunk| {
@@ -192,8 +191,8 @@ fn look_behind(file: &dyn File, from: u64, log: Option<u64>, bad: u64) -> io::Re
     Ok(behind)
 }
 
-/// Reads the log. `None` if there is none, or only the first beginning of one. `applied` is the last entry that the state
-/// machine has applied.
+/// Reads the log. Returns `None` if there is none, or if its creation was interrupted before the first frame. `applied`
+/// is the last entry that the state machine has applied.
 pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, StartError> {
     let numbers = segment_numbers(disk)?;
     let Some(&first) = numbers.first() else {
@@ -270,8 +269,8 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
                 .ok_or_else(|| damaged("the sequence numbers are used up"))?;
             at += header.frame_bytes();
         }
-        // Nothing of this log may stand where the next frame belongs or behind it, unless the row
-        // goes on in the next segment (whose first frame then has the next number).
+        // No later frame of this log may follow in this segment. The log may continue only in the next segment, whose
+        // first frame must then have the next sequence number.
         let behind = look_behind(file.as_ref(), at, log, sequence)?;
         if behind == Behind::LaterFrame {
             return Err(damaged(format!(
@@ -288,7 +287,8 @@ pub(crate) fn scan(disk: &dyn Disk, applied: u64) -> Result<Option<Scanned>, Sta
         }
     }
     let Some(log) = log else {
-        // A first segment without any frame is a log whose making was cut short. A later one is not.
+        // A first segment without frames means that the log's creation was interrupted. Any other segment number means
+        // corruption.
         return if first == FIRST_SEGMENT {
             Ok(None)
         } else {

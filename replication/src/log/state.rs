@@ -1,8 +1,8 @@
-//! What the log holds, in memory: the sum of its records. Writing and replaying run the same
-//! [`State::apply`], so that a restart cannot come to another result.
+//! The in-memory contents of the log, built by applying its records in order. Writing and replaying use the same
+//! [`State::apply`], so a restart cannot reach a different state.
 //!
-//! Entries are kept here until they are compacted. That is bounded by the checkpoints, which come
-//! by bytes of log (`checkpoint_bytes`), plus what is kept below them (`keep_entries`, `keep_bytes`).
+//! Entries stay in memory until they are compacted. Their size is limited by the log written between checkpoints
+//! (`checkpoint_bytes`) plus what is kept for slow followers (`keep_entries`, `keep_bytes`).
 
 use std::collections::VecDeque;
 
@@ -10,19 +10,19 @@ use raft::eraftpb::{ConfState, Entry, HardState};
 
 use super::record::{Position, Record};
 
-/// The sum of a log's records.
+/// The state that results from applying all of a log's records.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct State {
     pub(crate) hard: HardState,
-    /// The entry before the first one held.
+    /// The position of the entry just before the first one in memory.
     pub(crate) base: Position,
-    /// Without gaps, from `base.index + 1` on.
+    /// Consecutive entries, starting at `base.index + 1`.
     pub(crate) entries: VecDeque<Entry>,
-    /// Every membership since `base`, and the last one before it, each with the index of its entry.
+    /// The membership in force at `base` and every later one, each with the index of the entry that established it.
     pub(crate) members: Vec<(u64, ConfState)>,
-    /// A snapshot whose installation began and has not ended.
+    /// A snapshot whose installation has started but not finished.
     pub(crate) installing: Option<(Position, ConfState)>,
-    /// Entries up to here were in segments that are gone; a compaction must cover them.
+    /// Entries up to this index were in removed segments. A compaction record must cover them.
     missing: u64,
     /// The highest compaction point seen.
     compacted: u64,
@@ -43,7 +43,7 @@ impl State {
         }
     }
 
-    /// The entry at `index`, if it is held.
+    /// Returns the entry at `index`, unless it is compacted or beyond the end.
     pub(crate) fn entry(&self, index: u64) -> Option<&Entry> {
         self.entries
             .get(offset(self.base.index.checked_add(1)?, index)?)
@@ -57,8 +57,8 @@ impl State {
         self.entry(index).map(|entry| entry.term)
     }
 
-    /// Where to compact so that of the entries up to `durable` the newest stay: so many at most, and
-    /// so many bytes at most.
+    /// Returns the compaction index that keeps the newest entries up to `durable`, limited to `entries` entries and
+    /// `bytes` bytes.
     pub(crate) fn keeping(&self, durable: u64, entries: u64, bytes: u64) -> u64 {
         let (mut index, mut room) = (durable, bytes);
         while durable - index < entries
@@ -80,7 +80,7 @@ impl State {
             .unwrap_or_default()
     }
 
-    /// Adds one record. The error says what is impossible about it.
+    /// Applies one record. The error explains why the record is inconsistent with the state.
     pub(crate) fn apply(&mut self, record: Record) -> Result<(), String> {
         match record {
             Record::Entry(entry) => self.append(entry),
@@ -111,9 +111,9 @@ impl State {
 
     fn append(&mut self, entry: Entry) -> Result<(), String> {
         let next = self.last().index.checked_add(1).ok_or("the log is full")?;
-        // The first entry of the first segment may be any: those before it were in segments that
-        // are gone. So may one that replaces some of those. A later record must say that they
-        // were compacted; see `check`.
+        // The first entry of the oldest segment may have any index, because earlier entries were in removed segments.
+        // The same holds for an entry that replaces one of those. A later record must show that they were compacted;
+        // see `check`.
         let after_missing = entry.index > next && self.entries.is_empty();
         let replaces_missing = entry.index <= self.missing && entry.index > self.compacted;
         if after_missing || replaces_missing {
@@ -162,7 +162,8 @@ impl State {
         Ok(())
     }
 
-    /// Checks what can only be checked at the end of a replay.
+    /// Verifies, at the end of a replay, that all missing entries were compacted and that the commit index is within
+    /// the log.
     pub(crate) fn check(&self) -> Result<(), String> {
         if self.missing > self.compacted {
             return Err(format!(
@@ -180,16 +181,18 @@ impl State {
         Ok(())
     }
 
-    /// The snapshot that the machine was replaced by without the log learning of it: the machine
-    /// stands at its index, and the log has not that entry. (A log that has it came there by
-    /// replication, after an installation that was given up.)
+    /// Returns the snapshot that replaced the state machine without the log recording the completion.
+    ///
+    /// That is the case if the state machine is at the snapshot's index and the log lacks that entry. If the log has
+    /// the entry, it arrived by replication after the installation was abandoned.
     pub(crate) fn unfinished_install(&self, applied: u64) -> Option<(Position, ConfState)> {
         self.installing
             .clone()
             .filter(|(at, _)| at.index == applied && self.term(applied) != Some(at.term))
     }
 
-    /// Everything but the entries, for the head of a segment.
+    /// Returns the records that start a new segment: the compaction point, the memberships and any unfinished snapshot
+    /// installation.
     pub(crate) fn head(&self) -> impl Iterator<Item = Record> + '_ {
         let members = self
             .members

@@ -1,4 +1,4 @@
-//! The log as Raft reads it.
+//! Implements raft-rs's `Storage` trait, through which Raft reads the log.
 
 use std::cell::{Cell, RefCell};
 
@@ -10,8 +10,8 @@ use raft::{
 use super::Log;
 use crate::planted::is_planted;
 
-/// A snapshot on its way from the machine to Raft. Raft asks in the middle of a step, when the
-/// machine is out of reach; it is told to ask again, and by then the snapshot is here.
+/// Passes a snapshot from the state machine to Raft. Raft asks for one in the middle of a step, when the state machine
+/// is not accessible. It is told to retry, and the snapshot is put here in the meantime.
 #[derive(Default)]
 pub(crate) struct SnapshotSlot {
     wanted: Cell<bool>,
@@ -19,17 +19,18 @@ pub(crate) struct SnapshotSlot {
 }
 
 impl SnapshotSlot {
-    /// Whether a snapshot was asked for since the last call.
+    /// Returns true if Raft has asked for a snapshot since the last call.
     pub(crate) fn take_wanted(&self) -> bool {
         self.wanted.take()
     }
 
-    /// Leaves a snapshot, or frees the memory of the last one.
+    /// Stores a snapshot for Raft. `None` frees the previous one.
     pub(crate) fn put(&self, snapshot: Option<Snapshot>) {
         self.made.replace(snapshot);
     }
 
-    /// One that knows `to` as a member: no other is taken there.
+    /// Returns the stored snapshot if its index is at least `at_least` and it lists `to` as a member. A peer rejects a
+    /// snapshot that does not list it.
     fn get(&self, at_least: u64, to: u64) -> Option<Snapshot> {
         self.made
             .borrow()
@@ -44,7 +45,7 @@ impl SnapshotSlot {
 }
 
 fn bytes(entry: &Entry) -> u64 {
-    /// About what the fields besides data and context take in a message.
+    /// Approximate encoded size in bytes of an entry's fields other than data and context.
     const FIELDS: usize = 24;
     (entry.data.len() + entry.context.len() + FIELDS) as u64
 }
@@ -79,7 +80,7 @@ impl Storage for Log {
                 return Err(StorageError::Unavailable.into());
             };
             size += bytes(entry);
-            // At least one entry, however large.
+            // Always return at least one entry, however large.
             if size > limit && !entries.is_empty() {
                 break;
             }
@@ -106,7 +107,7 @@ impl Storage for Log {
     }
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        // One below the first entry would leave a gap.
+        // An older snapshot would leave a gap before the log's first entry.
         let at_least = request_index.max(self.state.base.index);
         self.snapshot.get(at_least, to).ok_or_else(|| {
             self.snapshot.wanted.set(true);

@@ -1,4 +1,4 @@
-//! A clock that stands still until it is moved.
+//! Clocks for tests.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 
 use crate::Clock;
 
-/// A clock moved by hand.
+/// A clock that advances only when the test tells it to.
 #[derive(Debug, Default)]
 pub struct ManualClock(Mutex<Duration>);
 
@@ -27,7 +27,7 @@ impl Clock for ManualClock {
     }
 }
 
-/// The clock of the machine that the tests run on, for tests with threads.
+/// The host's real clock, for tests that use threads.
 #[derive(Debug, Clone, Copy)]
 pub struct HostClock(std::time::Instant);
 

@@ -1,5 +1,5 @@
-//! A whole cluster in one thread, from one seed: cores, their disks, and a network that loses,
-//! delays, reorders and cuts.
+//! Simulates a whole cluster on one thread from one seed: the cores, their disks, and a network that can lose, delay
+//! and reorder messages and be partitioned.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,12 +18,12 @@ use crate::{
     transport::{Message, Transport},
 };
 
-/// Where cores put what they send.
+/// A transport that collects the messages that cores send.
 #[derive(Debug, Clone, Default)]
 pub struct Wire(Arc<Mutex<Vec<Message>>>);
 
 impl Wire {
-    /// Takes what was sent.
+    /// Takes all messages sent since the last call.
     pub fn take(&self) -> Vec<Message> {
         mem::take(&mut self.0.lock())
     }
@@ -33,7 +33,7 @@ impl Transport for Wire {
     fn send(&mut self, messages: Vec<Message>) {
         let sent = messages.into_iter().filter_map(|mut message| {
             if let Some(attached) = &mut message.snapshot {
-                // It is whole when it arrives, whatever has become of who sent it.
+                // Copy the snapshot, so that it arrives complete even if the sender crashes.
                 let mut bytes = Vec::new();
                 let mut read = attached.snapshot.read().ok()?;
                 read.read_to_end(&mut bytes).ok()?;
@@ -46,30 +46,30 @@ impl Transport for Wire {
     }
 }
 
-/// One node.
+/// One simulated node.
 pub struct Member<M: StateMachine> {
-    /// Its log's disk.
+    /// The disk that holds the node's log.
     pub disk: SimDisk,
-    /// The running core; `None` while it is down.
+    /// The running core, or `None` while the node is down.
     pub core: Option<Core<M>>,
-    /// What it stopped on, if on a fault.
+    /// The fault that stopped the node, if any.
     pub fault: Option<Fault>,
 }
 
-/// Where an answer arrives.
+/// The receiver for a request's response.
 pub type Answered<T> = oneshot::Receiver<Result<T, Unavailable>>;
 
 /// Several nodes and the network between them. Each [`Cluster::step`] is one tick of time.
 pub struct Cluster<M: StateMachine> {
     /// The nodes by raft id.
     pub members: BTreeMap<u64, Member<M>>,
-    /// All randomness of the run.
+    /// The source of all randomness in the run.
     pub random: Random,
-    /// Of a hundred messages, how many are lost.
+    /// The percentage of messages that are lost.
     pub loss: u64,
-    /// Steps that a message takes at most; more than one reorders.
+    /// Maximum number of steps that a message takes. A value above 1 also reorders messages.
     pub delay: u64,
-    /// Pairs (from, to) between which nothing passes.
+    /// Pairs of nodes (from, to) between which all messages are dropped.
     pub cut: BTreeSet<(u64, u64)>,
     invariants: Invariants,
     wire: Wire,
@@ -81,7 +81,7 @@ pub struct Cluster<M: StateMachine> {
 }
 
 impl<M: StateMachine> Cluster<M> {
-    /// Starts nodes 1 to `size`. `open` gives a node's machine as it stands after a power cut.
+    /// Starts nodes 1 to `size`. `open` returns a node's state machine as it would be after a power failure.
     pub fn new(
         seed: u64,
         size: u64,
@@ -108,7 +108,7 @@ impl<M: StateMachine> Cluster<M> {
         Ok(cluster)
     }
 
-    /// Starts a node with an empty disk. Who is none of the first ones waits to be taken in.
+    /// Adds and starts a node with an empty disk. A node that is not a founding member waits to be added to the group.
     pub fn add(&mut self, id: u64) -> Result<(), StartError> {
         let member = Member {
             disk: SimDisk::default(),
@@ -142,7 +142,7 @@ impl<M: StateMachine> Cluster<M> {
         Ok(())
     }
 
-    /// Cuts a node's power. Its disk keeps what it likes of the unsynced.
+    /// Cuts a node's power. Its disk keeps a random part of the unsynced writes.
     pub fn power_cut(&mut self, id: u64) {
         if let Some(member) = self.members.get_mut(&id) {
             member.core = None;
@@ -151,7 +151,7 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Cuts a node off from all others.
+    /// Partitions a node from all others.
     pub fn isolate(&mut self, id: u64) {
         for other in self.members.keys() {
             self.cut.insert((id, *other));
@@ -159,19 +159,19 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Makes the network whole.
+    /// Removes all partitions, message loss and extra delay.
     pub fn heal(&mut self) {
         self.cut.clear();
         self.loss = 0;
         self.delay = 1;
     }
 
-    /// The core of a node that runs.
+    /// Returns a node's core, or `None` if the node is down.
     pub fn core(&mut self, id: u64) -> Option<&mut Core<M>> {
         self.members.get_mut(&id)?.core.as_mut()
     }
 
-    /// A node that says it leads; with several, one of the highest term.
+    /// Returns the node that considers itself leader. If there are several, returns one with the highest term.
     pub fn leader(&self) -> Option<u64> {
         self.members
             .iter()
@@ -181,14 +181,14 @@ impl<M: StateMachine> Cluster<M> {
             .map(|(id, _)| id)
     }
 
-    /// Proposes at a node; `None` if it is down.
+    /// Proposes a command on a node. Returns `None` if the node is down.
     pub fn propose(&mut self, id: u64, command: Bytes) -> Option<Answered<M::Outcome>> {
         let (answer, answered) = oneshot::channel();
         self.core(id)?.propose(command, answer);
         Some(answered)
     }
 
-    /// Changes the members at a node; `None` if it is down.
+    /// Proposes a membership change on a node. Returns `None` if the node is down.
     pub fn change_members(
         &mut self,
         id: u64,
@@ -199,14 +199,14 @@ impl<M: StateMachine> Cluster<M> {
         Some(answered)
     }
 
-    /// Reads at a node; `None` if it is down.
+    /// Starts a linearizable read on a node. Returns `None` if the node is down.
     pub fn read(&mut self, id: u64) -> Option<Answered<LogIndex>> {
         let (answer, answered) = oneshot::channel();
         self.core(id)?.read(answer);
         Some(answered)
     }
 
-    /// Gives who has heard something.
+    /// Delivers the messages that are due, and returns the nodes that received any.
     fn deliver(&mut self) -> BTreeSet<u64> {
         let (now, mut arrived) = (self.now, Vec::new());
         let mut heard = BTreeSet::new();
@@ -238,8 +238,8 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// One tick everywhere: messages arrive, cores do their work, messages leave. A core that
-    /// meets a fault is down from then on.
+    /// Advances every node by one tick: delivers messages, steps the cores and collects what they send. A node whose
+    /// core has a fault goes down.
     pub fn step(&mut self) {
         self.now += 1;
         let heard = self.deliver();

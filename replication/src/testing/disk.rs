@@ -1,5 +1,7 @@
-//! A disk in memory that forgets in a power cut what was not synced: any part of it, in pieces of
-//! a sector. It can lose power at any operation, fail at any, and be full.
+//! An in-memory disk for crash tests.
+//!
+//! A simulated power failure loses an arbitrary subset of the unsynced sectors. The disk can lose power or fail at any
+//! operation, and can run out of space.
 
 use std::{collections::BTreeMap, io, mem, sync::Arc};
 
@@ -8,7 +10,7 @@ use parking_lot::Mutex;
 use super::Random;
 use crate::disk::{Disk, File};
 
-/// What a disk writes whole or not at all.
+/// The unit in bytes that a disk writes atomically.
 const SECTOR: usize = 512;
 
 #[derive(Debug, Clone)]
@@ -31,7 +33,7 @@ impl Change {
         }
     }
 
-    /// What of it a power cut leaves.
+    /// Returns the random parts of this change that survive a power failure.
     fn torn(&self, random: &mut Random) -> Vec<Self> {
         match self {
             Self::Len(_) if random.below(2) == 0 => Vec::new(),
@@ -42,7 +44,7 @@ impl Change {
                 match random.below(4) {
                     0 => Vec::new(),
                     1 => sectors,
-                    // A prefix, or any.
+                    // Keep a prefix of the sectors, or an arbitrary subset.
                     2 => sectors.into_iter().take(kept as usize).collect(),
                     _ => {
                         let keep = |_: &Self| random.below(2) == 0;
@@ -123,15 +125,15 @@ struct State {
     fail_at: Option<u64>,
     capacity: Option<usize>,
     off: bool,
-    /// Files opened before a power cut are of no use after it.
+    /// Counts power failures. A file opened before the last one is no longer usable.
     generation: u64,
     largest_read: usize,
 }
 
-/// What an operation meets.
+/// The simulated result of an operation.
 enum Fate {
     Goes,
-    /// It is under way as the power goes.
+    /// Power fails while the operation is in progress.
     Cut,
     Fails,
 }
@@ -145,7 +147,7 @@ fn input_output() -> io::Error {
 }
 
 impl State {
-    /// Counts a changing operation.
+    /// Counts a modifying operation and decides its result.
     fn fate(&mut self) -> io::Result<Fate> {
         if self.off {
             return Err(power_is_off());
@@ -162,7 +164,7 @@ impl State {
         Ok(Fate::Goes)
     }
 
-    /// Bytes of the files that have a name.
+    /// Returns the total size in bytes of the files that are linked in the directory.
     fn used(&self) -> usize {
         let named = self.names.values().filter_map(|n| self.inodes.get(n));
         named.map(|inode| inode.seen.len()).sum()
@@ -223,33 +225,33 @@ impl State {
     }
 }
 
-/// A disk that can lose power. Clones are the same disk.
+/// A simulated disk that can lose power. Clones share the same contents.
 #[derive(Debug, Clone, Default)]
 pub struct SimDisk(Arc<Mutex<State>>);
 
 impl SimDisk {
-    /// Changing operations so far.
+    /// Returns the number of modifying operations so far.
     pub fn operations(&self) -> u64 {
         self.0.lock().operations
     }
 
-    /// Loses power during the operation of this number.
+    /// Makes the disk lose power during the operation with this number.
     pub fn cut_at(&self, operation: u64) {
         self.0.lock().cut_at = Some(operation);
     }
 
-    /// Fails the operation of this number, once. A failed fsync loses what it should have
-    /// written: the program still reads it, and the next fsync succeeds without it.
+    /// Makes the operation with this number fail. A failed fsync never persists its data: reads still return the data,
+    /// and the next fsync succeeds without it.
     pub fn fail_at(&self, operation: u64) {
         self.0.lock().fail_at = Some(operation);
     }
 
-    /// Bounds the bytes of all files together.
+    /// Limits the total size of all files in bytes. `None` removes the limit.
     pub fn set_capacity(&self, bytes: Option<usize>) {
         self.0.lock().capacity = bytes;
     }
 
-    /// Bytes of all files.
+    /// Returns the total size of all files in bytes.
     pub fn used(&self) -> usize {
         self.0.lock().used()
     }
@@ -259,8 +261,7 @@ impl SimDisk {
         self.0.lock().off
     }
 
-    /// Cuts the power, if it is not off yet, and turns it on again. What was not synced is kept
-    /// in any part, as `random` has it.
+    /// Cuts the power unless it is already off, and turns it on again. `random` decides which unsynced changes survive.
     pub fn power_cut(&self, random: &mut Random) {
         let mut state = self.0.lock();
         let state = &mut *state;
@@ -288,7 +289,7 @@ impl SimDisk {
         state.generation += 1;
     }
 
-    /// Content of all files.
+    /// Returns the contents of all files by name.
     pub fn image(&self) -> BTreeMap<String, Vec<u8>> {
         let state = self.0.lock();
         let content = |inode| state.inodes.get(inode).map(|inode| inode.seen.clone());
@@ -299,7 +300,7 @@ impl SimDisk {
             .collect()
     }
 
-    /// A disk with these files, all durable.
+    /// Creates a disk on which these files are durable.
     pub fn from_image(image: impl IntoIterator<Item = (String, Vec<u8>)>) -> Self {
         let mut state = State::default();
         for (name, content) in image {
@@ -317,7 +318,7 @@ impl SimDisk {
         Self(Arc::new(Mutex::new(state)))
     }
 
-    /// Bytes of the largest single read so far.
+    /// Returns the size in bytes of the largest single read so far.
     pub fn largest_read(&self) -> usize {
         self.0.lock().largest_read
     }

@@ -1,4 +1,4 @@
-//! A group with the handle that nodes have, and without a thread: it does its work when it is told to.
+//! A Raft group with the normal handle but without a thread. It works only when the test runs a turn.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,14 +9,15 @@ use crate::{
     handle::{Shared, assemble},
 };
 
-/// Such a group. Dropping it is the end of its process: nobody gets an answer any more.
+/// A group that the test drives. Dropping it simulates the end of its process: pending requests never complete
+/// successfully.
 pub struct Driven<M: StateMachine> {
     driver: Driver<M>,
     shared: Arc<Shared<M::Outcome>>,
 }
 
 impl<M: StateMachine> Driven<M> {
-    /// Starts it, as [`crate::start`] does.
+    /// Starts a group like [`crate::start`], but without a thread.
     pub fn start(
         config: Config,
         seams: Seams,
@@ -27,7 +28,8 @@ impl<M: StateMachine> Driven<M> {
         Ok((handle, Self { driver, shared }))
     }
 
-    /// Does what there is to do now. Whether there was anything. After a fault it must be dropped.
+    /// Runs one turn if there is input or a tick is due, and returns whether it did. After a fault the group must be
+    /// dropped.
     pub fn turn(&mut self) -> Result<bool, Fault> {
         if self.shared.inbox.is_empty() && !self.driver.idle().is_zero() {
             return Ok(false);
@@ -35,7 +37,7 @@ impl<M: StateMachine> Driven<M> {
         self.driver.turn(&self.shared, Duration::ZERO).map(|_| true)
     }
 
-    /// To look at.
+    /// Returns the core for inspection.
     pub fn core(&self) -> &Core<M> {
         &self.driver.core
     }

@@ -1,5 +1,5 @@
-//! A state machine that remembers the commands it was given, and forgets in a power cut what it
-//! did not checkpoint.
+//! A state machine for tests that records the commands it applies. A power failure loses everything since its last
+//! checkpoint.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use crate::{Committed, Fault, LogIndex, StateMachine, transport::Snapshot};
 
-/// A command and its place in the log.
+/// A command's log index and bytes.
 pub type Applied = (LogIndex, Vec<u8>);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -16,11 +16,11 @@ struct State {
     index: LogIndex,
 }
 
-/// What of a [`ListMachine`] survives a power cut.
+/// The checkpointed state of a [`ListMachine`], which survives a power failure.
 #[derive(Debug, Clone, Default)]
 pub struct Durable(Arc<Mutex<State>>);
 
-/// Appends every command to a list. Its outcome is the command's index.
+/// A state machine that appends every command to a list. A command's outcome is its index.
 #[derive(Debug)]
 pub struct ListMachine {
     state: State,
@@ -28,7 +28,7 @@ pub struct ListMachine {
 }
 
 impl ListMachine {
-    /// The machine as it stands after a power cut.
+    /// Opens the state machine at its last checkpoint, as after a power failure.
     pub fn open(durable: &Durable) -> Self {
         Self {
             state: durable.0.lock().clone(),
@@ -56,7 +56,7 @@ impl StateMachine for ListMachine {
             }
             self.state.index = entry.index;
             outcomes.push(entry.index);
-            // Entries of Raft itself are empty.
+            // Skip Raft's own entries, which are empty.
             if !entry.command.is_empty() {
                 let command = (entry.index, entry.command.to_vec());
                 self.state.commands.push(command);

@@ -1,4 +1,5 @@
-//! What tests of this crate and of those above it need: seams that tests control.
+//! Test support for this crate and the crates that depend on it: a simulated clock, disk, network and state machine,
+//! and checks of Raft's invariants.
 
 mod clock;
 mod cluster;
@@ -20,13 +21,13 @@ pub use self::{
 pub use crate::random::Random;
 use crate::{Beginning, Config};
 
-/// How many points of a crash test to try: `GLIMPSE_CRASH_POINTS`, or `default`.
+/// Returns the number of crash points that a test should try: `GLIMPSE_CRASH_POINTS`, or `default`.
 pub fn crash_points(default: u64) -> u64 {
     number_from("GLIMPSE_CRASH_POINTS").unwrap_or(default)
 }
 
-/// The seed of a random test: `GLIMPSE_SEED` to repeat a run, or one from the clock. Printed, so
-/// that it is in the output of a test that fails.
+/// Returns the seed for a randomized test: `GLIMPSE_SEED` to repeat a run, or else one derived from the clock. Prints
+/// it, so that it appears in the output of a failed test.
 pub fn seed() -> u64 {
     let seed = number_from("GLIMPSE_SEED").unwrap_or_else(|| {
         let now = std::time::SystemTime::now()
@@ -38,12 +39,12 @@ pub fn seed() -> u64 {
     seed
 }
 
-/// A number that a variable of the environment holds.
+/// Parses the environment variable `name` as a number.
 pub fn number_from(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// Settings with small bounds, so that tests reach them.
+/// Returns settings with small limits, so that tests reach them.
 pub fn config(raft_id: u64) -> Config {
     Config {
         raft_id,

@@ -1,5 +1,7 @@
-//! What Glance's workers have in their caches (image-api 5.1). That is about their own disks and of no use to a node: so it
-//! is only kept for the way back, a note for each row. No trigger watches these tables.
+//! Preserves the tables that list the contents of the caches of Glance's workers.
+//!
+//! The rows describe those workers' disks and are of no use to a node. Each is kept as an internal key-value record
+//! only so that an export can restore it. No trigger watches these tables.
 
 use std::collections::BTreeMap;
 
@@ -8,16 +10,17 @@ use crate::{
     value::cells,
 };
 
-/// What the keys of those notes begin with. The rest is `<image id> <URL of the worker>`.
+/// Key prefix of the internal key-value records for Glance's cache rows. The rest of the key is `<image id> <URL of the
+/// worker>`.
 pub(crate) const CACHED: &str = "glance-cache/";
 
-/// By the rest of their keys.
+/// The key-value records for Glance's cache rows, keyed without their common prefix.
 pub(crate) type Notes = BTreeMap<String, String>;
 
-/// What a note says, as JSON: last access and last change in whole seconds, size, hits, checksum.
+/// The JSON value of a cache row's record: last access and last modification in whole seconds, size, hits, checksum.
 type Entry = (String, String, i64, i64, Option<String>);
 
-/// Whether the database has these tables. Glance added them in 2024.1.
+/// Whether the database has Glance's cache tables. Glance added them in 2024.1.
 pub(crate) async fn has_tables(db: &mut Connection) -> Result<bool> {
     let tables = names(db, "table").await?;
     Ok(CACHE_TABLES.iter().all(|name| tables.contains(*name)))
@@ -39,7 +42,8 @@ pub(crate) async fn load(db: &mut Connection) -> Result<Notes> {
     Ok(notes)
 }
 
-/// Makes their rows in a database that has none: where it has, they are Glance's own, and no older.
+/// Restores the cache rows from `notes` if the database has none. Existing rows were written by Glance and are at least
+/// as recent.
 pub(crate) async fn store(db: &mut Connection, notes: &Notes) -> Result<()> {
     let any_row = "SELECT 1 FROM cached_images LIMIT 1";
     if !has_tables(db).await? || db.row(any_row, &[]).await?.is_some() {

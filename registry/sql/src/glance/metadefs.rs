@@ -1,5 +1,8 @@
-//! The rows of metadata definitions. They are few and change seldom, so all are read whenever one is touched, and
-//! namespaces are known by their names. None is locked for that: Glance changes them in many transactions, and repeats none.
+//! Maps metadata definitions between Glance's rows and registry records.
+//!
+//! The rows are few and rarely change, so all of them are read whenever one is touched. Namespaces are matched by name.
+//! Reading takes no row locks, because Glance changes these rows in many separate transactions and does not retry any
+//! of them.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +24,7 @@ use crate::{
 
 const TIMES: &str = "CAST(d.created_at AS CHAR), CAST(d.updated_at AS CHAR)";
 
-/// The table of a kind, and its columns that hold a body.
+/// Returns the table for a kind of definition, and the columns that hold the definition's body.
 const fn table(kind: Kind) -> (&'static str, &'static [&'static str]) {
     match kind {
         Kind::ResourceType => (
@@ -37,7 +40,7 @@ const fn table(kind: Kind) -> (&'static str, &'static [&'static str]) {
     }
 }
 
-/// The values of those columns.
+/// Splits a definition's JSON body into the values of its table's body columns.
 fn columns(kind: Kind, body: &str) -> Vec<Option<String>> {
     let body = object(body).unwrap_or_default();
     let text = |name: &str| body.get(name).and_then(Value::as_str).map(str::to_owned);
@@ -64,7 +67,7 @@ fn columns(kind: Kind, body: &str) -> Vec<Option<String>> {
     }
 }
 
-/// The body that they come to; `None`: its JSON is broken.
+/// Builds a definition's JSON body from its body columns. Returns `None` if a column contains malformed JSON.
 fn body(kind: Kind, columns: &[Option<String>]) -> Option<String> {
     let mut body = Map::new();
     for (name, value) in table(kind).1.iter().zip(columns) {
@@ -81,11 +84,11 @@ fn body(kind: Kind, columns: &[Option<String>]) -> Option<String> {
     Some(Value::Object(body).to_string())
 }
 
-/// All of them, as records that know no past.
+/// All metadata definition rows, as records that do not yet have the IDs and versions known to the registry.
 #[derive(Default)]
 pub(super) struct Rows {
     types: Vec<ResourceType>,
-    /// By the ids of their rows.
+    /// The namespaces with their definitions, keyed by row ID.
     namespaces: BTreeMap<i64, (Namespace, Vec<(Kind, Definition)>)>,
     flaws: Flaws,
 }
@@ -172,7 +175,7 @@ async fn load_definitions(db: &mut Connection, kind: Kind, rows: &mut Rows) -> R
     Ok(())
 }
 
-/// What all records of metadata definitions are to be; those that go come first.
+/// Returns the new value of every metadata definition record. Deletions come first.
 pub(super) fn records(
     rows: &Rows,
     draft: &Draft,
@@ -221,7 +224,8 @@ pub(super) fn records(
     Ok(records)
 }
 
-/// That of rows, with what is known beyond them.
+/// Builds a namespace record from its rows. Data that rows cannot hold, such as IDs, versions and fractions of a
+/// second, is taken from `known`.
 fn namespace(
     mut it: Namespace,
     mut definitions: Vec<(Kind, Definition)>,
@@ -231,7 +235,7 @@ fn namespace(
         (it.id, it.version) = (known.id, known.version);
         it.created_at = refined(it.created_at, Some(known.created_at));
         it.updated_at = refined(it.updated_at, Some(known.updated_at));
-        // The column cannot be null.
+        // The owner column cannot be null, so a missing owner is stored as an empty string.
         if known.attributes.owner.is_none() {
             it.attributes.owner.take_if(|owner| owner.is_empty());
         }
@@ -256,7 +260,8 @@ fn namespace(
     Record::Namespace(Box::new(it), definitions)
 }
 
-/// Makes the rows of one record those of another. Rows of these tables are deleted for good.
+/// Updates the rows of a namespace or resource type from the record `before` to `after`. These tables have no soft
+/// delete.
 pub(super) async fn store(
     db: &mut Connection,
     before: Option<&Record>,
@@ -311,7 +316,7 @@ pub(super) async fn store(
     Ok(())
 }
 
-/// An `updated_at`.
+/// Returns the value for an `updated_at` column, or `None` if the item was never updated.
 fn if_ever(db: &Connection, at: Timestamp) -> Option<Cell> {
     (at != Timestamp::NEVER).then(|| db.time(at))
 }
@@ -349,7 +354,8 @@ async fn store_definitions(
     before: &[(Kind, Definition)],
     after: &[(Kind, Definition)],
 ) -> Result<()> {
-    // The column that tells a row from the others of its namespace, and its value by a name.
+    // The column that identifies a row within its namespace, and the SQL expression that computes its value from a
+    // name.
     let naming = |kind| match kind == Kind::ResourceType {
         true => (
             "resource_type_id",

@@ -1,8 +1,13 @@
-//! Glance's tables: their rows as records, and changes of records as changes of rows (image-api 9).
+//! Maps between Glance's tables and registry records: rows are read as records, and changes to records are written as
+//! changes to rows.
 //!
-//! Each kind has `load`; a pure `record`, which makes a record of the rows and of what was known
-//! before, and gives the same again if nobody else has changed them; and `store`, which writes only what differs. So a row
-//! that breaks the rules is served as well as it can be, and stays as it is.
+//! Each kind of record has three functions:
+//! - `load` reads the rows.
+//! - `record` is pure. It builds a record from the rows and the previous record, and returns the same record again
+//!   unless an external writer has changed the rows.
+//! - `store` writes only what differs.
+//!
+//! An inconsistent row is therefore served as well as possible and left unchanged.
 
 pub(crate) mod cache;
 mod images;
@@ -31,30 +36,31 @@ use crate::{
     value::{Cell, marks},
 };
 
-/// What is wrong with the rows of one record, each by its table and id.
+/// Descriptions of the inconsistencies in the rows of one record. A child row is identified by its table and ID.
 type Flaws = Vec<String>;
 
-/// So many of them are kept.
+/// Maximum number of inconsistencies kept per record.
 const MOST_FLAWS: usize = 8;
 
-/// What rows are to be looked at.
+/// The images, tasks and metadata definitions whose rows are to be loaded.
 #[derive(Default)]
 pub(crate) struct Subjects {
-    /// Ids as they are spelled, in the order in which new ones get their rows.
+    /// Image IDs as spelled in the database. New images get their registry row numbers in this order.
     images: Vec<String>,
     tasks: Vec<String>,
     metadefs: bool,
-    /// No image lies between these by its id: one scan finds them, at far less cost than a search for each.
+    /// Whether the image IDs are consecutive in the table. One range scan then finds them, which is much cheaper than
+    /// one lookup each.
     are_neighbours: bool,
 }
 
 impl Subjects {
-    /// Those that were touched.
+    /// Returns the subjects that these inbox entries name.
     pub(crate) fn of_inbox(touches: &[Touch]) -> Self {
         Self::named(touches.iter().map(|it| (&*it.kind, &*it.subject)))
     }
 
-    /// By their kinds and ids.
+    /// Collects subjects from pairs of kind and ID, skipping duplicates.
     fn named<'n>(names: impl IntoIterator<Item = (&'n str, &'n str)>) -> Self {
         let (mut subjects, mut seen) = (Self::default(), HashSet::new());
         for (kind, id) in names.into_iter().filter(|name| seen.insert(*name)) {
@@ -67,12 +73,12 @@ impl Subjects {
         subjects
     }
 
-    /// Of one kind.
+    /// Returns the subjects with these IDs, all of one kind.
     pub(crate) fn of_kind(kind: &str, ids: &[String]) -> Self {
         Self::named(ids.iter().map(|id| (kind, id.as_str())))
     }
 
-    /// A page of [`crate::walk::Way::ById`].
+    /// Returns the subjects for one page of consecutive IDs, as produced by [`crate::walk::Way::ById`].
     pub(crate) fn neighbours(kind: &str, ids: &[String]) -> Self {
         Self {
             are_neighbours: true,
@@ -80,8 +86,10 @@ impl Subjects {
         }
     }
 
-    /// Those that changes have to be compared with. New records have no rows, unless somebody was quicker, which the
-    /// database tells; only who is `thorough` looks.
+    /// Returns the subjects whose rows must be checked before `changes` are stored.
+    ///
+    /// New records are included only if `thorough` is set. They have no rows unless another writer created them first,
+    /// and the database then reports a duplicate key.
     pub(crate) fn of_changes(changes: &[Changed], thorough: bool) -> Self {
         let mut subjects = Self::default();
         for change in changes {
@@ -99,27 +107,28 @@ impl Subjects {
     }
 }
 
-/// A record that commands have changed.
+/// A record's key with its value before and after a change.
 pub(crate) struct Changed {
     pub(crate) key: Key,
     pub(crate) before: Option<Record>,
     pub(crate) after: Option<Record>,
 }
 
-/// The rows of some subjects.
+/// The loaded rows of a set of images, tasks and metadata definitions.
 pub(crate) struct Loaded {
     subjects: Subjects,
     dialect: Dialect,
-    /// By [`images::name`].
+    /// The rows of each image, keyed by [`images::name`].
     images: BTreeMap<String, images::Rows>,
     tasks: BTreeMap<String, tasks::Row>,
     metadefs: Option<metadefs::Rows>,
-    /// Bytes of a record at most.
+    /// Maximum size of an encoded record in bytes.
     room: usize,
 }
 
 impl Loaded {
-    /// Reads them. `locked`: until the end of the transaction; else that has to be a snapshot.
+    /// Loads the rows of `subjects`. With `locked`, image and task rows stay locked until the transaction ends.
+    /// Otherwise the transaction must be a snapshot.
     pub(crate) async fn load(
         db: &mut Connection,
         cipher: Option<&Cipher>,
@@ -140,7 +149,8 @@ impl Loaded {
         })
     }
 
-    /// Makes the records of a draft what the rows say, and notes what is wrong with those. Gives the keys of what has changed.
+    /// Updates the records in `draft` to match the rows, and records any inconsistencies in those rows. Returns the
+    /// keys of the records that changed.
     pub(crate) fn adopt(&self, draft: &mut Draft, now: Timestamp) -> Result<Vec<Key>> {
         let mut adopter = Adopter {
             draft,
@@ -180,7 +190,8 @@ impl Loaded {
         Ok(adopter.changed)
     }
 
-    /// Tasks whose rows are not at the status of their records. [`Loaded::adopt`] passes that over for a node's own.
+    /// Returns the tasks whose status in the row differs from that in the record. [`Loaded::adopt`] ignores this
+    /// difference for tasks that a node runs.
     pub(crate) fn astray(&self, view: &View) -> Result<Vec<Key>> {
         let mut astray = Vec::new();
         for (id, row) in &self.tasks {
@@ -192,7 +203,7 @@ impl Loaded {
         Ok(astray)
     }
 
-    /// Writes changes of records that are as these rows say.
+    /// Writes `changes` to Glance's tables. The previous value of each record must match these rows.
     pub(crate) async fn store(
         &self,
         db: &mut Connection,
@@ -252,7 +263,8 @@ struct Adopter<'d> {
 }
 
 impl Adopter<'_> {
-    /// The record of a row by its table and id; without a `key` that id is none.
+    /// Updates the record for the row with this table and ID. `key` is `None` if the ID is not valid; an existing row
+    /// is then recorded as inconsistent.
     fn one(
         &mut self,
         (table, id): (&str, &str),
@@ -278,7 +290,7 @@ impl Adopter<'_> {
         self.note(format!("{table}, id {id:?}"), flaws)
     }
 
-    /// Cuts down a record that could not be stored.
+    /// Strips properties, tags or definitions from a record that is too large to store.
     fn fit(&self, key: &Key, record: &mut Option<Record>, flaws: &mut Flaws) {
         if let Some(large) = record.as_mut().filter(|it| size(it) > self.room) {
             flaws.push(format!(
@@ -320,7 +332,8 @@ impl Adopter<'_> {
     }
 }
 
-/// `IN (?, ...)` and its values, for ids in any of their usual spellings. MySQL does not tell those apart.
+/// Returns an `IN (?, ...)` clause and its values that match `ids` as given, in lower case and in upper case. MySQL
+/// ignores case, so it needs no extra values.
 pub(crate) fn among(db: &Connection, ids: &[String]) -> (String, Vec<Cell>) {
     let mut all = ids.to_vec();
     if db.dialect() == Dialect::Sqlite {
@@ -335,7 +348,7 @@ pub(crate) fn among(db: &Connection, ids: &[String]) -> (String, Vec<Cell>) {
     (list, all.into_iter().map(Cell::from).collect())
 }
 
-/// JSON as Python writes it, in ASCII: columns of three bytes take all of it.
+/// Escapes the non-ASCII characters in JSON text, as Python does. The result fits MySQL's three-byte UTF-8 columns.
 fn ascii(json: &str) -> String {
     let mut text = String::with_capacity(json.len());
     for character in json.chars() {
@@ -351,7 +364,7 @@ fn ascii(json: &str) -> String {
     text
 }
 
-/// The members of a JSON object; `None`: the text is none.
+/// Parses a JSON object, treating `null` as empty. Returns `None` for any other text.
 fn object(text: &str) -> Option<serde_json::Map<String, Value>> {
     serde_json::from_str::<Option<_>>(text)
         .ok()

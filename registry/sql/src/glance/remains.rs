@@ -1,5 +1,7 @@
-//! The *remains* of an image or a task: its rows that are marked as deleted, and not purged yet. No rule reads them, so they are
-//! taken as they are, column by column, but for their own ids and fractions of seconds.
+//! Reads and restores the *remains* of an image or task: its soft-deleted rows that have not been purged yet.
+//!
+//! The registry never interprets these rows, so they are copied column by column. Only their own row IDs and fractions
+//! of a second are dropped.
 
 use std::collections::BTreeMap;
 
@@ -15,24 +17,28 @@ use crate::{
     value::{Cell, Row, cells},
 };
 
-/// A row, by [`Table::columns`]. Both dialects take text for a number.
+/// A row's values in the order of [`Table::columns`]. Numbers are held as text, which both dialects accept.
 type Values = Vec<Option<String>>;
 
-/// By the names of their tables.
+/// The soft-deleted rows of one image or task, keyed by table name.
 pub(crate) type Remains = BTreeMap<String, Vec<Values>>;
 
-/// A table that has such rows.
+/// Describes a table that can contain soft-deleted rows.
 pub(crate) struct Table {
     pub(crate) name: &'static str,
-    /// The table of their owners, and the column that says which.
+    /// The parent table (`images` or `tasks`), and the column of this table that holds the parent's ID.
     owner: (&'static str, &'static str),
-    /// What finds all rows that may be remains. `None`: those of their owners do.
+    /// An SQL condition that matches every row that may be soft-deleted. `None` if the rows are found through their
+    /// parent row.
     marked: Option<&'static str>,
-    /// Registries keep values in this order, so it never changes. `deleted_at` and `deleted` come last.
+    /// The copied columns. Registries store values in this order, so it must never change. `deleted_at` and `deleted`
+    /// come last.
     columns: &'static [&'static str],
-    /// What tells remains from the rows that a record stands for; `t` is the row, `o` that of its owner.
+    /// An SQL condition that selects the soft-deleted rows that no record represents. `t` is the row and `o` is its
+    /// parent row.
     condition: &'static str,
-    /// So many of the first columns stay when a deleted row is revived, or deleted once more. `None`: that never happens.
+    /// The number of leading columns that stay the same when a soft-deleted row is restored or deleted again. `None` if
+    /// rows of this table are never reused.
     identity: Option<usize>,
 }
 
@@ -40,14 +46,16 @@ const IMAGES: &str = "images";
 const TASKS: &str = "tasks";
 const LOCATIONS: &str = "image_locations";
 
-/// What went with an image whose delete is delayed is still in its record (`Rows::living`).
+/// The condition for a soft-deleted child row. It excludes rows deleted together with an image in `pending_delete`,
+/// because the image's record still contains those.
 const OF_A_CHILD: &str =
     "t.deleted = 1 AND (o.status <> 'pending_delete' OR COALESCE(t.deleted_at < o.deleted_at, 1))";
 
-/// In SQLite anybody can make a row with another spelling of an id. What it has is not the image's.
+/// Excludes an image row if an older row has the same ID in another case. In SQLite any client can create such a row,
+/// and its data does not belong to the image.
 const NO_OLDER_TWIN: &str = "NOT EXISTS (SELECT 1 FROM images e WHERE e.id IN (lower(o.id), upper(o.id)) AND +e.created_at < o.created_at)";
 
-/// Each after those that it refers to.
+/// The tables with soft-deleted rows. Each comes after the tables that it refers to.
 #[rustfmt::skip]
 pub(crate) const TABLES: &[Table] = &[
     Table {
@@ -96,7 +104,7 @@ pub(crate) const TABLES: &[Table] = &[
     Table {
         name: TASKS,
         owner: (TASKS, "id"),
-        // Not by its index, for which SQLite would sort all rows for each page.
+        // `+ 0` prevents use of the index, with which SQLite would sort all rows for each page.
         marked: Some("deleted + 0 = 1"),
         columns: &[
             "type", "status", "owner", "image_id", "request_id", "user_id", "expires_at", "created_at", "updated_at", "deleted_at", "deleted",
@@ -114,10 +122,10 @@ pub(crate) const TABLES: &[Table] = &[
     },
 ];
 
-/// Before the id of any row, be that a number or a UUID.
+/// A cursor value that sorts before every row ID, whether numeric or UUID.
 pub(crate) const BEFORE_ALL: &str = "0";
 
-/// A row of some remains that a database has not.
+/// A preserved soft-deleted row that is missing from a database.
 pub(crate) struct Lack<'r> {
     pub(crate) owner: &'r Key,
     pub(crate) table: &'static Table,
@@ -128,13 +136,15 @@ fn is_time(column: &str) -> bool {
     column.ends_with("_at")
 }
 
-/// A location that is none is under an earlier key, and stays as it is.
+/// Returns true if `text` looks like a URL. A location that does not is encrypted with an earlier key, and is copied
+/// unchanged.
 fn is_url(text: &str) -> bool {
     text.contains("://")
 }
 
 impl Table {
-    /// Whose its next deleted rows are, behind the id `after`, which it moves. `None`: there are no more.
+    /// Returns the parents of up to `most` soft-deleted rows after the row ID `after`, and advances `after`. Returns
+    /// `None` when no rows are left.
     pub(crate) async fn owners(
         &self,
         db: &mut Connection,
@@ -163,7 +173,7 @@ impl Table {
         }
     }
 
-    /// The id in a key, if that is of one of its owners.
+    /// Returns the ID in `key` if the key is of this table's parent kind.
     fn id(&self, key: &Key) -> Option<String> {
         match (self.owner.0, key) {
             (IMAGES, Key::Image(id)) => Some(id.to_string()),
@@ -172,7 +182,8 @@ impl Table {
         }
     }
 
-    /// All rows of some owners, each with whether it is of their remains.
+    /// Loads all of this table's rows for the given images or tasks. Each row comes with a flag that is true if it is
+    /// soft-deleted and no record represents it.
     async fn load(
         &self,
         db: &mut Connection,
@@ -206,7 +217,7 @@ impl Table {
         Ok(all)
     }
 
-    /// The cipher, if that column is under it.
+    /// Returns `cipher` if `column` of this table is encrypted.
     fn cipher_of<'c>(&self, column: &str, cipher: Option<&'c Cipher>) -> Option<&'c Cipher> {
         cipher.filter(|_| (self.name, column) == (LOCATIONS, "value"))
     }
@@ -225,7 +236,8 @@ impl Table {
         self.columns.iter().map(value).collect()
     }
 
-    /// Whether a row of the remains is one of the `others` now, since it has been revived or deleted again.
+    /// Returns true if the preserved row `kept` has since been restored or deleted again, so that it appears in
+    /// `others` with a different deletion state.
     fn is_superseded(&self, kept: &Values, others: &BTreeMap<Values, usize>) -> bool {
         let Some(identity) = self.identity.and_then(|count| kept.get(..count)) else {
             return false;
@@ -238,7 +250,7 @@ impl Table {
 }
 
 impl Lack<'_> {
-    /// Its values, then the id of its owner.
+    /// Returns the row's values for an SQL statement, followed by its parent's ID.
     fn cells(&self, db: &Connection, cipher: Option<&Cipher>) -> Vec<Cell> {
         let cell = |(column, value): (&&str, &Option<String>)| {
             let Some(text) = value else { return Cell::Null };
@@ -257,7 +269,7 @@ impl Lack<'_> {
     }
 }
 
-/// The remains of those of some images and tasks that have any.
+/// Loads the soft-deleted rows of the given images and tasks. Those without any are omitted.
 pub(crate) async fn load(
     db: &mut Connection,
     cipher: Option<&Cipher>,
@@ -278,7 +290,8 @@ pub(crate) async fn load(
     Ok(all)
 }
 
-/// What a database lacks of some remains, table by table. Nothing of an image that has no row there: its record tells that.
+/// Returns the rows in `kept` that the database lacks, table by table. An image that has no row in the database is
+/// skipped, because comparing its record reports that.
 pub(crate) async fn lacking<'r>(
     db: &mut Connection,
     cipher: Option<&Cipher>,
@@ -291,7 +304,7 @@ pub(crate) async fn lacking<'r>(
             kept.retain(|(key, _)| matches!(key, Key::Task(_)) || there.contains_key(key));
         }
         for (owner, remains) in &kept {
-            // Two rows may be alike in all but their ids.
+            // Count duplicates, because two rows may differ only in their IDs.
             let mut others = BTreeMap::<Values, usize>::new();
             for (_, row) in there.remove(owner).unwrap_or_default() {
                 *others.entry(row).or_default() += 1;
@@ -315,7 +328,7 @@ pub(crate) async fn lacking<'r>(
     Ok(lacks)
 }
 
-/// Writes rows in their order, until one fails.
+/// Writes the missing rows, parent tables first. Stops at the first error.
 pub(crate) async fn store(
     db: &mut Connection,
     cipher: Option<&Cipher>,
@@ -325,7 +338,7 @@ pub(crate) async fn store(
         let own = lacks.iter().filter(|it| it.table.name == table.name);
         let rows = Vec::from_iter(own.map(|it| it.cells(db, cipher)));
         if table.name == IMAGES {
-            // Its record has made a bare one, to keep the id taken.
+            // Storing the image's record has already created a minimal row to reserve the ID, so update that row.
             let set = table.columns.join(" = ?, ");
             let sql = format!("UPDATE images SET {set} = ? WHERE id = ? AND status = 'deleted'");
             for row in rows {
@@ -344,7 +357,7 @@ pub(crate) async fn store(
 mod tests {
     use super::*;
 
-    /// Registries and backups that exist have their values in this order.
+    /// Existing registries and backups store the values in this order.
     #[test]
     fn columns_stay_in_their_places() {
         let end = "updated_at deleted_at deleted";

@@ -1,4 +1,5 @@
-//! The rows of a task: `tasks` and `task_info`. Each service shows the other's tasks, and runs only its own.
+//! Maps tasks between records and the tables `tasks` and `task_info`. Glimpse and Glance each show the other's tasks,
+//! but run only their own.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,12 +11,12 @@ use glimpse_registry::{
 use super::{Flaws, among, ascii, object};
 use crate::{connection::Connection, error::Result, times::refined, value::cells};
 
-/// How long one of Glance's is kept that has ended and does not say: its default `task_time_to_live`.
+/// How long a finished Glance task without an expiry time is kept. This is Glance's default `task_time_to_live`.
 const KEEP: Duration = Duration::from_secs(48 * 3600);
-/// Characters of a message that fit into its column, whichever they are.
+/// Maximum number of characters in a task's message. This many always fit the column, whatever their encoded size.
 const MESSAGE: usize = 20_000;
 
-/// Of one of Glance's that names none.
+/// The placeholder image ID for a Glance task that names no image.
 const NO_IMAGE: ImageId = ImageId([0; 16]);
 
 pub(super) struct Row {
@@ -35,7 +36,7 @@ pub(super) struct Row {
     message: String,
 }
 
-/// By their ids in lower case.
+/// Loads the rows of the given tasks, keyed by lower-case ID. `lock` is appended to the query.
 pub(super) async fn load(
     db: &mut Connection,
     ids: &[String],
@@ -72,7 +73,8 @@ pub(super) async fn load(
     Ok(rows.map(|row| (row.id.to_ascii_lowercase(), row)).collect())
 }
 
-/// `None`: it is deleted.
+/// Builds a task's record from its row and the previous record `known`. Returns `None` if the row is soft-deleted or
+/// its ID is invalid.
 pub(super) fn record(row: &Row, known: Option<&Task>, flaws: &mut Flaws) -> Option<Task> {
     if row.deleted {
         return None;
@@ -84,7 +86,7 @@ pub(super) fn record(row: &Row, known: Option<&Task>, flaws: &mut Flaws) -> Opti
     });
     let has_ended = matches!(status, TaskStatus::Success | TaskStatus::Failure);
     let ours = known.filter(|known| !known.is_foreign());
-    // All that Glance does to one of ours is to end it, when it takes its lock.
+    // The only change that Glance makes to a Glimpse task is to end it, when Glance takes over its import lock.
     if let Some(ours) = ours.filter(|ours| !(ours.is_open() && has_ended)) {
         return Some(ours.clone());
     }
@@ -105,7 +107,7 @@ pub(super) fn record(row: &Row, known: Option<&Task>, flaws: &mut Flaws) -> Opti
     })
 }
 
-/// Old ones name it only in their result.
+/// Returns the task's image. Old tasks name it only in their result.
 fn image(row: &Row) -> Option<ImageId> {
     let in_result = || {
         Some(
@@ -135,7 +137,7 @@ fn made(row: &Row, flaws: &mut Flaws) -> NewTask {
         user: row.user_id.clone(),
         request: row.request_id.clone(),
         input: row.input.clone().unwrap_or_default(),
-        // Nobody here carries it out.
+        // The plan is a placeholder, because nodes never run Glance's tasks.
         plan: Plan {
             source: Source::Staged,
             stores: Vec::new(),
@@ -168,7 +170,7 @@ pub(super) async fn store(
         task.expires_at.map(|at| db.time(at)),
         &*id
     ];
-    // It may quote anybody.
+    // The message may quote arbitrary input, so replace the characters that a three-byte UTF-8 column cannot store.
     let narrow = |it: char| {
         if it.len_utf8() > 3 {
             char::REPLACEMENT_CHARACTER

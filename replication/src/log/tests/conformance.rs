@@ -1,5 +1,5 @@
-//! The log against raft-rs' own in-memory storage: the same operations, the same answers; and once
-//! more after a restart.
+//! Compares the log with raft-rs's in-memory storage. The same operations must give the same results, also after a
+//! restart.
 
 use raft::{
     GetEntriesContext, Storage,
@@ -13,7 +13,7 @@ use crate::{
     testing::{Random, SimDisk, seed},
 };
 
-/// Everything that a storage says.
+/// Returns the results of all queries on a storage, as text.
 fn answers(storage: &impl Storage, before: u64, after: u64) -> Vec<String> {
     let context = || GetEntriesContext::empty(false);
     let (first, last) = (
@@ -22,7 +22,7 @@ fn answers(storage: &impl Storage, before: u64, after: u64) -> Vec<String> {
     );
     let state = storage.initial_state().unwrap();
     let mut said = vec![format!("{first} {last} {:?}", state.hard_state)];
-    // Asking above the end is the caller's error, on which the reference panics.
+    // Querying beyond the end is a caller error, on which raft-rs's storage panics.
     for index in first.saturating_sub(before)..=last + after.min(1) {
         said.push(format!("term {index}: {:?}", storage.term(index)));
     }
@@ -78,7 +78,7 @@ impl Pair {
 
     fn append(&mut self, random: &mut Random) {
         let last = self.log.last_index().unwrap();
-        // A new leader replaces what is not committed.
+        // Sometimes a new leader replaces uncommitted entries.
         let from = if random.below(4) == 0 {
             self.term += 1;
             self.commit + 1 + random.below(last - self.commit + 1)
@@ -109,8 +109,8 @@ impl Pair {
         self.note();
         self.log.compact(index).unwrap();
         self.log.prepare().unwrap();
-        // The reference forgets the term before its first entry, and asks for the index after. It
-        // cannot be emptied this way.
+        // raft-rs's storage forgets the term before its first entry, and its `compact` takes the first index to keep.
+        // It cannot be emptied this way.
         if index < self.log.last_index().unwrap() {
             self.reference.wl().compact(index + 1).unwrap();
         } else {
@@ -142,7 +142,7 @@ impl Pair {
     }
 
     fn compare(&self) {
-        // The reference does not know the term of what it compacted last.
+        // raft-rs's storage does not know the term of the last compacted entry, so do not query it.
         let (ours, theirs) = (answers(&self.log, 0, 0), answers(&self.reference, 0, 0));
         assert_eq!(ours, theirs);
     }
@@ -203,7 +203,7 @@ fn a_snapshot_is_asked_for_made_and_given_until_the_log_has_left_it_behind() {
     log.snapshot_slot().put(Some(snapshot(5, 1)));
     log.compact(5).unwrap();
     assert_eq!(log.snapshot(0, 2).unwrap(), snapshot(5, 1));
-    // Between it and the first entry there would be a gap now.
+    // After this compaction there is a gap between the snapshot and the first entry.
     log.compact(6).unwrap();
     assert_eq!(log.snapshot(0, 2).unwrap_err(), later);
     assert!(log.snapshot_slot().take_wanted());
@@ -224,7 +224,7 @@ fn the_membership_at_the_start_is_that_of_the_applied_index() {
         let log = open_at(&disk, applied).unwrap();
         let state = log.initial_state().unwrap();
         assert_eq!(state.conf_state, members(voters));
-        // What was applied was committed.
+        // An applied entry counts as committed.
         assert_eq!(state.hard_state.commit, applied);
     }
 }
@@ -235,10 +235,10 @@ fn a_machine_restored_before_the_log_learned_of_it_is_no_damage() {
     let mut log = open_at(&disk, 1).unwrap();
     append(&mut log, (2..5).map(|index| entry(index, 1, 10)));
     log.begin_install(&snapshot(100, 7)).unwrap();
-    // The power goes before the machine was restored,
+    // Power fails before the state machine is restored.
     drop(log);
     assert_eq!(open_at(&disk, 1).unwrap().last_index().unwrap(), 4);
-    // and after.
+    // Power fails after the state machine is restored.
     let log = open_at(&disk, 100).unwrap();
     assert_eq!(log.first_index().unwrap(), 101);
     assert_eq!(log.term(100).unwrap(), 7);

@@ -1,4 +1,5 @@
-//! What a power cut may leave is repaired; everything else is refused, and nothing is touched.
+//! Tests that the log repairs what a power failure can leave behind, and rejects any other damage without changing a
+//! file.
 
 use std::{
     collections::BTreeMap,
@@ -17,13 +18,14 @@ use crate::{
 
 type Image = BTreeMap<String, Vec<u8>>;
 
-/// A log of several segments: entries 1 to 40, one to a frame.
+/// Returns the files of a log with several segments and entries 1 to 40, one per frame.
 fn written_with_marker() -> Image {
     static WRITTEN: LazyLock<Image> = LazyLock::new(write);
     WRITTEN.clone()
 }
 
-/// The segments of [`written_with_marker`], as release 8c8fe7e or a power cut leaves them.
+/// Returns the segments of [`written_with_marker`] without the sync marker, as release 8c8fe7e or a power failure
+/// leaves them.
 fn written() -> Image {
     segments(written_with_marker())
 }
@@ -65,7 +67,7 @@ fn name(image: &Image, at: usize) -> String {
     image.keys().nth(at).unwrap().clone()
 }
 
-/// Opens; if it is refused, nothing may have changed.
+/// Opens a log from these files. If that fails, asserts that nothing was changed.
 fn try_open(image: &Image) -> Result<Log, StartError> {
     let disk = SimDisk::from_image(image.clone());
     let log = open(&disk);
@@ -157,7 +159,7 @@ fn a_torn_tail_is_cut_at_start_and_its_place_is_used_again() {
     append(&mut log, [entry(2, 1, 10)]);
     append(&mut log, [entry(3, 1, 2200)]);
     drop(log);
-    // Of the last frame's sectors only some in its midst came to the disk.
+    // Only some middle sectors of the last frame reached the disk.
     let mut torn = segments(disk.image());
     let segment = name(&torn, 0);
     let content = torn.get_mut(&segment).unwrap();
@@ -214,7 +216,7 @@ fn a_segment_that_was_never_begun_is_removed() {
     let mut image = written();
     let before = image.len();
     let next = format::segment_name(before as u64 + 1);
-    // Its first frame was torn.
+    // Add a segment whose first frame is torn.
     image.insert(next.clone(), vec![0; SEGMENT as usize]);
     image.get_mut(&next).unwrap()[600..700].fill(9);
     let disk = SimDisk::from_image(image.clone());
@@ -225,7 +227,8 @@ fn a_segment_that_was_never_begun_is_removed() {
     assert_eq!(torn_writes(&disk).len(), 1);
     assert_eq!(open(&disk).unwrap().last_index().unwrap(), 40);
 
-    // Two such cannot be: the second is begun only after the first.
+    // Two segments without frames are corruption, because a segment is started only after the previous one has a
+    // frame.
     image.insert(format::segment_name(before as u64 + 2), Vec::new());
     assert!(is_damage(&image));
 }
@@ -240,12 +243,12 @@ fn a_log_whose_making_was_cut_short_is_made_anew() {
     let cut = Image::from([(format::segment_name(1), first)]);
     assert_eq!(try_open(&cut).unwrap().last_index().unwrap(), 1);
 
-    // But not if the machine remembers what the log has lost,
+    // The log is not recreated if the state machine has applied entries that the log has lost.
     let disk = SimDisk::from_image(cut.clone());
     let refused = open_at(&disk, 30);
     assert!(matches!(refused, Err(StartError::Damaged(_))));
     assert_eq!(disk.image(), cut);
-    // nor if it is not the first segment.
+    // The log is not recreated if the empty segment is not the first one.
     let later = Image::from([(format::segment_name(5), vec![0; 4096])]);
     assert!(is_damage(&later));
 }
@@ -285,7 +288,7 @@ fn a_log_and_a_machine_that_do_not_meet_are_refused() {
 fn a_command_that_looks_like_a_frame_does_not_make_a_torn_tail_damage() {
     let disk = SimDisk::default();
     let mut log = open(&disk).unwrap();
-    // A whole frame with a high sequence number, at a sector's beginning: but of another log.
+    // Embed a valid frame of another log, with a high sequence number, at a sector boundary.
     let mut fake = Vec::new();
     format::begin(&mut fake);
     fake.extend_from_slice(b"fake");
@@ -309,7 +312,7 @@ fn a_command_that_looks_like_a_frame_does_not_make_a_torn_tail_damage() {
     assert_eq!(log.last_index().unwrap(), 1);
 }
 
-/// Room for several of the pieces that a segment is read in.
+/// Opens a log whose segments are larger than several read chunks.
 fn open_large(disk: &SimDisk) -> Result<Log, StartError> {
     let options = Options {
         segment_bytes: 8 << 20,
@@ -378,7 +381,7 @@ fn what_stands_megabytes_behind_the_end_is_cut_or_refused_all_the_same() {
     assert_eq!(disk.image(), damaged);
 }
 
-/// A valid frame around any payload.
+/// Wraps an arbitrary payload in a valid frame.
 fn frame(payload: &[u8], sequence: u64) -> Vec<u8> {
     let mut buffer = Vec::new();
     format::begin(&mut buffer);
@@ -387,7 +390,8 @@ fn frame(payload: &[u8], sequence: u64) -> Vec<u8> {
     buffer
 }
 
-/// Opens, and checks that no read was larger than the files.
+/// Opens a log from arbitrary files. Asserts that a failure changes nothing and that no read is larger than a file or a
+/// segment.
 fn survive(image: Image) {
     let size = image.values().map(Vec::len).max().unwrap_or(0);
     let disk = SimDisk::from_image(image.clone());

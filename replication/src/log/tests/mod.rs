@@ -1,4 +1,4 @@
-//! Tests of the log by itself.
+//! Tests of the log on its own, without Raft.
 
 mod conformance;
 mod damage;

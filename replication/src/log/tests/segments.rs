@@ -1,4 +1,4 @@
-//! When segments come and go.
+//! Tests of when segments are created and removed.
 
 use super::{append, entry, hard, open, open_at};
 use crate::{log::scan::segment_numbers, testing::SimDisk};

@@ -1,4 +1,5 @@
-//! PreVote: who hears nobody begins no term, so that it disturbs nobody when it comes back.
+//! Checks the PreVote invariant: a node that hears from no peer starts no new term, so it does not disrupt the group
+//! when it reconnects.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,7 @@ use super::Seen;
 
 #[derive(Debug, Default)]
 pub(super) struct Calm {
-    /// By node: its run and term, and whether it was alone.
+    /// For each node: its last seen run and term, and whether it was the only voter.
     terms: BTreeMap<u64, (u64, u64, bool)>,
 }
 

@@ -1,4 +1,4 @@
-//! Election Safety: at most one leader in a term.
+//! Checks Election Safety: a term has at most one leader.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use super::Seen;
 
 #[derive(Debug, Default)]
 pub(super) struct ElectionSafety {
-    /// By term.
+    /// The leader of each term.
     leaders: BTreeMap<u64, u64>,
 }
 

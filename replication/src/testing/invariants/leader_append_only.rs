@@ -1,4 +1,4 @@
-//! Leader Append-Only: a leader never removes or replaces an entry of its own log.
+//! Checks Leader Append-Only: a leader never removes or replaces an entry of its own log.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use crate::LogIndex;
 
 #[derive(Debug, Default)]
 pub(super) struct LeaderAppendOnly {
-    /// By leader and term: index and term of its last entry.
+    /// The index and term of the last log entry, keyed by leader and term.
     last: BTreeMap<(u64, u64), (LogIndex, u64)>,
 }
 

@@ -1,4 +1,4 @@
-//! Leader Completeness: an entry that was committed in a term is in the logs of the leaders of all later ones.
+//! Checks Leader Completeness: an entry committed in one term is in the logs of the leaders of all later terms.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,9 +7,9 @@ use crate::LogIndex;
 
 #[derive(Debug, Default)]
 pub(super) struct LeaderCompleteness {
-    /// Index → term of the entry, and the first term in which somebody knew that it is committed.
+    /// For each committed index: the entry's term, and the first term in which any node knew it to be committed.
     committed: BTreeMap<LogIndex, (u64, u64)>,
-    /// The terms whose leaders were looked at.
+    /// The terms whose leaders have been checked.
     terms: BTreeSet<u64>,
 }
 

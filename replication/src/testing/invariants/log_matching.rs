@@ -1,4 +1,4 @@
-//! Log Matching: logs that hold an entry of the same index and term are the same up to there.
+//! Checks Log Matching: logs that contain an entry with the same index and term are identical up to that entry.
 
 use std::collections::BTreeMap;
 
@@ -8,14 +8,15 @@ use raft::eraftpb::EntryType;
 use super::Seen;
 use crate::LogIndex;
 
-/// What must be the same: the term of the entry before, if it is known, what kind it is of, and what it says.
+/// The parts of an entry that must match across logs: the previous entry's term if known, the entry's type, and its
+/// data.
 type Content = (Option<u64>, EntryType, Bytes);
 
 #[derive(Debug, Default)]
 pub(super) struct LogMatching {
-    /// By index and term.
+    /// Every entry seen so far, keyed by index and term.
     pub(super) entries: BTreeMap<(LogIndex, u64), Content>,
-    /// By node, what of its log was looked at: index → term.
+    /// For each node, the term at each log index that has already been checked.
     seen: BTreeMap<u64, BTreeMap<LogIndex, u64>>,
 }
 

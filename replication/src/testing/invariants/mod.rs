@@ -1,4 +1,4 @@
-//! What Raft promises, each in its own file, checked after every turn of every node.
+//! Raft's safety invariants, one per file. They are checked after every turn of every node.
 
 mod calm;
 mod election_safety;
@@ -23,10 +23,10 @@ use self::{
 };
 use crate::{Committed, LogIndex, StateMachine, core::Core, log::state::State};
 
-/// All of them, over one cluster. A promise that is broken is a panic.
+/// Checks all invariants for one cluster, and panics on a violation.
 #[derive(Debug, Default)]
 pub struct Invariants {
-    /// Up to where each node's entries were seen to be committed, by node and run.
+    /// The last commit index seen, keyed by node and run.
     committed: BTreeMap<(u64, u64), LogIndex>,
     calm: Calm,
     election_safety: ElectionSafety,
@@ -37,33 +37,33 @@ pub struct Invariants {
     state_machine_safety: StateMachineSafety,
 }
 
-/// A node as they see it.
+/// The state of one node that the checks inspect.
 struct Seen<'c> {
     id: u64,
-    /// Another one after each restart.
+    /// Identifies the node's run, and changes at each restart.
     run: u64,
     term: u64,
-    /// For whom in that term; 0: nobody yet.
+    /// The node's vote in the current term, or 0 if it has not voted.
     vote: u64,
     leads: bool,
-    /// Whether a message has come since the last look.
+    /// Whether the node has received a message since the last check.
     heard: bool,
-    /// Whether it needs nobody's vote but its own.
+    /// Whether the node is the only voter.
     alone: bool,
     log: &'c State,
-    /// Index and term of each entry that it has learned to be committed since the last look.
+    /// Index and term of each entry that the node has learned to be committed since the last check.
     committed: Vec<(LogIndex, u64)>,
 }
 
 impl Seen<'_> {
-    /// Those that the log holds, the last one first.
+    /// Returns the entries in the node's log, newest first.
     fn entries(&self) -> impl Iterator<Item = &Entry> {
         self.log.entries.iter().rev()
     }
 }
 
 impl Invariants {
-    /// Looks at a node. `heard`: whether a message has come to it since the last look.
+    /// Checks all invariants against one node. `heard` says whether it has received a message since the last check.
     pub fn look<M: StateMachine>(&mut self, core: &Core<M>, heard: bool) {
         let raft = &core.raw.raft;
         let log = core.raw.store();
@@ -87,7 +87,7 @@ impl Invariants {
                 .iter()
                 .all(|id| id == raft.id),
             log: log.state(),
-            // Of the one before the first entry the term may not be known.
+            // The term of the entry before the log's first one may be unknown, which shows as 0.
             committed: committed.filter(|(_, term)| *term > 0).collect(),
         };
         *upto = raft.raft_log.committed;
@@ -100,12 +100,12 @@ impl Invariants {
         self.leader_completeness.check(&node);
     }
 
-    /// All that was committed, from the first entry on.
+    /// Returns all committed entries, starting with the first.
     pub fn history(&self) -> Vec<Committed> {
         let last = self.state_machine_safety.committed.last_key_value();
         let mut next = last.map(|(index, term)| (*index, *term));
         let mut entries = Vec::new();
-        // Each one names the term of the one before it.
+        // Walk backwards, using the previous term recorded with each entry.
         while let Some((index, term)) = next.filter(|(index, _)| *index > 0) {
             let entry = self.log_matching.entries.get(&(index, term));
             assert!(

@@ -1,4 +1,4 @@
-//! One Vote: what a node has voted in a term holds for as long as the term, restarts included.
+//! Checks One Vote: a node never changes its vote within a term, even across restarts.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! State Machine Safety: no two nodes ever apply different entries at the same index.
+//! Checks State Machine Safety: no two nodes ever apply different entries at the same index.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use crate::LogIndex;
 
 #[derive(Debug, Default)]
 pub(super) struct StateMachineSafety {
-    /// Index → term of what is committed there.
+    /// The term of the committed entry at each index.
     pub(super) committed: BTreeMap<LogIndex, u64>,
 }
 

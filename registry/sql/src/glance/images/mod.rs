@@ -1,4 +1,4 @@
-//! The rows of an image: `images`, and its properties, tags, members and locations.
+//! Loads the rows of an image: its row in `images`, and its properties, tags, members and locations.
 
 mod record;
 mod store;
@@ -22,9 +22,9 @@ use crate::{
     value::{Row, cells},
 };
 
-/// The property that is the lock of an import (image-api 3.2).
+/// The property that locks an image during an import. Its value is the ID of the import task.
 const LOCK: &str = "os_glance_import_task";
-/// Those that tell its progress.
+/// The properties that report an import's progress: the stores that are pending, and those that have failed.
 const IMPORTING: &str = "os_glance_importing_to_stores";
 const FAILED: &str = "os_glance_failed_import";
 
@@ -33,12 +33,12 @@ const TAGS: &str = "image_tags";
 const MEMBERS: &str = "image_members";
 const LOCATIONS: &str = "image_locations";
 
-/// A row of `images`, and all rows that refer to it, deleted ones too, by their ids.
+/// A row of `images` with all rows that refer to it, including soft-deleted ones. Child rows are sorted by ID.
 #[derive(Debug, Default)]
 pub(super) struct Rows {
-    /// As it is spelled.
+    /// The image ID as spelled in the row, with its original case.
     id: String,
-    /// A younger row with that id in another case.
+    /// The ID of a newer row that differs from this row's ID only in case.
     twin: Option<String>,
     status: String,
     deleted: bool,
@@ -65,19 +65,19 @@ pub(super) struct Rows {
     locations: Vec<Child>,
 }
 
-/// A row that refers to an image.
+/// A property, tag, member or location row of an image.
 #[derive(Debug)]
 struct Child {
     id: i64,
     deleted: bool,
     deleted_at: Option<Timestamp>,
-    /// Of a property; the tag; the member; the URL, decrypted.
+    /// The property name, the tag, the member ID or the decrypted location URL.
     name: String,
-    /// Of a property; a location's `meta_data`.
+    /// The property value, or the location's `meta_data`.
     value: Option<String>,
-    /// Of a member or a location.
+    /// The status of a member or a location.
     status: String,
-    /// Of a member.
+    /// The creation time. It is loaded only for members.
     created_at: Option<Timestamp>,
     updated_at: Option<Timestamp>,
 }
@@ -85,8 +85,10 @@ struct Child {
 const DELETED: &str = "deleted, CAST(deleted_at AS CHAR)";
 const TIMES: &str = "CAST(created_at AS CHAR), CAST(updated_at AS CHAR)";
 
-/// What the rows of an id go by: it in lower case. In SQLite clients of Glance can make one row for each spelling of somebody
-/// else's id, and only two of those can be looked up: the others go by themselves.
+/// Returns the key under which the rows of `id` are grouped, normally the ID in lower case.
+///
+/// In SQLite, clients of Glance can create one row for each case variant of another image's ID. Only the all-lower-case
+/// and all-upper-case variants can be looked up, so a mixed-case ID is its own key.
 pub(super) fn name(dialect: Dialect, id: &str) -> String {
     match dialect == Dialect::MySql || id == id.to_ascii_uppercase() {
         true => id.to_ascii_lowercase(),
@@ -94,8 +96,10 @@ pub(super) fn name(dialect: Dialect, id: &str) -> String {
     }
 }
 
-/// By their [`name`]s. The row of an image is read first, with the `lock`: Glance changes it in every transaction that changes
-/// more than one of its tables, so none of those is seen in half.
+/// Loads the rows of the images in `subjects`, keyed by [`name`].
+///
+/// The `images` row is read first, with the SQL suffix `lock`. Glance updates that row in every transaction that
+/// changes more than one of an image's tables, so no such transaction is seen half applied.
 pub(super) async fn load(
     db: &mut Connection,
     cipher: Option<&Cipher>,
@@ -105,7 +109,7 @@ pub(super) async fn load(
     let mut all = BTreeMap::<_, Rows>::new();
     let (list, values) = match &*subjects.images {
         [] => return Ok(all),
-        // In SQLite the other spelling of an id lies elsewhere.
+        // A range works only on MySQL. In SQLite the upper-case variant of an ID sorts elsewhere.
         [first, .., last] if subjects.are_neighbours && db.dialect() == Dialect::MySql => {
             ("BETWEEN ? AND ?".to_owned(), cells![&**first, &**last])
         }
@@ -118,7 +122,7 @@ pub(super) async fn load(
     );
     let dialect = db.dialect();
     let mut found = Vec::from_iter(db.query(&sql, &values).await?.into_iter().map(image));
-    // Of two of one name the older is the image.
+    // If two IDs differ only in case, the older row is the image.
     found.sort_by_key(|rows| rows.created_at);
     for rows in found {
         match all.entry(name(dialect, &rows.id)) {
@@ -147,7 +151,7 @@ pub(super) async fn load(
                 place(rows).push(child(row));
             }
         }
-        // Not by the server, which might walk the whole table for it.
+        // Sort here: with ORDER BY the server might scan the whole table.
         (all.values_mut()).for_each(|rows| place(rows).sort_by_key(|child| child.id));
     }
     for location in all.values_mut().flat_map(|rows| &mut rows.locations) {
@@ -196,7 +200,8 @@ fn child(mut row: Row) -> Child {
     }
 }
 
-/// Whether more has changed than the upload, of which Glance knows nothing.
+/// Returns true if the change affects Glance's rows. A change of only the upload state does not, because Glance does
+/// not store it.
 pub(super) fn concerns_rows(change: &Changed) -> bool {
     let [before, after] = [&change.before, &change.after].map(|record| {
         let record = record.as_ref().and_then(Record::image);
@@ -205,12 +210,14 @@ pub(super) fn concerns_rows(change: &Changed) -> bool {
     before != after
 }
 
-/// Whether a node has staged data of it that waits for an import. Its rows say so to Glance, and its record does not.
+/// Returns true if a node has staged data for the image that awaits an import. The rows then have a property that names
+/// the staging host for Glance; the record does not.
 fn is_staged(image: &Image) -> bool {
     image.status == Status::Uploading && image.import.as_ref().is_some_and(|it| it.staged.is_some())
 }
 
-/// What `meta_data` says of a location: not what only nodes are to know, which Glance would show to its clients.
+/// Returns the metadata to store in a location's `meta_data` column. Internal keys are omitted, because Glance would
+/// show them to its clients.
 fn shown_metadata(location: &Location) -> BTreeMap<String, String> {
     let mut shown = location.metadata.clone();
     shown.retain(|key, _| !is_internal(key));

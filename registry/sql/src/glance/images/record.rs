@@ -1,4 +1,4 @@
-//! The record that the rows of an image come to.
+//! Converts the rows of an image into its registry record.
 
 use std::collections::BTreeMap;
 
@@ -19,17 +19,18 @@ use crate::{
     times::refined,
 };
 
-/// Characters of a name, and bytes of a value, that MySQL's columns take. SQLite takes more.
+/// MySQL's column limits: characters in a name, and bytes in a value. SQLite accepts more.
 const NAME: usize = 255;
 const VALUE: usize = 65_535;
 
-/// `before`: what was known of that id; `rows`: none, if it was purged.
+/// Builds an image's record from its rows, and adds any inconsistencies to `flaws`. `before` is the previous record for
+/// that ID. `rows` is `None` if the image was purged.
 pub(in crate::glance) fn record(
     rows: Option<&Rows>,
     before: Option<&ImageRecord>,
     flaws: &mut Flaws,
 ) -> ImageRecord {
-    // It is ours to clear up, whatever became of its image.
+    // Keep the upload: Glimpse must clean it up regardless of what happened to the image.
     let upload = before.and_then(|before| before.upload.clone());
     let mut record = ImageRecord {
         upload,
@@ -52,7 +53,8 @@ pub(in crate::glance) fn record(
         return record;
     }
     if let Some(before) = before.filter(|_| is_pending && known.is_some_and(Image::is_deleted)) {
-        // Which rows went with it, only the record knows for sure; but the scrubber takes its locations one by one.
+        // Keep the record, because only it knows for certain which child rows were deleted with the image. Only the
+        // locations are reloaded, because Glance's scrubber deletes them one by one.
         let mut record = before.clone();
         if let Some(image) = &mut record.image {
             image.locations = locations(rows, known, flaws);
@@ -77,7 +79,8 @@ pub(in crate::glance) fn record(
 }
 
 impl Rows {
-    /// Those of some rows that are the image's. With one whose delete is delayed they were marked as deleted.
+    /// Returns the child rows that belong to the image. After a delayed delete, these include the rows that were
+    /// soft-deleted together with the image.
     fn living<'r>(&self, children: &'r [Child]) -> impl Iterator<Item = &'r Child> {
         let since = self.deleted_at.filter(|_| self.deleted);
         let went_with_it = move |child: &Child| since.is_some() && child.deleted_at >= since;
@@ -174,7 +177,7 @@ fn attributes(rows: &Rows, flaws: &mut Flaws) -> Attributes {
     }
 }
 
-/// Takes lock and progress of an import out of the properties.
+/// Builds the import state, removing the import's lock and progress from `properties`.
 fn import(
     properties: &mut BTreeMap<String, Option<String>>,
     status: Status,
@@ -196,7 +199,7 @@ fn import(
         failed: failed.unwrap_or_default(),
     });
     let before = known.and_then(|known| known.import.as_deref());
-    // What only nodes know holds until somebody else moves the image.
+    // Import state that rows do not store stays valid until an external writer changes the image's status.
     let own = before.filter(|_| known.is_some_and(|known| known.status == status));
     let import = Import {
         task,
@@ -230,7 +233,8 @@ fn members_of(id: ImageId, rows: &Rows, known: &[Member], flaws: &mut Flaws) -> 
     members.into_values().collect()
 }
 
-/// Not the placeholders of an import (image-api 3.3), which have other statuses.
+/// Returns the image's locations. The placeholder rows that Glance creates during an import have other statuses and are
+/// skipped.
 fn locations(rows: &Rows, known: Option<&Image>, flaws: &mut Flaws) -> Vec<Location> {
     let is_kept = |row: &&Child| match row.status.as_str() {
         "active" => !row.deleted,
@@ -260,7 +264,8 @@ fn locations(rows: &Rows, known: Option<&Image>, flaws: &mut Flaws) -> Vec<Locat
         }
         Location {
             url: row.name.clone(),
-            // One of a Glance with a single store gets its store when it is read.
+            // A Glance with a single store records no store name. Such a location is matched to a store when it is
+            // read.
             store: metadata.get("store").cloned().unwrap_or_default(),
             metadata,
         }
@@ -273,7 +278,8 @@ fn locations(rows: &Rows, known: Option<&Image>, flaws: &mut Flaws) -> Vec<Locat
 }
 
 impl Child {
-    /// Of a location; `None`: it is broken. Clients of Glance can set any key, so those of nodes are not believed.
+    /// Parses a location's `meta_data`, or returns `None` if it is malformed. Internal keys are dropped, because
+    /// clients of Glance can set any key.
     pub(super) fn metadata(&self) -> Option<BTreeMap<String, String>> {
         let members = object(self.value.as_deref().unwrap_or("null"))?.into_iter();
         let text = |value: Value| {

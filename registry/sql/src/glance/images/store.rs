@@ -1,4 +1,4 @@
-//! Changes the rows of an image as Glance would (image-api 9, "Sharing rules").
+//! Writes changes of an image to its rows in the same way as Glance, so that both can share the database.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,11 +21,11 @@ use crate::{
     value::{Cell, cells},
 };
 
-/// Writes the images of one transaction. New rows are collected, so that a batch takes one statement for each table.
+/// Writes the images of one transaction. New rows are buffered, so that a batch needs one statement per table.
 pub(in crate::glance) struct Writer<'c> {
     now: Cell,
     config: &'c Config,
-    /// Of `images`, then of the tables of [`NEW`].
+    /// The buffered rows: first those for `images`, then those for each table in [`NEW`].
     new: [Vec<Vec<Cell>>; 5],
 }
 
@@ -47,7 +47,7 @@ const COLUMNS: [&str; 15] = [
     "os_hash_value",
 ];
 
-/// The values of [`COLUMNS`].
+/// Returns the image's values for [`COLUMNS`], in the same order.
 fn values(image: &Image) -> Vec<Cell> {
     let it = &image.attributes;
     cells![
@@ -69,7 +69,7 @@ fn values(image: &Image) -> Vec<Cell> {
     ]
 }
 
-/// Tables, and the columns of a new row behind `image_id, deleted, created_at, updated_at`.
+/// The child tables, each with the columns of a new row that follow `image_id, deleted, created_at, updated_at`.
 const NEW: [(&str, &str); 4] = [
     (PROPERTIES, "name, value"),
     (TAGS, "value"),
@@ -77,10 +77,10 @@ const NEW: [(&str, &str); 4] = [
     (LOCATIONS, "value, meta_data, status"),
 ];
 
-/// What makes a deleted row one again.
+/// The assignments that restore a soft-deleted row.
 const REVIVED: &str = "deleted = 0, deleted_at = NULL, updated_at = ?";
 
-/// Its properties, with those that tell of an import.
+/// Returns the image's properties, including those that represent the lock and progress of an import.
 fn properties(image: &Image) -> BTreeMap<&str, Option<String>> {
     let own = image.attributes.properties.iter();
     let mut all: BTreeMap<_, _> = own.map(|(name, it)| (name.as_str(), it.clone())).collect();
@@ -103,7 +103,7 @@ impl<'c> Writer<'c> {
         }
     }
 
-    /// Makes `rows`, which come to `before`, those of `after`.
+    /// Updates `rows`, which currently represent the record `before`, so that they represent `after`.
     pub(in crate::glance) async fn store(
         &mut self,
         db: &mut Connection,
@@ -126,7 +126,8 @@ impl<'c> Writer<'c> {
         };
         let known = before.and_then(|before| before.image.as_ref());
         if let Some(known) = known.filter(|known| known.is_deleted() && image.is_deleted()) {
-            // The workers heal and move the copies of a kept image. Nothing else in its record changes.
+            // Workers repair and move the copies of an image that is pending deletion. Nothing else in its record
+            // changes.
             if known.locations != image.locations {
                 self.locations(db, rows, &image.locations).await?;
                 self.flush(db).await?;
@@ -136,7 +137,7 @@ impl<'c> Writer<'c> {
         }
         self.image(db, rows, known.filter(|_| !is_new), image)
             .await?;
-        // Of one that comes back, all rows are marked as deleted.
+        // If the image is being restored, all its child rows are soft-deleted, so treat them as absent.
         let living = known.filter(|known| !known.is_deleted());
         let members = before.filter(|_| living.is_some()).map(|it| &*it.members);
         self.properties(db, rows, living, image).await?;
@@ -152,7 +153,7 @@ impl<'c> Writer<'c> {
         Ok(())
     }
 
-    /// Writes the rows that are new.
+    /// Inserts the buffered new rows.
     pub(in crate::glance) async fn flush(&mut self, db: &mut Connection) -> Result<()> {
         let [images, children @ ..] = std::mem::take(&mut self.new);
         let columns = COLUMNS.join(", ");
@@ -167,7 +168,7 @@ impl<'c> Writer<'c> {
         Ok(())
     }
 
-    /// Notes a new row of a table, with its times of creation and change.
+    /// Buffers a new row for `table`. `times` are its `created_at` and `updated_at`.
     fn add(&mut self, table: &str, rows: &Rows, times: [Cell; 2], values: Vec<Cell>) {
         let place = NEW.iter().position(|(name, _)| *name == table);
         let row = [cells![rows.id.as_str(), false], times.into(), values].concat();
@@ -212,7 +213,7 @@ impl<'c> Writer<'c> {
         }
     }
 
-    /// Marks rows as deleted.
+    /// Soft-deletes the given child rows.
     async fn strike<'r>(
         &self,
         db: &mut Connection,
@@ -234,7 +235,8 @@ impl<'c> Writer<'c> {
         Ok(())
     }
 
-    /// An image has one row of a name for ever, but for the lock.
+    /// Updates the property rows. An image keeps one row per property name forever, and reuses it after a soft delete.
+    /// Only the row of the import lock is really deleted.
     async fn properties(
         &mut self,
         db: &mut Connection,
@@ -247,7 +249,7 @@ impl<'c> Writer<'c> {
             before.map(properties).unwrap_or_default(),
             properties(after),
         );
-        // It names the node that has staged, whichever writes later.
+        // The staging host property keeps naming the node that staged the data, even if another node writes later.
         let host = Some(self.config.self_url.clone()).filter(|url| was_staged || url.is_some());
         for (all, staged) in [(&mut before, was_staged), (&mut after, is_staged)] {
             all.extend(host.clone().filter(|_| staged).map(|url| (STAGE_HOST, url)));
@@ -271,7 +273,7 @@ impl<'c> Writer<'c> {
                     let values = cells![now, *name, value.clone(), row.id];
                     db.execute(&format!("{set} id = ?"), &values).await?
                 }
-                // One that is the same by the collation of the server.
+                // Reuse a soft-deleted row whose name is equal under the server's collation.
                 None if has_deleted => {
                     let values = cells![now, *name, value.clone(), rows.id.as_str(), *name];
                     let sql = format!("{set} image_id = ? AND name = ? AND deleted = 1");
@@ -286,7 +288,7 @@ impl<'c> Writer<'c> {
         Ok(())
     }
 
-    /// A tag that comes back gets a new row.
+    /// Updates the tag rows. A tag that is added again gets a new row.
     async fn tags(
         &mut self,
         db: &mut Connection,
@@ -307,7 +309,7 @@ impl<'c> Writer<'c> {
         Ok(())
     }
 
-    /// A member that comes back gets its row back.
+    /// Updates the member rows. A member that is added again reuses its old row.
     async fn members(
         &mut self,
         db: &mut Connection,
@@ -349,8 +351,9 @@ impl<'c> Writer<'c> {
         Ok(())
     }
 
-    /// MySQL would take two members that are the same by its collation, and then refuse to delete their image: both get one
-    /// `deleted_at`, which is part of the key.
+    /// Fails if the image has another member whose ID equals `name` under the server's collation. MySQL would accept
+    /// both and later refuse to delete the image, because both rows would get the same `deleted_at`, which is part of
+    /// the unique key.
     async fn refuse_twin(&mut self, db: &mut Connection, rows: &Rows, name: &str) -> Result<()> {
         self.flush(db).await?;
         let sql = "SELECT `member` FROM image_members WHERE image_id = ? AND `member` = ? AND deleted = 0";
@@ -361,7 +364,8 @@ impl<'c> Writer<'c> {
         }
     }
 
-    /// Their order is that of their ids, so from the first one that is out of its place all get new rows.
+    /// Updates the location rows. Locations are ordered by row ID, so the first one that is out of order and all after
+    /// it get new rows.
     async fn locations(
         &mut self,
         db: &mut Connection,
@@ -390,7 +394,7 @@ impl<'c> Writer<'c> {
                 self.add(LOCATIONS, rows, self.just_now(), values);
                 continue;
             };
-            // What is the same is not written anew: values that are no text would become it.
+            // Do not rewrite unchanged metadata, because that would turn non-string values into strings.
             let json = (row.metadata().unwrap_or_default() != metadata).then_some(json);
             if json.is_some() || row.deleted {
                 let sql = format!(
@@ -404,7 +408,7 @@ impl<'c> Writer<'c> {
             .await
     }
 
-    /// Marks an image and all that is its as deleted.
+    /// Soft-deletes an image and all its child rows.
     async fn delete(
         &self,
         db: &mut Connection,
@@ -430,7 +434,8 @@ impl<'c> Writer<'c> {
     }
 }
 
-/// Keeps the id of an image taken that came and went within one transaction.
+/// Inserts a soft-deleted row for an image that was created and deleted within one transaction, so that its ID stays
+/// reserved.
 async fn bury(db: &mut Connection, id: &str, at: Timestamp) -> Result<()> {
     let sql = "INSERT INTO images (id, created_at, updated_at, deleted_at, status, deleted, min_disk, min_ram) \
                VALUES (?, ?, ?, ?, 'deleted', 1, 0, 0)";
@@ -438,7 +443,7 @@ async fn bury(db: &mut Connection, id: &str, at: Timestamp) -> Result<()> {
     db.execute(sql, &values).await.map(drop)
 }
 
-/// As `glance-manage db purge` and `purge_images_table`.
+/// Permanently deletes an image's rows, like `glance-manage db purge` and `purge_images_table`.
 async fn purge(db: &mut Connection, id: &str) -> Result<()> {
     for (table, _) in NEW {
         (db.execute(
