@@ -1,4 +1,4 @@
-//! Where a database is, from a URL as Glance's `[database] connection` has it.
+//! Parses a database URL in the format of Glance's `[database] connection` option.
 
 use std::{fmt, fs::File, io::Read as _, path::PathBuf};
 
@@ -8,16 +8,16 @@ use url::Url;
 
 const UNENCODED_AT: &str = "cannot be parsed: write an @ in the password as %40";
 
-/// Whose SQL it speaks.
+/// The SQL dialect of a database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Dialect {
     /// SQLite.
     Sqlite,
-    /// MySQL and MariaDB, with Galera too.
+    /// MySQL or MariaDB, including Galera.
     MySql,
 }
 
-/// A database, and how to log in to it. Shown without its password.
+/// A database's address and credentials. Its `Display` output omits the password.
 #[derive(Clone)]
 pub struct Target(pub(crate) Place);
 
@@ -28,11 +28,12 @@ pub(crate) enum Place {
 }
 
 impl Target {
-    /// Reads `sqlite:///relative`, `sqlite:////absolute` or `mysql[+driver]://user[:password]@host[:port]/name[?...]`.
-    /// `password` takes the place of one in the URL.
+    /// Parses `sqlite:///relative`, `sqlite:////absolute` or `mysql[+driver]://user[:password]@host[:port]/name[?...]`.
+    /// `password` overrides a password in the URL.
     ///
     /// # Errors
-    /// For people, without anything secret. A parameter that is not known is one: it may ask for TLS.
+    /// Returns a message for the operator that contains no secrets. An unknown parameter is an error, because it might
+    /// be a request for TLS.
     pub fn parse(url: &str, password: Option<&str>) -> Result<Self, String> {
         if let Some(rest) = url.strip_prefix("sqlite:///") {
             let path = rest.split('?').next().unwrap_or_default();
@@ -84,7 +85,7 @@ impl Target {
         }
     }
 
-    /// Whose SQL it speaks.
+    /// Returns the database's SQL dialect.
     pub const fn dialect(&self) -> Dialect {
         match self.0 {
             Place::File(_) => Dialect::Sqlite,
@@ -133,14 +134,14 @@ fn parameters(mut options: MySqlConnectOptions, url: &Url) -> Result<MySqlConnec
                 mode = Some(said.map_err(|_| format!("has an ssl_mode that is not {known}"))?);
                 options
             }
-            // PyMySQL's words for what any `ssl` parameter implies here.
+            // These PyMySQL options request verification, which any `ssl` parameter already implies here.
             "ssl_verify_cert" | "ssl_verify_identity" | "ssl_check_hostname"
                 if value.eq_ignore_ascii_case("true") =>
             {
                 options
             }
             "unix_socket" => options.socket(&*value),
-            // Python's own business.
+            // These options matter only to the Python driver.
             "charset" | "plugin" => options,
             // The key may be part of a password.
             _ if url.query().is_some_and(|query| query.contains('@')) => {
