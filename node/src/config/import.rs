@@ -57,7 +57,7 @@ pub struct ImportConfig {
     /// How long a task's record is kept after the task ends.
     #[serde(with = "values::duration")]
     pub task_time_to_live: Duration,
-    /// The longest `Retry-After` that an import honours in full. A longer one is reduced to `outbound.max_retry_after`.
+    /// The longest `Retry-After` that an import waits for. A longer one is cut to this.
     #[serde(with = "values::duration")]
     pub max_retry_after: Duration,
     /// `[import.inject]`

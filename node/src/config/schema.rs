@@ -56,7 +56,7 @@ pub(crate) fn changed_keys(old: &Config, new: &Config) -> Vec<String> {
         }
     }
     let mut stores = old.stores.iter().zip(&new.stores);
-    if stores.any(|(old, new)| old.s3 != new.s3 || old.swift != new.swift)
+    if stores.any(|(old, new)| old.s3 != new.s3 || old.swift != new.swift || old.proxy != new.proxy)
         && !found.iter().any(|key| key == "stores")
     {
         found.push("stores".to_owned());

@@ -74,7 +74,7 @@ mod tests {
         for (status, asked, seconds) in [
             (503, "2", Some(2)),
             (429, "999999999999", Some(5)),
-            (503, "Fri, 31 Dec 2999 23:59:59 GMT", Some(5)),
+            (503, "Tue, 31 Dec 2999 23:59:59 GMT", Some(5)),
             (503, "soon", None),
             (200, "2", None),
         ] {

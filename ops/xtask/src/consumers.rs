@@ -9,7 +9,7 @@ use std::{
 
 use crate::{
     command,
-    stage::{Budget, Outcome, PROXYSQL},
+    stage::{Budget, Outcome},
     stores, tools,
     workspace::Workspace,
 };
@@ -77,10 +77,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome, Stri
             .envs(stores::variables(workspace)?);
         command::run(&mut script)?;
     }
-    Ok(Outcome::gap(
-        PROXYSQL,
-        "neither Debian nor conda-forge has it; all other programs passed",
-    ))
+    Ok(Outcome::Passed)
 }
 
 /// Installs [`CONDA`] under the target directory unless it is already installed, and returns the installation prefix.

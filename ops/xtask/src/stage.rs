@@ -40,11 +40,8 @@ impl Outcome {
 /// A gap that is always allowed: cargo-deny's advisory database is not reachable from every machine.
 pub(crate) const ADVISORIES: &str = "advisories";
 
-/// A gap that is always allowed: none of the package sources that the tests use provides ProxySQL.
-pub(crate) const PROXYSQL: &str = "proxysql";
-
 /// The gaps that need no `--allow-gap`.
-pub(crate) const ALWAYS_ALLOWED: [&str; 2] = [ADVISORIES, PROXYSQL];
+pub(crate) const ALWAYS_ALLOWED: [&str; 1] = [ADVISORIES];
 
 /// What a stage needs, which determines the commands that run it.
 #[derive(Clone, Copy, PartialEq, Eq)]
