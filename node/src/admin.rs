@@ -6,6 +6,7 @@
 //! responding while the API is at its limits or draining.
 
 pub(crate) mod doctor;
+mod scrape;
 mod workers;
 
 use std::{
@@ -17,15 +18,12 @@ use std::{
 
 use axum::{
     Router,
-    extract::{Request, State},
-    middleware::{self, Next},
+    extract::State,
+    middleware,
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use http::{
-    StatusCode,
-    header::{CONTENT_TYPE, ORIGIN},
-};
+use http::{StatusCode, header::CONTENT_TYPE};
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
@@ -35,6 +33,7 @@ use crate::{
     cluster::steward,
     config::Problem,
     data_dir::Identity,
+    http::admin::{json, refusal, refuse_web_pages},
     readiness::{Disks, Found},
     workers::Control,
 };
@@ -265,17 +264,6 @@ impl Admin {
     }
 }
 
-/// Rejects state-changing requests that a browser sent on behalf of a web page, recognized by the `Origin` header.
-pub(crate) async fn refuse_web_pages(request: Request, next: Next) -> Response {
-    if !request.method().is_safe() && request.headers().contains_key(ORIGIN) {
-        return refusal(
-            StatusCode::FORBIDDEN,
-            "the admin listener accepts no changes from web pages",
-        );
-    }
-    next.run(request).await
-}
-
 async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
     let Found { reasons, warnings } = admin.disks.look().await;
     let ready = admin.not_ready(reasons).is_empty();
@@ -286,7 +274,7 @@ async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
     let text = tokio::task::spawn_blocking(move || {
         let app = &admin.app;
         app.metrics.observe(app);
-        app.metrics.observe_workers(&admin.workers, &app.registry);
+        scrape::observe_workers(&app.metrics, &admin.workers, &app.registry);
         app.metrics.encode()
     });
     match text.await {
@@ -371,17 +359,6 @@ async fn snapshot(State(admin): State<Arc<Admin>>) -> Response {
             )
         }
         Ok(Err(error)) => refused(error.to_string()),
-        Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
-    }
-}
-
-fn refusal(status: StatusCode, why: impl ToString) -> Response {
-    json(status, &serde_json::json!({"error": why.to_string()}))
-}
-
-pub(crate) fn json(status: StatusCode, value: &impl Serialize) -> Response {
-    match serde_json::to_string(value) {
-        Ok(text) => (status, [(CONTENT_TYPE, "application/json")], text + "\n").into_response(),
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
 }

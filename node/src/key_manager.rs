@@ -3,6 +3,8 @@
 //! Calls use the token of the requesting user, so Barbican decides who may access a secret. The service's own account
 //! is used only to delete the keys of deleted images. Response bodies never appear in logs or errors.
 
+pub(crate) mod tokens;
+
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -11,11 +13,11 @@ use uuid::Uuid;
 
 use crate::{
     config::KeyManagerConfig,
+    key_manager::tokens::Tokens,
     keystone::{
         self, AUTH_TOKEN, Keystone,
         transport::{Answer, Failure, Reach, Transport},
     },
-    workers::purger::secrets::Tokens,
 };
 
 /// Barbican's service type in the catalog.

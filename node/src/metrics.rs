@@ -5,79 +5,30 @@
 //! are copied in by [`Metrics::observe`] on each scrape. A test checks that `ops/METRICS.md` matches
 //! [`Metrics::document`].
 
+mod labels;
 mod observed;
-mod stores;
-mod workers;
 
 use std::{
     fmt::Write as _,
-    sync::atomic::Ordering,
+    sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use glimpse_registry::task::TaskKind;
 use prometheus_client::{
-    encoding::{EncodeLabelSet, EncodeMetric, text},
+    encoding::{EncodeMetric, text},
     metrics::{MetricType, counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
     registry::{Metric, Registry},
 };
 
-use self::{
-    stores::{CallLabels, StoreLabel},
-    workers::WorkerLabels,
+pub use self::labels::{
+    BuildLabel, CallLabels, OutcomeLabel, ReasonLabel, RequestLabels, RouteLabel, StoreLabel,
+    WorkerLabels,
 };
-use crate::{app::App, auth::keystone::Tokens};
 
 /// Histogram bucket boundaries in seconds, ranging from a metadata read to a large transfer.
 const SECONDS: [f64; 14] = [
     0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0,
 ];
-
-/// The cap on counting pending deletions. A larger backlog is reported as this value.
-const MAX_PENDING: usize = 10_000;
-
-/// Labels of [`Metrics::http_requests`].
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct RequestLabels {
-    /// The route template, never the actual path.
-    route: &'static str,
-    /// The HTTP method, or `other` for an uncommon one.
-    method: &'static str,
-    /// The status class, such as `2xx`.
-    status: &'static str,
-}
-
-/// Label of [`Metrics::http_request_duration`].
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct RouteLabel {
-    /// The route template.
-    route: &'static str,
-}
-
-/// A label for why a request was refused or failed.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct ReasonLabel {
-    /// The reason, from a small fixed set.
-    pub reason: &'static str,
-}
-
-/// A label for the outcome of an operation.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct OutcomeLabel {
-    /// The outcome, from a small fixed set.
-    pub outcome: &'static str,
-}
-
-/// Label of [`Metrics::node_build`].
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct BuildLabel {
-    /// The Glimpse version.
-    version: &'static str,
-    /// The configured `node.name`.
-    name: String,
-    /// The node's Raft ID.
-    raft_id: u64,
-}
 
 /// The documentation of one metric.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -473,7 +424,24 @@ const TASK_ENDS: &[&str] = &["success", "failure", "cancelled"];
 const UPLOAD_REASONS: &[&str] = &["slots"];
 const DOWNLOAD_REASONS: &[&str] = &["slots", "overload", "unreadable", "cache", "manifest"];
 
+/// A component whose counters are copied into the metrics at each scrape.
+pub trait Observed {
+    /// Copies the current values into `metrics`.
+    fn report(&self, metrics: &Metrics);
+}
+
+impl<T: Observed> Observed for Arc<T> {
+    fn report(&self, metrics: &Metrics) {
+        T::report(self, metrics);
+    }
+}
+
 impl Metrics {
+    /// Updates the metrics whose values `source` keeps. Call this before [`Self::encode`].
+    pub fn observe(&self, source: &impl Observed) {
+        source.report(self);
+    }
+
     /// Creates the metrics for a starting node. Series with a reason or outcome label are created up front, so that a
     /// rate over them includes the first event.
     pub fn new() -> Self {
@@ -557,106 +525,6 @@ impl Metrics {
             .inc();
     }
 
-    /// Copies in the current values that other components track themselves.
-    pub fn observe(&self, app: &App) {
-        let data = &app.data.counters;
-        let now = app.registry.clock();
-        let unsaved = app.data.cached.unsaved_since().unwrap_or(now);
-        let seconds = now.0.saturating_sub(unsaved.0) / 1_000_000;
-        self.cache_unsaved_reads_age.set(seconds.cast_signed());
-        for (counter, value) in [
-            (&self.cache_from_nodes, data.bytes_from_nodes.get()),
-            (&self.cache_to_nodes, data.bytes_to_nodes.get()),
-            (&self.upload_finished, data.uploads_finished.get()),
-            (&self.upload_failed, data.uploads_failed.get()),
-            (&self.upload_bytes, data.upload_bytes.get()),
-            (&self.download_begun, data.downloads.get()),
-            (&self.download_bytes, data.download_bytes.get()),
-            (&self.download_broken, data.downloads_broken.get()),
-            (&self.download_left, data.downloads_left.get()),
-            (&self.reaper_objects, data.objects_reaped.get()),
-            (&self.reaper_uploads, data.uploads_reaped.get()),
-            (&self.reaper_orphans, data.orphans_reaped.get()),
-            (&self.reaper_manifests, data.manifests_reaped.get()),
-            (&self.http_refused_memory, app.memory.refused()),
-            (&self.registry_syncs, app.registry.syncs().count()),
-            (
-                &self.registry_sync_time,
-                millis(app.registry.syncs().total()),
-            ),
-            (&self.log_dropped_lines, crate::telemetry::dropped_lines()),
-        ] {
-            counter.inner().store(value, Ordering::Relaxed);
-        }
-        let status = app.registry.status();
-        let own = app.registry.node();
-        let mut members = status.members.iter();
-        let votes = members.any(|member| member.raft_id == own && member.votes);
-        let view = app.registry.read_local();
-        let images = view.image_count();
-        let pending = view
-            .pending_deletes(0, MAX_PENDING)
-            .map_or(0, |pending| pending.len() as u64);
-        let open = view.open_tasks().unwrap_or_default();
-        let oldest = open.first().map_or(Duration::ZERO, |task| {
-            let now = app.registry.clock().0;
-            Duration::from_micros(now.saturating_sub(task.created_at.0))
-        });
-        drop(view);
-        let kinds = [TaskKind::Import, TaskKind::LocationImport];
-        let running: usize = kinds.map(|kind| app.data.jobs.running(kind)).iter().sum();
-        for (gauge, value) in [
-            (&self.http_held, app.memory.held()),
-            (
-                &self.auth_cached_tokens,
-                app.auth.tokens().map_or(0, Tokens::remembered) as u64,
-            ),
-            (&self.upload_transfers, app.upload_slots.running() as u64),
-            (&self.upload_open, app.staging.parts.count() as u64),
-            (
-                &self.download_transfers,
-                app.download_slots.running() as u64,
-            ),
-            (&self.task_running, running as u64),
-            (&self.task_oldest, oldest.as_secs()),
-            (&self.registry_term, status.term),
-            (&self.registry_leader, u64::from(status.leads)),
-            (&self.registry_committed, status.committed),
-            (&self.registry_applied, status.applied),
-            (&self.registry_durable, status.durable),
-            (&self.registry_first, status.first),
-            (&self.registry_voter, u64::from(votes)),
-            (&self.registry_waiting, status.waiting as u64),
-            (&self.registry_snapshots, status.snapshots as u64),
-            (
-                &self.registry_slowest_sync,
-                millis(app.registry.syncs().slowest()),
-            ),
-            (
-                &self.registry_clock_behind,
-                crate::clock::behind(&app.registry).as_secs(),
-            ),
-            (
-                &self.registry_torn_writes,
-                app.torn_writes().map_or(0, |files| files.len() as u64),
-            ),
-            (&self.registry_images, images),
-            (&self.reaper_pending_deletes, pending),
-        ] {
-            gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
-        }
-        self.observe_cache(&app.cache);
-        self.observe_process(&app.overload);
-        self.observe_stores(&app.stores);
-        let version = env!("CARGO_PKG_VERSION");
-        let label = BuildLabel {
-            version,
-            name: app.config.node.name.clone(),
-            raft_id: own,
-        };
-        self.node_build.get_or_create(&label).set(1);
-    }
-
     /// Encodes all metrics in the OpenMetrics text format.
     pub fn encode(&self) -> String {
         let mut out = String::with_capacity(16 << 10);
@@ -685,7 +553,7 @@ impl Metrics {
     }
 }
 
-fn millis(time: Duration) -> u64 {
+pub(crate) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 

@@ -2,6 +2,7 @@
 
 mod founding;
 mod home;
+mod peers;
 
 use std::{
     future::Future,
@@ -21,26 +22,27 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use self::home::Home;
 use crate::{
     admin::Admin,
-    api::{ImageApi, create_rate::CreateRate, memory::Memory},
+    api::{ImageApi, state::ApiState},
     app::App,
     auth::{Auth, keystone::Tokens},
     cli::surroundings,
     clock::{self, SystemClock},
-    cluster::{self, AppSlot, Cluster, Listener, MembersError},
-    config::{Config, Live, Override},
-    data::{slots::Slots, staging::Staging},
+    cluster::{self, Cluster, Listener, MembersError, handler::HandlerSlot},
+    config::{Config, Live, Override, sections::cache::cache_config},
+    data::{plane::DataPlane, services::Services, slots::Slots, staging::Staging},
     data_dir::{DataDir, DataDirError, RECOVERY},
+    edge,
     key_manager::KeyManager,
     keystone::Keystone,
     metrics::Metrics,
     moving,
     outbound::{self, Outbound},
     overload::{self, Overload},
-    policy::{Policy, PolicyError, Remote, Sources},
+    policy::{self, Policy, PolicyError},
     quotas::Quotas,
     readiness::Disks,
     reload,
-    serve::{self, Counters, Drained, Server, Settings},
+    serve::{self, Counters, Drained, ListenError, Server, Settings, bind},
     stores::{StoreRefused, late_deletes::RegistrySlot},
     telemetry,
     tls::{Certificate, TlsError},
@@ -267,7 +269,7 @@ impl Node {
                 })?)
             }
         };
-        let served = AppSlot::default();
+        let served = HandlerSlot::default();
         let mut hear_peers = |registry: &Registry| {
             let (listener, cluster) = listener.take().zip(cluster.clone())?;
             let runs = cluster.run(listener, registry.clone(), Arc::clone(&served));
@@ -310,9 +312,13 @@ impl Node {
         {
             cluster.introduce(&app.registry).await;
         }
-        let service = Arc::new(ImageApi::new(Arc::clone(&app)));
+        let service = Arc::new(ImageApi::from_state(Arc::clone(&app)));
         if let Some(cluster) = &cluster {
-            cluster.serve(&served, &app, &service);
+            let handler = peers::Handler {
+                app: Arc::clone(&app),
+                api: Arc::clone(&service),
+            };
+            cluster.serve(&served, Arc::new(handler), app.cache.mappings());
         }
         let peers = peers.or_else(|| hear_peers(&app.registry));
         let socket =
@@ -548,23 +554,6 @@ fn note(result: &mut Result<(), RunError>, part: &'static str, cause: impl std::
     }
 }
 
-pub(crate) fn bind(
-    key: &'static str,
-    listen: &str,
-    settings: Settings,
-    counters: Counters,
-) -> Result<Server, StartError> {
-    let failed = |cause| StartError::Listen {
-        key,
-        address: listen.to_owned(),
-        cause,
-    };
-    let address = listen
-        .parse()
-        .map_err(|_| failed(std::io::ErrorKind::InvalidInput.into()))?;
-    Server::bind(address, settings, counters).map_err(failed)
-}
-
 /// Opens the components whose startup blocks: the cache, the stores and, unless it is already `opened`, the registry.
 fn build(
     config: Config,
@@ -575,7 +564,7 @@ fn build(
     cluster: Option<&Arc<Cluster>>,
     opened: Option<Registry>,
 ) -> Result<Arc<App>, StartError> {
-    let policy = Arc::new(build_policy(&config, &metrics)?);
+    let policy = Arc::new(Policy::from_config(&config.auth, &metrics)?);
     let auth = Auth::new(&config.auth, &metrics)?;
     let limits_client = Keystone::for_limits(&config)?.map(Arc::new);
     let auth_client = auth.tokens().map(Tokens::keystone);
@@ -610,33 +599,34 @@ fn build(
     stores.attach(&registry);
     registry_slot.get_or_init(|| registry.clone());
     let data = crate::data::DataState::new(&config.cache, data_dir.root());
-    let app = App {
+    let key_manager = KeyManager::new(&config.key_manager, auth.tokens().map(Tokens::keystone));
+    let plane = DataPlane {
         outbound: Arc::new(Outbound::new(&config, outbound::Tls::default())),
-        quotas,
-        creates: CreateRate::default(),
-        overload: Overload::default(),
-        key_manager: Arc::new(KeyManager::new(
-            &config.key_manager,
-            auth.tokens().map(Tokens::keystone),
-        )),
-        auth,
         upload_slots: Slots::for_uploads(&config),
         download_slots: Slots::for_downloads(&config),
-        memory: Memory::new(config.limits.json_memory),
         config: Live::new(config),
-        reloading: Mutex::default(),
+        cluster: cluster.cloned(),
+        quotas,
         registry,
         cache,
         manifests,
         stores,
-        cluster: cluster.cloned(),
         staging,
-        policy,
-        metrics,
-        certificate,
         data,
     };
-    Ok(Arc::new(app))
+    let services = Services {
+        plane: Arc::new(plane),
+        key_manager: Arc::new(key_manager),
+        overload: Overload::default(),
+        auth,
+        policy,
+        metrics,
+    };
+    Ok(Arc::new(App {
+        state: Arc::new(ApiState::new(Arc::new(services))),
+        reloading: Mutex::default(),
+        certificate,
+    }))
 }
 
 fn open_staging(config: &Config, data_dir: &DataDir) -> Result<Staging, StartError> {
@@ -664,30 +654,6 @@ fn timed<T>(part: &'static str, work: impl FnOnce() -> T) -> T {
         tracing::info!(part, took_ms = took.as_millis() as u64, "opened");
     }
     done
-}
-
-/// Compiles the policy from the default rules and the configured files that override them.
-pub(crate) fn build_policy(config: &Config, metrics: &Metrics) -> Result<Policy, StartError> {
-    let failures = metrics.policy_remote_failures.clone();
-    let remote = Remote::new(&config.auth.remote, failures).map_err(StartError::Remote)?;
-    let policy = Policy::load(Sources::of(&config.auth)).map_err(StartError::Policy)?;
-    Ok(policy.asking(remote))
-}
-
-pub(crate) fn cache_config(config: &Config, data_dir: &DataDir) -> glimpse_cache::Config {
-    glimpse_cache::Config {
-        dir: data_dir.cache(),
-        memory: config.cache.memory,
-        size: config.cache.size,
-        keep_free: config.cache.keep_free,
-        sendfile: config.cache.sendfile,
-        hot_on_disk: config.api.tls.files().is_none(),
-        max_fills: config.cache.max_fills,
-        audit_interval: config.cache.audit_interval,
-        residency_interval: config.cache.residency_interval,
-        unpooled_size: config.cache.unpooled_memory,
-        unpooled_wait: config.cache.unpooled_wait,
-    }
 }
 
 /// Formats a path as an absolute path, for display.
@@ -731,14 +697,18 @@ pub async fn serve(
         let _ = told.await;
     });
     if config.edge.is_on() {
-        let edge = crate::edge::Running::start(config).await;
+        let edge = edge::Running::start(config).await.map_err(StartError::from);
         let edge = edge.inspect_err(|cause| tracing::error!(%cause, "the edge does not start"))?;
         let _hangups = AbortOnDropHandle::new(tokio::spawn(async move {
             while hangup.recv().await.is_some() {
                 tracing::warn!("an edge takes changed keys only by a restart");
             }
         }));
-        return Ok(edge.run(told).await?);
+        let part = "the cache";
+        return Ok(edge
+            .run(told)
+            .await
+            .map_err(|cause| RunError::Stop { part, cause })?);
     }
     tokio::select! {
         biased;
@@ -769,3 +739,43 @@ pub async fn serve(
 mod tests;
 #[cfg(test)]
 mod unit_tests;
+
+impl From<ListenError> for StartError {
+    fn from(
+        ListenError {
+            key,
+            address,
+            cause,
+        }: ListenError,
+    ) -> Self {
+        Self::Listen {
+            key,
+            address,
+            cause,
+        }
+    }
+}
+
+impl From<policy::SetupError> for StartError {
+    fn from(error: policy::SetupError) -> Self {
+        match error {
+            policy::SetupError::File(cause) => Self::Policy(cause),
+            policy::SetupError::Remote(cause) => Self::Remote(cause),
+        }
+    }
+}
+
+impl From<edge::StartError> for StartError {
+    fn from(error: edge::StartError) -> Self {
+        match error {
+            edge::StartError::DataDir(cause) => cause.into(),
+            edge::StartError::Cache(cause) => cause.into(),
+            edge::StartError::Policy(cause) => cause.into(),
+            edge::StartError::Keystone(cause) => cause.into(),
+            edge::StartError::Tls(cause) => cause.into(),
+            edge::StartError::Listen(cause) => cause.into(),
+            edge::StartError::Aborted(cause) => cause.into(),
+            edge::StartError::Settings(cause) => Self::Edge(cause),
+        }
+    }
+}

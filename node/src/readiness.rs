@@ -6,7 +6,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use rustix::fs::{Access, StatVfsMountFlags};
 use tokio::sync::Semaphore;
 
-use crate::{app::Stores, config::Config};
+use crate::{config::Config, stores::named::Stores};
 
 /// The node is not ready if the disk checks take longer than this.
 const PATIENCE: Duration = Duration::from_secs(1);

@@ -10,6 +10,7 @@ pub(crate) mod healing;
 pub(crate) mod health;
 pub(crate) mod http;
 pub(crate) mod late_deletes;
+pub(crate) mod named;
 pub(crate) mod projects;
 pub(crate) mod server;
 mod shares;
@@ -20,24 +21,24 @@ use std::{
     sync::Arc,
 };
 
+use elsewhere::Elsewhere;
 use glimpse_cache::Keep;
 use glimpse_store::{
     Store,
     file::{self, FileStore, NotOurs, Owner, SpreadStore},
     layers::{Meter, around},
 };
+use late_deletes::{LateDeletes, RegistrySlot};
 
 use crate::{
-    app::{NamedStore, Stores},
     cluster::Cluster,
     config::{Config, StoreCache, StoreConfig},
     data::places::Places,
     data_dir::{DataDir, StoreRoots},
+    stores::named::{NamedStore, Stores},
 };
 
-use elsewhere::Elsewhere;
 pub use health::Health;
-use late_deletes::{LateDeletes, RegistrySlot};
 pub use shares::Shares;
 
 /// A store error that prevents the node from starting.

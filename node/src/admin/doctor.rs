@@ -14,9 +14,10 @@ use http::StatusCode;
 use serde_json::json;
 use tokio::sync::Semaphore;
 
-use super::{Admin, json as answer, refusal, workers::is_operator};
+use super::{Admin, workers::is_operator};
 use crate::{
     config::Problem,
+    http::admin::{json as answer, refusal},
     readiness::Found,
     workers::{
         self, Finding, Report, StepError, Worker as _, notes, purger::Purger,

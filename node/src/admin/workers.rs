@@ -18,10 +18,11 @@ use http::StatusCode;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
-use super::{Admin, json as answer, refusal};
+use super::Admin;
 use crate::{
     api::timestamp,
     config::values::parse_size,
+    http::admin::{json as answer, refusal},
     serve::Client,
     workers::{Control, Settings, Worker as _, importer::Importer, notes, reaper::Reaper},
 };

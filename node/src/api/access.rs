@@ -15,7 +15,6 @@ use http::{HeaderValue, Method, StatusCode};
 use http_body::{Body as _, Frame, SizeHint};
 
 use crate::{
-    auth::Context as Caller,
     data::chunk_use::ChunkUse,
     serve::Client,
     telemetry::{Access, AccessLog},
@@ -36,7 +35,7 @@ pub(crate) struct Line {
     /// The client's connection. `None` in tests.
     pub(crate) client: Option<Client>,
     /// The caller, once authenticated.
-    pub(crate) caller: Option<Arc<Caller>>,
+    pub(crate) caller: Option<Arc<dyn Principal>>,
     /// The image ID in the request path, if any.
     pub(crate) image: Option<ImageId>,
     /// Cache hits and misses, if the request is a download.
@@ -111,10 +110,7 @@ impl Drop for Line {
                 .or(self.client.as_ref().map(Client::lost))
                 .unwrap_or("left"),
             client: self.client.as_ref().map(Client::shown),
-            project: self
-                .caller
-                .as_ref()
-                .and_then(|caller| caller.project_id.as_deref()),
+            project: self.caller.as_ref().and_then(|caller| caller.project_id()),
             image: self.image,
             cache: self.chunks.as_ref().and_then(|chunks| chunks.seen()),
         });
@@ -157,6 +153,16 @@ impl http_body::Body for Followed {
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
     }
+}
+
+/// An authenticated caller, as the log shows it.
+pub(crate) trait Principal: Send + Sync {
+    /// Returns the id of the user.
+    fn user_id(&self) -> Option<&str>;
+    /// Returns the id of the project.
+    fn project_id(&self) -> Option<&str>;
+    /// Returns the roles, separated by commas.
+    fn roles(&self) -> String;
 }
 
 #[cfg(test)]
@@ -218,15 +224,28 @@ mod tests {
         assert_eq!(said(&text()), (0, 0, "left".to_owned()));
     }
 
+    struct Member;
+
+    impl Principal for Member {
+        fn user_id(&self) -> Option<&str> {
+            None
+        }
+
+        fn project_id(&self) -> Option<&str> {
+            Some("p-1")
+        }
+
+        fn roles(&self) -> String {
+            "member".to_owned()
+        }
+    }
+
     #[tokio::test]
     async fn a_line_says_who_called_of_what_and_why_the_connection_was_lost() {
         let (log, text) = AccessLog::kept(false);
         let mut line = line(log, Method::GET);
         line.client = Some(crate::serve::client("[::ffff:192.0.2.7]:5"));
-        line.caller = Some(Arc::new(Caller {
-            project_id: Some("p-1".to_owned()),
-            ..Caller::default()
-        }));
+        line.caller = Some(Arc::new(Member));
         line.image = Some(ImageId([7; 16]));
         let large = Response::new(Body::from(vec![0; 100 << 10]));
         drop(line.answered(large));

@@ -7,14 +7,13 @@ use glimpse_registry::{
 use http::{HeaderMap, StatusCode};
 
 use crate::{
-    api::{authorize, error::ApiError, images, precondition},
-    app::App,
+    api::{authorize, error::ApiError, images, precondition, state::ApiState},
     auth::Context,
 };
 
 /// Deactivates an image, so that only admins can download it. Also returns 204 if it is already deactivated.
 pub(super) async fn deactivate(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     id: &str,
     headers: &HeaderMap,
@@ -24,7 +23,7 @@ pub(super) async fn deactivate(
 
 /// Reactivates an image. Also returns 204 if it is already active.
 pub(super) async fn reactivate(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     id: &str,
     headers: &HeaderMap,
@@ -33,7 +32,11 @@ pub(super) async fn reactivate(
 }
 
 /// Restores a deleted image whose data is still retained. Non-admins get 404.
-pub(super) async fn restore(app: &App, context: &Context, id: &str) -> Result<Response, ApiError> {
+pub(super) async fn restore(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+) -> Result<Response, ApiError> {
     let key = id.parse::<ImageId>().ok().filter(|_| context.is_admin);
     let key = key.ok_or_else(|| ApiError::no_image(id))?;
     match app.registry.restore_image(key).await {
@@ -44,7 +47,7 @@ pub(super) async fn restore(app: &App, context: &Context, id: &str) -> Result<Re
 }
 
 async fn set(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     id: &str,
     headers: &HeaderMap,

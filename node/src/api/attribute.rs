@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use glimpse_registry::image::{Attributes, ImageId, Visibility};
 use serde_json::Value;
 
-use crate::config::{ImageFormatConfig, Limits};
+use crate::config::ImageFormatConfig;
 
 /// Maximum length in characters of a name, owner, tag or property key.
 const TEXT_LENGTH: usize = 255;
@@ -202,8 +202,9 @@ pub(super) fn image_id(value: &Value) -> Result<ImageId, Invalid> {
 pub(super) fn check_quotas(
     before: Option<&Attributes>,
     after: &Attributes,
-    limits: &Limits,
+    quotas: impl Into<Quotas>,
 ) -> Result<(), Invalid> {
+    let quotas = quotas.into();
     let added_property = after
         .properties
         .keys()
@@ -213,23 +214,19 @@ pub(super) fn check_quotas(
         .iter()
         .any(|tag| before.is_none_or(|before| !before.tags.contains(tag)));
     if added_property {
-        count(
-            "properties",
-            after.properties.len(),
-            limits.image_property_quota,
-        )?;
+        count("properties", after.properties.len(), quotas.properties)?;
     }
     if added_tag {
-        count("tags", after.tags.len(), limits.image_tag_quota)?;
+        count("tags", after.tags.len(), quotas.tags)?;
     }
-    check_lengths(before, after, limits)
+    check_lengths(before, after, quotas)
 }
 
 /// Limits the size of custom properties, because a list page holds up to a thousand records in memory.
 fn check_lengths(
     before: Option<&Attributes>,
     after: &Attributes,
-    limits: &Limits,
+    quotas: Quotas,
 ) -> Result<(), Invalid> {
     let mut changed = false;
     let mut total = 0_usize;
@@ -239,20 +236,25 @@ fn check_lengths(
         if before.is_none_or(|before| before.properties.get(key) != Some(value)) {
             changed = true;
             let what = || format!("custom property {key}");
-            within(what, length, limits.image_property_bytes)?;
+            within(what, length, quotas.property_bytes)?;
         }
     }
     if changed {
         let what = || "all custom properties".to_owned();
-        within(what, total, limits.image_properties_bytes)?;
+        within(what, total, quotas.total_property_bytes)?;
     }
     Ok(())
 }
 
 /// Enforces the location quota if the number of locations increased.
-pub(super) fn check_locations(before: usize, after: usize, limits: &Limits) -> Result<(), Invalid> {
+pub(super) fn check_locations(
+    before: usize,
+    after: usize,
+    quotas: impl Into<Quotas>,
+) -> Result<(), Invalid> {
+    let quotas = quotas.into();
     match after > before {
-        true => count("locations", after, limits.image_location_quota),
+        true => count("locations", after, quotas.locations),
         false => Ok(()),
     }
 }
@@ -394,4 +396,22 @@ fn short(value: &Value) -> String {
         text.push('…');
     }
     text
+}
+
+/// The image property that says whether the encryption key is deleted with the image.
+pub(crate) const DELETION_POLICY: &str = "cinder_encryption_key_deletion_policy";
+
+/// The configured limits on the attributes of one image. `None` means no limit.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Quotas {
+    /// The number of properties.
+    pub(crate) properties: Option<u64>,
+    /// The number of tags.
+    pub(crate) tags: Option<u64>,
+    /// The number of locations.
+    pub(crate) locations: Option<u64>,
+    /// The size of one property value.
+    pub(crate) property_bytes: usize,
+    /// The size of all properties together.
+    pub(crate) total_property_bytes: usize,
 }

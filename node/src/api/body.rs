@@ -13,8 +13,8 @@ use crate::{
     api::{
         error::ApiError,
         memory::{Memory, Room, SMALL},
+        state::ApiState,
     },
-    app::App,
     config::Limits,
 };
 
@@ -38,7 +38,10 @@ const DRAINED: usize = 8;
 /// # Errors
 /// 400 if the body is missing or not JSON, 413 if it is too large, 503 if the memory budget is exhausted, 408 if it is
 /// truncated or too slow.
-pub(super) async fn json(request: Request<Body>, app: &App) -> Result<(Value, Room), ApiError> {
+pub(super) async fn json(
+    request: Request<Body>,
+    app: &ApiState,
+) -> Result<(Value, Room), ApiError> {
     bounded(request, &app.config.limits, &app.memory).await
 }
 

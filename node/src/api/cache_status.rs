@@ -7,7 +7,7 @@ use glimpse_cache::{CHUNK_SIZE, ChunkRef};
 use http::HeaderValue;
 
 use crate::{
-    app::App,
+    api::state::ApiState,
     data::{locations::Locations, reading::Names},
 };
 
@@ -16,7 +16,7 @@ const MOST: u64 = 4096;
 
 /// Returns the `Cache-Status` value for a byte range of an image.
 pub(super) fn of(
-    app: &App,
+    app: &ApiState,
     names: &Names,
     bytes: &Range<u64>,
     locations: &Locations,

@@ -6,14 +6,13 @@ use std::sync::Arc;
 use http::{HeaderValue, Method, StatusCode, header};
 
 use crate::{
-    api::error::ApiError,
-    app::App,
+    api::{error::ApiError, state::ApiState},
     auth::{AuthError, Call, Context},
 };
 
 /// Authenticates the caller, or fails with a 401 that names the identity service. Anonymous callers may only use GET
 /// and HEAD.
-pub(super) async fn identify(app: &App, call: &Call<'_>) -> Result<Arc<Context>, ApiError> {
+pub(super) async fn identify(app: &ApiState, call: &Call<'_>) -> Result<Arc<Context>, ApiError> {
     let context = match app.auth.caller(call, &app.policy).await {
         Ok(context) => context,
         Err(cause) => return Err(refused(app, &cause)),
@@ -24,7 +23,7 @@ pub(super) async fn identify(app: &App, call: &Call<'_>) -> Result<Arc<Context>,
     Ok(context)
 }
 
-fn refused(app: &App, cause: &AuthError) -> ApiError {
+fn refused(app: &ApiState, cause: &AuthError) -> ApiError {
     let error = match cause {
         AuthError::Unauthorized(_) => ApiError::new(StatusCode::UNAUTHORIZED, ""),
         AuthError::Unavailable(_) => {

@@ -11,7 +11,11 @@ use std::{
 use http::StatusCode;
 use parking_lot::Mutex;
 
-use crate::{api::error::ApiError, app::App, auth::Context, config::Limits};
+use crate::{
+    api::{error::ApiError, state::ApiState},
+    auth::Context,
+    config::Limits,
+};
 
 /// Maximum number of partly drained buckets to track. Beyond this an arbitrary bucket is dropped, which refills it.
 const BUCKETS: usize = 16 << 10;
@@ -23,7 +27,7 @@ pub struct CreateRate(Mutex<HashMap<String, Instant>>);
 impl CreateRate {
     /// Takes a token from the bucket of the caller's project, or fails with 429. Admins and services are exempt,
     /// because they act for many projects at once.
-    pub(super) fn check(app: &App, context: &Context) -> Result<(), ApiError> {
+    pub(super) fn check(app: &ApiState, context: &Context) -> Result<(), ApiError> {
         if context.is_admin || context.roles.iter().any(|role| role == "service") {
             return Ok(());
         }

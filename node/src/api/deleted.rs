@@ -10,16 +10,16 @@ use crate::{
         error::ApiError,
         images,
         list_query::{self, BadQuery},
+        state::ApiState,
         timestamp,
     },
-    app::App,
     auth::Context,
 };
 
 /// Returns one page of restorable images. The marker is a row number, because an image ID could not be resolved once
 /// its image is purged.
 pub(super) async fn list(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     query: Option<&str>,
 ) -> Result<Response, ApiError> {
@@ -48,7 +48,7 @@ pub(super) async fn list(
     images::large(app.memory.room(), answer.to_string().into_bytes())
 }
 
-fn shown(app: &App, image: &Image) -> Value {
+fn shown(app: &ApiState, image: &Image) -> Value {
     let kept_until = image
         .updated_at
         .plus(app.config.workers.reaper.keep_deleted);

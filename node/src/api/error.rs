@@ -7,14 +7,8 @@ use glimpse_store::StoreError;
 use http::{HeaderName, HeaderValue, StatusCode, header};
 
 use crate::{
-    api::{
-        attribute::Invalid, list_query::BadQuery, patch::BadPatch, placement::BadLocation,
-        precondition::Failed,
-    },
-    data::{manifests::ManifestError, pipeline::Broken, upload::UploadError},
+    api::{attribute::Invalid, list_query::BadQuery, precondition::Failed},
     http::range::{self, RangeError},
-    policy::image::Denied,
-    signatures,
 };
 
 /// The `Retry-After` value for 503 responses. It is long enough for an election to finish or a full queue to drain, and
@@ -38,7 +32,18 @@ pub struct ApiError {
     pub problem: Option<serde_json::Value>,
 }
 
+/// An error whose HTTP response may name the image that the request was about.
+pub trait ImageError {
+    /// Returns the response for the image with this id.
+    fn for_image(self, id: &str) -> ApiError;
+}
+
 impl ApiError {
+    /// Converts the error of a failed upload to the image `id`.
+    pub fn of_upload(error: impl ImageError, id: &str) -> Self {
+        error.for_image(id)
+    }
+
     /// Creates an error with a status and a message for the client.
     pub fn new(status: StatusCode, message: impl Into<String>) -> Self {
         Self {
@@ -121,21 +126,6 @@ impl ApiError {
         answer
     }
 
-    /// Converts the error of a failed upload to the image `id`.
-    pub fn of_upload(error: UploadError, id: &str) -> Self {
-        match error {
-            UploadError::Begin(RegistryError::Rejected(Rejection::ImageNotFound)) => {
-                Self::no_image(id)
-            }
-            UploadError::Begin(error) => error.into(),
-            UploadError::Quota(error) => error.into(),
-            UploadError::Broken(broken) => broken.into(),
-            UploadError::Gone => Self::new(StatusCode::GONE, error.to_string()),
-            UploadError::Abandoned => Self::conflict(error.to_string()),
-            UploadError::Unknown => Self::unavailable(error.to_string()),
-        }
-    }
-
     /// Converts an invalid range request for image data of `length` bytes.
     pub fn of_range(error: RangeError, length: u64) -> Self {
         match error {
@@ -169,33 +159,6 @@ impl ApiError {
     }
 }
 
-impl From<crate::edge::Failure> for ApiError {
-    fn from(failure: crate::edge::Failure) -> Self {
-        use crate::edge::Failure;
-        let message = failure.to_string();
-        match failure {
-            Failure::CutOff | Failure::Busy => Self::unavailable(message),
-            Failure::Silent => Self::new(StatusCode::GATEWAY_TIMEOUT, message),
-            Failure::Refused(status) if status.is_client_error() => Self::new(status, message),
-            Failure::Refused(StatusCode::NO_CONTENT) => Self::conflict("the image has no data"),
-            Failure::Unfit(_) => Self::conflict(message),
-            Failure::Mismatch(pause) => Self {
-                retry_after: Some(u32::try_from(pause.as_secs() + 1).unwrap_or(u32::MAX)),
-                ..Self::new(StatusCode::BAD_GATEWAY, message)
-            },
-            // Only log the cause, because it may contain internal addresses behind the edge.
-            Failure::Unreachable(_) => Self {
-                cause: message,
-                ..Self::new(
-                    StatusCode::BAD_GATEWAY,
-                    "the connection to the upstream has failed",
-                )
-            },
-            Failure::Refused(_) | Failure::Wrong(_) => Self::new(StatusCode::BAD_GATEWAY, message),
-        }
-    }
-}
-
 impl From<RegistryError> for ApiError {
     fn from(error: RegistryError) -> Self {
         match error {
@@ -218,27 +181,6 @@ impl From<RegistryError> for ApiError {
                 tracing::error!(error = %fault, "the registry failed");
                 Self::new(StatusCode::INTERNAL_SERVER_ERROR, "")
             }
-        }
-    }
-}
-
-impl From<crate::keystone::Error> for ApiError {
-    fn from(error: crate::keystone::Error) -> Self {
-        Self {
-            cause: error.to_string(),
-            ..Self::unavailable("The identity service cannot be asked; try again later")
-        }
-    }
-}
-
-impl From<signatures::Error> for ApiError {
-    fn from(error: signatures::Error) -> Self {
-        match error {
-            signatures::Error::Unusable(_) => Self::bad_request(error.to_string()),
-            signatures::Error::KeyManager(cause) => Self {
-                cause: cause.to_string(),
-                ..Self::unavailable("The key manager cannot be asked; try again later")
-            },
         }
     }
 }
@@ -309,56 +251,6 @@ impl From<StoreError> for ApiError {
     }
 }
 
-/// Converts the error of an upload whose data was incomplete or rejected.
-impl From<Broken> for ApiError {
-    fn from(broken: Broken) -> Self {
-        let status = match broken {
-            Broken::Store(error) => return error.into(),
-            Broken::Registry(error) => return error.into(),
-            Broken::WrongSize { .. }
-            | Broken::Cut { .. }
-            | Broken::NotSigned
-            | Broken::NotExpected => StatusCode::BAD_REQUEST,
-            Broken::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
-            Broken::Refused(_) => StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            Broken::Idle(_) => StatusCode::REQUEST_TIMEOUT,
-            Broken::Lost => StatusCode::GONE,
-            Broken::Fault(_) => StatusCode::INTERNAL_SERVER_ERROR,
-        };
-        Self::new(status, broken.to_string())
-    }
-}
-
-impl From<ManifestError> for ApiError {
-    fn from(error: ManifestError) -> Self {
-        match error {
-            ManifestError::Away
-            | ManifestError::Lost
-            | ManifestError::Differs
-            | ManifestError::Busy
-            | ManifestError::Missing
-            | ManifestError::Damaged
-            | ManifestError::Mismatch => Self::unavailable(error.to_string()),
-            // The details belong in the log, not in the response.
-            ManifestError::Cache(_) | ManifestError::Task(_) => {
-                Self::unavailable("the manifest of the image cannot be read now")
-            }
-        }
-    }
-}
-
-impl From<Denied> for ApiError {
-    fn from(denied: Denied) -> Self {
-        match denied {
-            Denied::NotFound => Self::not_found(""),
-            Denied::Forbidden(cause) => Self {
-                cause,
-                ..Self::forbidden("")
-            },
-        }
-    }
-}
-
 impl From<Invalid> for ApiError {
     fn from(invalid: Invalid) -> Self {
         let status = match &invalid {
@@ -376,50 +268,9 @@ impl From<Invalid> for ApiError {
     }
 }
 
-impl From<BadPatch> for ApiError {
-    fn from(bad: BadPatch) -> Self {
-        match bad {
-            BadPatch::Invalid(invalid) => invalid.into(),
-            BadPatch::MediaType => Self::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, bad.to_string())
-                .with_header(
-                    HeaderName::from_static("accept-patch"),
-                    HeaderValue::from_static(crate::api::patch::ACCEPT_PATCH),
-                ),
-            BadPatch::Malformed(_) => Self::bad_request(bad.to_string()),
-            BadPatch::Location(bad) => bad.into(),
-        }
-    }
-}
-
-impl From<BadLocation> for ApiError {
-    fn from(bad: BadLocation) -> Self {
-        let status = match &bad {
-            BadLocation::Form(_)
-            | BadLocation::Invalid
-            | BadLocation::Position
-            | BadLocation::Duplicate
-            | BadLocation::NotTheSame => StatusCode::BAD_REQUEST,
-            BadLocation::Hidden | BadLocation::Empty | BadLocation::Last => StatusCode::FORBIDDEN,
-            BadLocation::InUse | BadLocation::Status { .. } | BadLocation::Validation(_) => {
-                StatusCode::CONFLICT
-            }
-        };
-        Self::new(status, bad.to_string())
-    }
-}
-
 impl From<BadQuery> for ApiError {
     fn from(bad: BadQuery) -> Self {
         Self::bad_request(bad.to_string())
-    }
-}
-
-impl From<Failed> for ApiError {
-    fn from(_: Failed) -> Self {
-        Self::new(
-            StatusCode::PRECONDITION_FAILED,
-            "The record has changed: it is not in the state that the request's conditions ask for.",
-        )
     }
 }
 
@@ -609,40 +460,6 @@ mod tests {
             ApiError::from(RegistryError::Unavailable(Unavailable::NoLeader)).render(None);
         assert_eq!(response.status(), 503);
         assert_eq!(response.headers()[header::RETRY_AFTER], "2");
-    }
-
-    #[test]
-    fn every_503_says_when_to_come_back() {
-        let silent = || RegistryError::Unavailable(Unavailable::NoLeader);
-        for error in [
-            ApiError::busy("uploads"),
-            ApiError::from(silent()),
-            ApiError::from(StoreError::Denied("x".into())),
-            ApiError::from(Broken::Store(StoreError::Unavailable("x".into()))),
-            ApiError::from(Broken::Registry(silent())),
-            ApiError::of_upload(UploadError::Begin(silent()), "id"),
-            ApiError::of_upload(UploadError::Unknown, "id"),
-        ] {
-            assert_eq!(error.status, 503, "{error:?}");
-            assert_eq!(error.retry_after, Some(RETRY_AFTER_SECONDS), "{error:?}");
-        }
-    }
-
-    #[test]
-    fn an_error_has_one_status_on_whichever_way_it_comes() {
-        for rejection in [
-            Rejection::FormatsUnset,
-            Rejection::UploadLost,
-            Rejection::Protected,
-        ] {
-            let refused = || RegistryError::Rejected(rejection.clone());
-            let plain = ApiError::from(rejection.clone());
-            assert_eq!(ApiError::from(Broken::Registry(refused())), plain);
-            let begun = ApiError::of_upload(UploadError::Begin(refused()), "id");
-            assert_eq!(begun, plain);
-        }
-        let stored = ApiError::of_upload(Broken::Store(StoreError::Full).into(), "id");
-        assert_eq!(stored, ApiError::from(StoreError::Full));
     }
 
     #[test]

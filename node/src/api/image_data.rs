@@ -23,8 +23,8 @@ use crate::{
         delivery::Delivery,
         error::ApiError,
         images, precondition, staleness,
+        state::ApiState,
     },
-    app::{App, NamedStore},
     auth::Context,
     data::{
         chunk_use::ChunkUse,
@@ -40,8 +40,7 @@ use crate::{
     http::{conditional, range::Wanted},
     serve::Client,
     signatures::{self, Signature},
-    stores::healing,
-    stores::projects::entrust,
+    stores::{healing, named::NamedStore, projects::entrust},
 };
 
 /// Range requests up to this many bytes are treated as latency-sensitive reads. Larger ones are treated as bulk copies.
@@ -49,7 +48,7 @@ pub(super) const SMALL_PART: u64 = 8 << 20;
 
 /// `PUT /v2/images/{id}/file`
 pub(crate) async fn upload(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     id: &str,
     request: http::Request<Body>,
@@ -59,7 +58,7 @@ pub(crate) async fn upload(
 
 /// `PUT /v2/images/{id}/stage`: uploads data to the staging area for a later import.
 pub(crate) async fn stage(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     id: &str,
     request: http::Request<Body>,
@@ -75,7 +74,7 @@ pub(super) enum Target {
 }
 
 async fn receive(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     id: &str,
     request: http::Request<Body>,
@@ -93,7 +92,7 @@ async fn receive(
 
 /// Stores the request body as the image's data.
 pub(super) async fn take(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     id: &str,
     accepted: Accepted,
     body: Body,
@@ -137,7 +136,7 @@ pub(super) struct Accepted {
 /// Runs all upload checks that do not need the body. Their order matters, because it decides which error the client
 /// sees.
 pub(super) async fn accept_upload(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     id: &str,
     headers: &HeaderMap,
@@ -204,7 +203,7 @@ pub(super) async fn accept_upload(
 }
 
 /// Takes an upload permit, or fails with 503 if the node or the project is at its limit.
-pub(super) fn upload_slot(app: &App, context: &Context) -> Result<Slot, ApiError> {
+pub(super) fn upload_slot(app: &ApiState, context: &Context) -> Result<Slot, ApiError> {
     let slot = app.upload_slots.take(context.project_id.as_deref());
     slot.map_err(|taken| {
         app.metrics.refuse_upload("slots");
@@ -217,7 +216,7 @@ pub(super) fn upload_slot(app: &App, context: &Context) -> Result<Slot, ApiError
 
 /// `GET` and `HEAD /v2/images/{id}/file`
 pub(crate) async fn download(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     id: &str,
     request: http::Request<Body>,
@@ -267,7 +266,9 @@ pub(crate) async fn download(
     })?;
     let mut response = answer(app, context, &image, names, &prefer, &request, slot).await?;
     if let Some(ticket) = ticket {
-        response.headers_mut().insert(tickets::HEADER, ticket);
+        response
+            .headers_mut()
+            .insert(crate::data::tickets::HEADER, ticket);
     }
     Ok(age.told(response))
 }
@@ -284,7 +285,7 @@ pub(super) fn check_not_withheld(context: &Context, image: &Image) -> Result<(),
 }
 
 /// Takes a download permit, or fails with 503 if the node or the project is at its limit.
-pub(super) fn download_slot(app: &App, context: &Context) -> Result<Slot, ApiError> {
+pub(super) fn download_slot(app: &ApiState, context: &Context) -> Result<Slot, ApiError> {
     app.download_slots
         .take(context.project_id.as_deref())
         .map_err(|taken| {
@@ -297,7 +298,7 @@ pub(super) fn download_slot(app: &App, context: &Context) -> Result<Slot, ApiErr
 }
 
 /// Logs a download by a member project that has rejected the image. Such downloads are allowed, as in Glance.
-fn note_rejected(app: &App, context: &Context, image: &Image) -> Result<(), ApiError> {
+fn note_rejected(app: &ApiState, context: &Context, image: &Image) -> Result<(), ApiError> {
     let Some(project) = context.project_id.as_deref() else {
         return Ok(());
     };
@@ -313,7 +314,7 @@ fn note_rejected(app: &App, context: &Context, image: &Image) -> Result<(), ApiE
 
 /// Builds the response to an authorized download, honouring its conditional and range headers.
 async fn answer(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     image: &Image,
     names: Names,
@@ -351,7 +352,7 @@ async fn answer(
     } else if let Some(body) = straight(app, &locations, &part, &chunks).await {
         Body::new(body.holding(slot))
     } else {
-        let mut body = ChunkBody::new(
+        let mut body = ChunkBody::from_plane(
             Arc::clone(app),
             names,
             locations,
@@ -374,7 +375,7 @@ async fn answer(
 }
 
 /// Counts a download whose first chunk cannot be read and returns its 503 error.
-pub(super) fn unreadable(app: &App, error: &glimpse_cache::Error) -> ApiError {
+pub(super) fn unreadable(app: &ApiState, error: &glimpse_cache::Error) -> ApiError {
     let no_room = *error == glimpse_cache::Error::NoRoom;
     app.metrics
         .refuse_download(if no_room { "cache" } else { "unreadable" });
@@ -384,14 +385,14 @@ pub(super) fn unreadable(app: &App, error: &glimpse_cache::Error) -> ApiError {
 /// Starts streaming a range directly from a trusted store. Returns `None` if the first location is not trusted or the
 /// read fails, so that the caller can try other locations.
 async fn straight(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     locations: &Locations,
     part: &Range<u64>,
     chunks: &Arc<ChunkUse>,
 ) -> Option<StraightBody> {
     let (place, image) = (locations.trusted()?, locations.image());
-    let (ours, chunks) = (Arc::clone(app), Arc::clone(chunks));
-    let body = StraightBody::begin(ours, image, place, part.clone(), chunks).await;
+    let (ours, chunks) = (Arc::clone(&app.plane), Arc::clone(chunks));
+    let body = StraightBody::open(ours, image, place, part.clone(), chunks).await;
     let told = body.inspect_err(|error| {
         if app.data.said.first(image, "reading failed") {
             tracing::warn!(image.id = %image, store = place.name, %error, "a trusted store does not give an image");
@@ -402,7 +403,7 @@ async fn straight(
 
 /// Looks up an image and checks that the caller passes every policy rule in `rules`.
 pub(super) async fn find(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     id: &str,
     rules: &[&str],
@@ -412,7 +413,7 @@ pub(super) async fn find(
     Ok(image)
 }
 
-fn check(app: &App, context: &Context, image: &Image, rules: &[&str]) -> Result<(), ApiError> {
+fn check(app: &ApiState, context: &Context, image: &Image, rules: &[&str]) -> Result<(), ApiError> {
     for rule in rules {
         authorize::check(&app.policy, rule, context, image)?;
     }
@@ -432,7 +433,7 @@ fn is_octet_stream(headers: &HeaderMap) -> bool {
 }
 
 /// Returns the store named by `x-image-meta-store`, or the default store.
-fn target_store(app: &App, headers: &HeaderMap) -> Result<NamedStore, ApiError> {
+fn target_store(app: &ApiState, headers: &HeaderMap) -> Result<NamedStore, ApiError> {
     let name = match headers.get("x-image-meta-store") {
         Some(value) => String::from_utf8_lossy(value.as_bytes()).into_owned(),
         None => app.stores.default.clone(),
@@ -504,7 +505,12 @@ fn preferred_stores(query: &str) -> Vec<String> {
 }
 
 /// Rejects a request whose body has not been read. The body is drained unless the client is waiting for `100 Continue`.
-pub(super) fn unread(app: &App, error: ApiError, body: Body, expects_continue: bool) -> ApiError {
+pub(super) fn unread(
+    app: &ApiState,
+    error: ApiError,
+    body: Body,
+    expects_continue: bool,
+) -> ApiError {
     if !expects_continue {
         upload::drain(app, body);
     }

@@ -10,8 +10,7 @@ use glimpse_registry::{
 };
 
 use crate::{
-    api::{attribute::LAST_IMPORT_ERROR, authorize, timestamp},
-    app::App,
+    api::{attribute::LAST_IMPORT_ERROR, authorize, state::ApiState, timestamp},
     auth::Context,
     outbound::without_credentials,
     policy::protection::Action,
@@ -39,7 +38,7 @@ pub(super) fn most_bytes(attributes: &Attributes) -> usize {
 }
 
 /// Appends the image as JSON, omitting what the caller may not see.
-pub(super) fn write(out: &mut Vec<u8>, app: &App, context: &Context, image: &Image) {
+pub(super) fn write(out: &mut Vec<u8>, app: &ApiState, context: &Context, image: &Image) {
     let attributes = &image.attributes;
     let mut id = [0; uuid::fmt::Hyphenated::LENGTH];
     let id = uuid::Uuid::from_bytes(image.id.0)
@@ -158,7 +157,7 @@ fn imports(out: &mut Vec<u8>, context: &Context, image: &Image, import: &Import)
 
 /// Appends `stores`, `direct_url` and `locations` if the caller may see them. Only admins see the locations of a
 /// deactivated image.
-fn locations(out: &mut Vec<u8>, app: &App, context: &Context, image: &Image) {
+fn locations(out: &mut Vec<u8>, app: &ApiState, context: &Context, image: &Image) {
     let withheld = image.status == Status::Deactivated && !context.is_admin;
     let sorted;
     let locations: &[Location] = if withheld {
@@ -199,13 +198,13 @@ fn locations(out: &mut Vec<u8>, app: &App, context: &Context, image: &Image) {
 }
 
 /// Sorts locations as clients see them: highest store weight first, equal weights in stored order.
-pub(super) fn by_weight(app: &App, mut locations: Vec<Location>) -> Vec<Location> {
+pub(super) fn by_weight(app: &ApiState, mut locations: Vec<Location>) -> Vec<Location> {
     locations.sort_by_key(|location| rank(app, location));
     locations
 }
 
 /// Returns a location's sort key. A store that is not configured has weight 0.
-fn rank(app: &App, location: &Location) -> Reverse<i64> {
+fn rank(app: &ApiState, location: &Location) -> Reverse<i64> {
     let store = app.stores.get(&location.store);
     Reverse(store.map_or(0, |store| store.weight))
 }

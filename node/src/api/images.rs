@@ -31,8 +31,8 @@ use crate::{
         placement::{LocationChange, Placement},
         precondition::{self, Read},
         protection, stage_host, staleness,
+        state::ApiState,
     },
-    app::App,
     auth::{self, Context},
     policy::{self, image::check_project},
     stores::healing,
@@ -65,7 +65,10 @@ impl Turns {
 }
 
 /// Waits for a lock or permit, or fails with 503 after `limits.turn_timeout`.
-pub(super) async fn turn<T>(app: &App, waiting: impl Future<Output = T>) -> Result<T, ApiError> {
+pub(super) async fn turn<T>(
+    app: &ApiState,
+    waiting: impl Future<Output = T>,
+) -> Result<T, ApiError> {
     match timeout(app.config.limits.turn_timeout, waiting).await {
         Ok(turn) => Ok(turn),
         Err(_) => {
@@ -80,7 +83,7 @@ const STORE_IDS: HeaderName = HeaderName::from_static("openstack-image-store-ids
 
 /// `POST /v2/images`. `base` is the base URL for the `Location` header.
 pub(super) async fn create(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     request: Request<Body>,
     base: &str,
@@ -115,7 +118,7 @@ pub(super) async fn create(
 
 /// Creates a queued image from client-supplied attributes. Also returns the memory reserved for the response.
 pub(super) async fn make(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     members: &Map<String, Value>,
 ) -> Result<(Image, Room), ApiError> {
@@ -143,7 +146,11 @@ pub(super) async fn make(
     }
 }
 
-fn may_create(app: &App, context: &Context, new: &new_image::NewImage) -> Result<(), ApiError> {
+fn may_create(
+    app: &ApiState,
+    context: &Context,
+    new: &new_image::NewImage,
+) -> Result<(), ApiError> {
     let owner = new.attributes.owner.as_deref();
     let visibility = new.visibility.unwrap_or(Visibility::Private);
     policy::image::check_create(&app.policy, context, owner, visibility).map_err(|denied| {
@@ -173,7 +180,7 @@ pub(super) async fn list(
     )?;
     check_project(&app.policy, "get_images", &context)?;
     protection::blind(&app.policy, &context, &mut listing.query.filters);
-    list_query::apply_name_match(&mut listing.query, app.config.api.name_match);
+    crate::config::sections::api::apply_name_match(&mut listing.query, app.config.api.name_match);
     if listing.is_cheap() {
         let (view, age) = staleness::read(app, headers).await?;
         return Ok(age.told(page(app, &context, &view, &listing)?));
@@ -205,7 +212,7 @@ pub(super) async fn blocking<T: Send + 'static>(
 
 /// Builds one page of the image list as JSON. If the images are large, the page ends early with a `next` link.
 fn page(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     view: &View,
     listing: &Listing,
@@ -252,7 +259,7 @@ fn page(
 
 /// `GET /v2/images/{id}`
 pub(super) async fn show(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     id: &str,
     headers: &HeaderMap,
@@ -281,7 +288,7 @@ pub(super) async fn show(
 /// `PATCH /v2/images/{id}`. Applies the patch to the record as read, and retries on a version conflict so that no
 /// update is lost. The client's preconditions are checked again on each attempt.
 pub(super) async fn update(
-    app: &App,
+    app: &ApiState,
     turns: &Turns,
     context: &Context,
     id: &str,
@@ -362,7 +369,7 @@ pub(super) async fn update(
 }
 
 fn may_change(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     image: &Image,
     change: &Change,
@@ -398,7 +405,7 @@ fn may_change(
 
 /// `DELETE /v2/images/{id}`
 pub(super) async fn delete(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     id: &str,
     headers: &HeaderMap,
@@ -466,7 +473,11 @@ pub(super) async fn delete(
 }
 
 /// Returns the up-to-date record of the image in the path. Fails with 404 unless it is visible to the caller.
-pub(super) async fn find(app: &App, context: &Context, id: &str) -> Result<Arc<Image>, ApiError> {
+pub(super) async fn find(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+) -> Result<Arc<Image>, ApiError> {
     let now = app.registry.confirm().await?;
     let image = match near(app, context, id) {
         Some(image) => image,
@@ -477,14 +488,14 @@ pub(super) async fn find(app: &App, context: &Context, id: &str) -> Result<Arc<I
 
 /// Returns this node's copy of an image if it is visible regardless of membership. Unlike taking a registry view, this
 /// costs writers nothing. `None` is inconclusive, because members are stored separately from the record.
-fn near(app: &App, context: &Context, id: &str) -> Option<Arc<Image>> {
+fn near(app: &ApiState, context: &Context, id: &str) -> Option<Arc<Image>> {
     let image = app.registry.image_local(id.parse().ok()?).ok()??;
     authorize::sees_without_members(context, &image).then_some(image)
 }
 
 /// Authorizes and applies `changes` to a copy of the image's attributes and data, and reserves memory for the response.
 async fn changed(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     headers: &HeaderMap,
     image: &Image,
@@ -534,7 +545,7 @@ async fn changed(
 
 /// Reserves memory for the response to a write. This is done before the write, so that a client rejected for lack of
 /// memory can safely retry.
-fn room_for(app: &App, attributes: &Attributes) -> Result<Room, ApiError> {
+fn room_for(app: &ApiState, attributes: &Attributes) -> Result<Room, ApiError> {
     let mut room = app.memory.room();
     room.resize(image_view::most_bytes(attributes))?;
     Ok(room)
@@ -542,7 +553,7 @@ fn room_for(app: &App, attributes: &Attributes) -> Result<Room, ApiError> {
 
 /// Builds a 200 response with the image and its `ETag`.
 fn show_response(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     image: &Image,
     room: Room,

@@ -18,10 +18,9 @@ use http::{HeaderMap, Method, Request, StatusCode};
 use serde_json::{Map, Value, json};
 
 use crate::{
-    api::{authorize, body, error::ApiError, images, precondition, stage_host},
-    app::App,
+    api::{authorize, body, error::ApiError, images, precondition, stage_host, state::ApiState},
     auth::{self, Context},
-    jobs::Caller,
+    data::imports::Caller,
     signatures,
     stores::projects::entrust,
 };
@@ -45,7 +44,7 @@ pub(super) struct Asked {
 
 /// `POST .../import`
 pub(super) async fn start(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     id: &str,
     request: Request<Body>,
@@ -91,7 +90,7 @@ pub(super) async fn start(
 
 /// Fails with 413 if the image's owner already exceeds its unified storage limit in Keystone. As in Glance, this comes
 /// before the other checks on the image.
-async fn check_limit(app: &App, image: &Image) -> Result<(), ApiError> {
+async fn check_limit(app: &ApiState, image: &Image) -> Result<(), ApiError> {
     let owner = image.attributes.owner.as_deref();
     let (Some(owner), true) = (owner, app.config.limits.unified) else {
         return Ok(());
@@ -113,7 +112,7 @@ async fn check_limit(app: &App, image: &Image) -> Result<(), ApiError> {
 }
 
 /// Checks a `web-download` URI against the outbound filter. Every rejection gives the same 400, whatever the reason.
-pub(super) async fn check_uri(app: &App, uri: &str) -> Result<(), ApiError> {
+pub(super) async fn check_uri(app: &ApiState, uri: &str) -> Result<(), ApiError> {
     app.outbound.check(uri).await.map_err(|refused| ApiError {
         cause: refused.to_string(),
         ..ApiError::bad_request("URI for web-download does not pass filtering")
@@ -136,7 +135,7 @@ pub(super) struct Making {
 
 /// Creates an import task and wakes the job runner.
 pub(super) async fn begin(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     image: &Image,
     making: Making,
@@ -208,7 +207,7 @@ pub(super) async fn begin(
 }
 
 /// Parses an import request. Unknown keys are ignored and not stored.
-fn parse(app: &App, body: &Value) -> Result<Asked, ApiError> {
+fn parse(app: &ApiState, body: &Value) -> Result<Asked, ApiError> {
     let bad = |text: &str| Err(ApiError::bad_request(text));
     let Some(method) = body.get("method") else {
         return bad("Import request requires a 'method' field.");
@@ -382,7 +381,7 @@ fn check_state(image: &Image, source: &Source) -> Result<(), ApiError> {
 
 /// Fails with 409 if another task holds an unexpired import lock on the image. The registry makes the final decision
 /// when the task is created.
-fn check_lock(app: &App, image: &Image) -> Result<(), ApiError> {
+fn check_lock(app: &ApiState, image: &Image) -> Result<(), ApiError> {
     let Some(holder) = image.import.as_ref().and_then(|import| import.task) else {
         return Ok(());
     };
@@ -398,7 +397,7 @@ fn check_lock(app: &App, image: &Image) -> Result<(), ApiError> {
 
 /// Returns the stores to import into, or `None` if there is nothing to do.
 fn targets(
-    app: &App,
+    app: &ApiState,
     image: &Image,
     asked: &Asked,
     headers: &HeaderMap,

@@ -5,18 +5,18 @@ use axum::response::Response;
 use serde_json::{Map, Value, json};
 
 use crate::{
-    api::{error::ApiError, images},
-    app::{App, NamedStore},
+    api::{error::ApiError, images, state::ApiState},
     auth::Context,
     policy::image::check_project,
     quotas,
+    stores::named::NamedStore,
 };
 
 /// The I/O size in bytes that `/v2/info/stores/detail` reports for `file` stores.
 const FILE_CHUNK_BYTES: u64 = 1 << 20;
 
 /// `GET /v2/info/import`
-pub(super) fn import(app: &App) -> Response {
+pub(super) fn import(app: &ApiState) -> Response {
     let methods = json!({
         "import-methods": {
             "description": "Import methods available.",
@@ -28,7 +28,7 @@ pub(super) fn import(app: &App) -> Response {
 }
 
 /// `GET /v2/info/usage`: the usage and limits of the caller's project. Empty unless unified limits are enabled.
-pub(super) async fn usage(app: &App, context: &Context) -> Result<Response, ApiError> {
+pub(super) async fn usage(app: &ApiState, context: &Context) -> Result<Response, ApiError> {
     let project = context.project_id.as_deref();
     let mut shown = Map::new();
     if let Some(project) = project.filter(|project| !project.is_empty())
@@ -50,12 +50,12 @@ pub(super) async fn usage(app: &App, context: &Context) -> Result<Response, ApiE
 }
 
 /// `GET /v2/info/stores`
-pub(super) fn stores(app: &App) -> Response {
+pub(super) fn stores(app: &ApiState) -> Response {
     answer(configured_stores(app).map(|store| brief(app, store)))
 }
 
 /// `GET /v2/info/stores/detail`
-pub(super) fn stores_detail(app: &App, context: &Context) -> Result<Response, ApiError> {
+pub(super) fn stores_detail(app: &ApiState, context: &Context) -> Result<Response, ApiError> {
     check_project(&app.policy, "stores_info_detail", context)?;
     Ok(answer(configured_stores(app).map(|store| {
         let mut shown = brief(app, store);
@@ -67,7 +67,7 @@ pub(super) fn stores_detail(app: &App, context: &Context) -> Result<Response, Ap
 }
 
 /// Returns the stores in configuration order, which is how Glance lists them.
-pub(super) fn configured_stores(app: &App) -> impl Iterator<Item = &NamedStore> {
+pub(super) fn configured_stores(app: &ApiState) -> impl Iterator<Item = &NamedStore> {
     let configured = &app.config.stores;
     let mut stores: Vec<&NamedStore> = app.stores.by_name.values().collect();
     stores.sort_by_key(|store| {
@@ -83,7 +83,7 @@ fn answer(stores: impl Iterator<Item = Map<String, Value>>) -> Response {
     images::json(json!({ "stores": stores }).to_string())
 }
 
-fn brief(app: &App, store: &NamedStore) -> Map<String, Value> {
+fn brief(app: &ApiState, store: &NamedStore) -> Map<String, Value> {
     let mut shown = Map::new();
     shown.insert("id".into(), store.name.as_str().into());
     if !store.description.is_empty() {
@@ -99,7 +99,7 @@ fn brief(app: &App, store: &NamedStore) -> Map<String, Value> {
 }
 
 /// Returns a store's driver options, excluding secrets.
-fn properties(app: &App, store: &NamedStore) -> Value {
+fn properties(app: &ApiState, store: &NamedStore) -> Value {
     let configured = app
         .config
         .stores

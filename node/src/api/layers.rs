@@ -6,7 +6,7 @@ use std::{borrow::Cow, panic::AssertUnwindSafe, sync::Arc};
 use axum::{body::Body, response::Response};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 use percent_encoding::percent_decode_str;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -23,22 +23,21 @@ use crate::{
         openapi, resumable,
         router::{self, Resource},
         schemas::Schemas,
+        state::ApiState,
         versions::{self, Asked, Offer},
     },
-    app::App,
     auth::Call,
     data::chunk_use::ChunkUse,
+    http::request_id::{REQUEST_ID, adopted, generated},
     metrics::Metrics,
     serve::{Client, Service},
     telemetry::{self, AccessLog},
 };
 
-pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-openstack-request-id");
-
 /// A node's Image API service.
 pub struct Api {
     /// The node's shared state.
-    pub(super) app: Arc<App>,
+    pub(super) app: Arc<ApiState>,
     /// The schema documents.
     pub(super) schemas: Schemas,
     /// The OpenAPI document.
@@ -55,7 +54,7 @@ pub struct Api {
 
 impl Api {
     /// Creates the API service for a node.
-    pub fn new(app: Arc<App>) -> Self {
+    pub fn from_state(app: Arc<ApiState>) -> Self {
         let schemas = Schemas::new(&app.config.image_format);
         let turns = Turns::new();
         let pages = app.config.limits.concurrent_pages;
@@ -245,9 +244,9 @@ fn note_refusal(line: &Line, error: &ApiError) {
     tracing::debug!(
         request.id = line.id.to_str().unwrap_or_default(),
         http.route = line.route,
-        user.id = caller.and_then(|caller| caller.user_id.as_deref()),
-        project.id = caller.and_then(|caller| caller.project_id.as_deref()),
-        roles = caller.map(|caller| caller.roles.join(",")),
+        user.id = caller.and_then(|caller| caller.user_id()),
+        project.id = caller.and_then(|caller| caller.project_id()),
+        roles = caller.map(|caller| caller.roles()),
         http.status = error.status.as_u16(),
         cause = match error.cause.as_str() {
             "" => &error.message,
@@ -368,39 +367,10 @@ async fn answer(
                 Some(Resource::Events) => Arc::default(),
                 _ => caller::identify(&api.app, &call).await?,
             };
-            line.caller = Some(Arc::clone(&context));
+            line.caller = Some(context.clone());
             router::call(api, context, resource, request).await
         }
     }
-}
-
-/// Returns the client's request ID, prefixed with `req-` if necessary, or a new ID if the client sent none.
-pub(crate) fn adopted(sent: Option<&HeaderValue>, limit: usize) -> Result<HeaderValue, ApiError> {
-    let text = sent.and_then(|value| value.to_str().ok());
-    let Some(text) = text.filter(|text| !text.trim().is_empty()) else {
-        return Ok(generated());
-    };
-    if text.len() > limit {
-        return Err(ApiError::new(
-            StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
-            format!("The request id is longer than {limit} characters."),
-        ));
-    }
-    if text.starts_with("req-") {
-        // Copy the value, because a clone would keep the whole read buffer alive.
-        return Ok(HeaderValue::from_bytes(text.as_bytes()).unwrap_or_else(|_| generated()));
-    }
-    Ok(HeaderValue::try_from(format!("req-{text}")).unwrap_or_else(|_| generated()))
-}
-
-/// Generates a request ID: `req-` followed by a random UUID.
-fn generated() -> HeaderValue {
-    let mut text = *b"req-00000000-0000-0000-0000-000000000000";
-    let id = uuid::Builder::from_random_bytes(rand::random()).into_uuid();
-    if let Some(place) = text.last_chunk_mut::<{ uuid::fmt::Hyphenated::LENGTH }>() {
-        id.hyphenated().encode_lower(place);
-    }
-    HeaderValue::from_bytes(&text).unwrap_or(HeaderValue::from_static("req-"))
 }
 
 #[cfg(test)]

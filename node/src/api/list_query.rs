@@ -11,10 +11,7 @@ use glimpse_registry::{
 };
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, utf8_percent_encode};
 
-use crate::{
-    api::timestamp,
-    config::{Limits, NameMatch},
-};
+use crate::api::timestamp;
 
 /// The reason a query string is rejected with 400.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -84,10 +81,15 @@ pub(super) struct Listing {
 }
 
 /// Parses the query string of an image list request.
-pub(super) fn parse(query: &str, scope: Scope, limits: &Limits) -> Result<Listing, BadQuery> {
+pub(super) fn parse(
+    query: &str,
+    scope: Scope,
+    limits: impl Into<PageLimits>,
+) -> Result<Listing, BadQuery> {
+    let limits = limits.into();
     let mut parameters = decode(query)?;
     let mut marker = None;
-    let mut limit = limits.limit_param_default;
+    let mut limit = limits.default_images;
     let mut member = MemberFilter::Only(MemberStatus::Accepted);
     let mut visibility = VisibilityFilter::Default;
     let mut hidden = false;
@@ -142,8 +144,8 @@ pub(super) fn parse(query: &str, scope: Scope, limits: &Limits) -> Result<Listin
         filters: filters.finish(),
         sort,
         marker,
-        limit: limit.min(limits.api_limit_max),
-        weight: limits.page_bytes,
+        limit: limit.min(limits.max_images),
+        weight: limits.max_bytes,
     };
     parameters.retain(|(name, _)| name != "marker");
     Ok(Listing { query, parameters })
@@ -151,23 +153,13 @@ pub(super) fn parse(query: &str, scope: Scope, limits: &Limits) -> Result<Listin
 
 /// Builds the query for an image set defined in the configuration. It matches the active images that an admin would
 /// find with that query string.
-pub(crate) fn of_set(set: &str, limits: &Limits) -> Result<ListQuery, BadQuery> {
-    let whole = format!("limit={}&{set}", limits.api_limit_max);
+pub(crate) fn of_set(set: &str, limits: impl Into<PageLimits>) -> Result<ListQuery, BadQuery> {
+    let limits = limits.into();
+    let whole = format!("limit={}&{set}", limits.max_images);
     let mut query = parse(&whole, Scope::Admin { project: None }, limits)?.query;
     query.filters.push(Filter::Status(vec![Status::Active]));
     (query.marker, query.weight) = (None, usize::MAX);
     Ok(query)
-}
-
-/// Applies the `api.name_match` comparison mode to a query's name filter.
-pub(crate) fn apply_name_match(query: &mut ListQuery, name_match: NameMatch) {
-    for filter in &mut query.filters {
-        if name_match == NameMatch::Mysql
-            && let Filter::Text(TextColumn::Name, names) = filter
-        {
-            *filter = Filter::CollatedName(std::mem::take(names));
-        }
-    }
 }
 
 /// Maximum page size, and maximum number of filter values, for a query to count as cheap.
@@ -616,6 +608,17 @@ fn time(name: &'static str, column: TimeColumn, value: &str) -> Result<Option<Fi
             Comparison::Lt | Comparison::Lte | Comparison::Eq => Some(Filter::Nothing),
         },
     })
+}
+
+/// The configured limits on one page of a list.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PageLimits {
+    /// The number of images if the query has no `limit`.
+    pub(crate) default_images: usize,
+    /// The largest number of images.
+    pub(crate) max_images: usize,
+    /// The largest size of the images' records.
+    pub(crate) max_bytes: usize,
 }
 
 #[cfg(test)]

@@ -5,12 +5,12 @@ use proptest::prelude::*;
 use super::*;
 
 fn read(query: &str) -> Result<Listing, BadQuery> {
-    let limits = Limits {
-        limit_param_default: 25,
-        api_limit_max: 1000,
-        ..Limits::default()
+    let limits = PageLimits {
+        default_images: 25,
+        max_images: 1000,
+        max_bytes: usize::MAX,
     };
-    parse(query, Scope::Anonymous, &limits)
+    parse(query, Scope::Anonymous, limits)
 }
 
 fn query(text: &str) -> ListQuery {

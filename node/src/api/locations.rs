@@ -21,15 +21,19 @@ use crate::{
         namer::Namer,
         placement::BadLocation,
         precondition,
+        state::ApiState,
     },
-    app::App,
     auth::Context,
     data::{hashes::Algorithm, learn, objects, references},
     outbound::without_credentials,
 };
 
 /// `GET /v2/images/{id}/locations`
-pub(super) async fn list(app: &App, context: &Context, id: &str) -> Result<Response, ApiError> {
+pub(super) async fn list(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+) -> Result<Response, ApiError> {
     let image = images::find(app, context, id).await?;
     authorize::check(&app.policy, "fetch_image_location", context, &image)?;
     let withheld = image.status == Status::Deactivated && !context.is_admin;
@@ -47,7 +51,7 @@ pub(super) async fn list(app: &App, context: &Context, id: &str) -> Result<Respo
 
 /// `POST /v2/images/{id}/locations`: creates a task that adds the location (see `jobs/locate.rs`).
 pub(super) async fn add(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     id: &str,
     request: Request<Body>,
@@ -161,7 +165,7 @@ fn hash(members: &Map<String, Value>) -> Result<Option<(String, String)>, String
 
 /// `DELETE /v2/stores/{store}/{id}`: removes the copy in that store, unless it is the last one.
 pub(super) async fn remove_from_store(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     store: &str,
     id: &str,

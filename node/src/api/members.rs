@@ -16,9 +16,10 @@ use crate::{
         attribute, authorize, body,
         error::ApiError,
         image_view::{separated, string},
-        images, precondition, timestamp,
+        images, precondition,
+        state::ApiState,
+        timestamp,
     },
-    app::App,
     auth::Context,
 };
 
@@ -26,7 +27,11 @@ use crate::{
 const MEMBER_LENGTH: usize = 255;
 
 /// `GET .../members`
-pub(super) async fn list(app: &App, context: &Context, id: &str) -> Result<Response, ApiError> {
+pub(super) async fn list(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+) -> Result<Response, ApiError> {
     let view = app.registry.read().await?;
     let image = authorize::find(&view, context, id)?;
     shared(app, context, &image)?;
@@ -44,7 +49,7 @@ pub(super) async fn list(app: &App, context: &Context, id: &str) -> Result<Respo
 
 /// `POST .../members`
 pub(super) async fn create(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     id: &str,
     request: Request<Body>,
@@ -88,7 +93,7 @@ pub(super) async fn create(
 
 /// `GET .../members/{member}`. A denial is reported as 404 rather than 403.
 pub(super) async fn show(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     id: &str,
     member: &str,
@@ -106,7 +111,7 @@ pub(super) async fn show(
 
 /// `PUT .../members/{member}`
 pub(super) async fn update(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     id: &str,
     member: &str,
@@ -135,7 +140,7 @@ pub(super) async fn update(
 
 /// `DELETE .../members/{member}`
 pub(super) async fn delete(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     id: &str,
     member: &str,
@@ -151,7 +156,7 @@ pub(super) async fn delete(
 
 /// Looks up a shared image and checks that it has this member and that the caller may see the member.
 async fn existing(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     id: &str,
     member: &str,
@@ -166,7 +171,7 @@ async fn existing(
 }
 
 fn look_up(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     view: &View,
     image: &Image,
@@ -187,7 +192,7 @@ fn look_up(
 
 /// Whether the caller sees a member. The owner and admins see all members, and any other project
 /// only itself. As in Glance, `get_member` can narrow this but not widen it.
-fn sees(app: &App, context: &Context, image: &Image, member: &str) -> bool {
+fn sees(app: &ApiState, context: &Context, image: &Image, member: &str) -> bool {
     let is_involved = context.project_id.as_deref().is_some_and(|project| {
         project == member || image.attributes.owner.as_deref() == Some(project)
     });
@@ -197,7 +202,7 @@ fn sees(app: &App, context: &Context, image: &Image, member: &str) -> bool {
 
 /// Fails with 403 unless the image is shared. `get_image` is checked first, so that the error reveals nothing about an
 /// image that the caller may not see.
-fn shared(app: &App, context: &Context, image: &Image) -> Result<(), ApiError> {
+fn shared(app: &ApiState, context: &Context, image: &Image) -> Result<(), ApiError> {
     authorize::check(&app.policy, "get_image", context, image)?;
     if image.attributes.visibility == Visibility::Shared {
         Ok(())
@@ -208,7 +213,7 @@ fn shared(app: &App, context: &Context, image: &Image) -> Result<(), ApiError> {
 
 /// Reads a JSON object from the request body and returns its string field `name`.
 async fn text(
-    app: &App,
+    app: &ApiState,
     request: Request<Body>,
     name: &str,
     expected: &str,

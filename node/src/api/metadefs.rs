@@ -29,8 +29,8 @@ use crate::{
         layers::Api,
         precondition::{self, Read},
         router::Resource,
+        state::ApiState,
     },
-    app::App,
     auth::Context,
     policy::{
         image::Denied,
@@ -112,7 +112,7 @@ fn kind(part: &str) -> Kind {
 }
 
 /// `GET /v2/metadefs/resource_types`
-async fn resource_types(app: &App, context: &Context) -> Result<Response, ApiError> {
+async fn resource_types(app: &ApiState, context: &Context) -> Result<Response, ApiError> {
     check_project(&app.policy, "list_metadef_resource_types", context)?;
     let types = app.registry.read().await?.resource_types()?;
     let types: Value = types.iter().map(render::resource_type).collect();
@@ -120,7 +120,11 @@ async fn resource_types(app: &App, context: &Context) -> Result<Response, ApiErr
 }
 
 /// Looks up a namespace that is visible to the caller, and returns it with the registry view it was read from.
-async fn find(app: &App, context: &Context, name: &str) -> Result<(View, Namespace), ApiError> {
+async fn find(
+    app: &ApiState,
+    context: &Context,
+    name: &str,
+) -> Result<(View, Namespace), ApiError> {
     let view = app.registry.read().await?;
     match view.namespace(name)? {
         Some(namespace) if metadef::is_visible(context, &namespace) => Ok((view, namespace)),
@@ -129,7 +133,12 @@ async fn find(app: &App, context: &Context, name: &str) -> Result<(View, Namespa
 }
 
 /// Checks a policy rule against a namespace.
-fn check(app: &App, rule: &str, context: &Context, namespace: &Namespace) -> Result<(), ApiError> {
+fn check(
+    app: &ApiState,
+    rule: &str,
+    context: &Context,
+    namespace: &Namespace,
+) -> Result<(), ApiError> {
     metadef::check(&app.policy, rule, context, namespace).map_err(|denied| match denied {
         Denied::NotFound => no_namespace(&namespace.attributes.name),
         Denied::Forbidden(_) => denied.into(),
@@ -158,7 +167,7 @@ fn refused(error: RegistryError, namespace: &str) -> ApiError {
     error.into()
 }
 
-fn bounds(app: &App) -> MetadefBounds {
+fn bounds(app: &ApiState) -> MetadefBounds {
     let limits = &app.config.limits;
     MetadefBounds {
         namespaces: limits.metadef_namespaces,
@@ -169,13 +178,13 @@ fn bounds(app: &App) -> MetadefBounds {
 }
 
 /// Builds a 200 JSON response.
-fn answer_json(app: &App, value: &Value) -> Result<Response, ApiError> {
+fn answer_json(app: &ApiState, value: &Value) -> Result<Response, ApiError> {
     images::large(app.memory.room(), value.to_string().into_bytes())
 }
 
 /// Builds a 200 response for a versioned record, or a 304 if the client's copy is current.
 fn answer_record(
-    app: &App,
+    app: &ApiState,
     headers: &HeaderMap,
     version: u64,
     value: &Value,

@@ -47,6 +47,7 @@ mod schema_check;
 mod schemas;
 mod stage_host;
 mod staleness;
+pub mod state;
 mod tags;
 mod task_view;
 mod tasks;

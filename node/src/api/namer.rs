@@ -10,10 +10,7 @@ use glimpse_registry::{
 };
 use glimpse_store::Located;
 
-use crate::{
-    app::{App, NamedStore},
-    auth::Context,
-};
+use crate::{api::state::ApiState, auth::Context, stores::named::NamedStore};
 
 /// Length of an image ID in characters. The names of an image's segments start with its ID.
 const ID: usize = 36;
@@ -44,7 +41,7 @@ impl<'a> Namer<'a> {
     /// is set, only that store is considered. Otherwise healthy stores are preferred, and then the highest weight.
     pub(super) fn find<'b>(
         self,
-        app: &'b App,
+        app: &'b ApiState,
         url: &str,
         named: Option<&String>,
     ) -> Option<(&'b NamedStore, String)> {
@@ -88,12 +85,12 @@ impl<'a> Namer<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::data::tests::rig::{Rig, person};
+    use crate::data::testing::{Fixture, person};
 
     #[tokio::test]
     async fn no_object_is_named_while_its_delete_is_queued() {
-        let (rig, admin) = (Rig::new(), person("p", &["admin"], true));
-        let (id, registry) = (rig.image().await, &rig.app.registry);
+        let (rig, admin) = (Fixture::open(), person("p", &["admin"], true));
+        let (id, registry) = (rig.image().await, &rig.services.registry);
         rig.locate(id, &[("ceph", "rbd://x")]).await;
         rig.locate(id, &[("web", "http://host/x")]).await;
         let image = rig.record(id);

@@ -2,11 +2,13 @@
 //! does no I/O and no authorization.
 
 use glimpse_registry::{image::Attributes, status::Status};
+use http::{HeaderName, HeaderValue, StatusCode};
 use serde_json::Value;
 
 use crate::{
     api::{
         attribute::{self, Invalid, Kind},
+        error::ApiError,
         placement::{BadLocation, LocationChange},
     },
     config::ImageFormatConfig,
@@ -292,6 +294,21 @@ pub(super) fn apply(
                 return Err(Invalid::FormatsFrozen(name.to_owned()).into());
             }
             Ok(attribute::set(attributes, name, value, formats)?)
+        }
+    }
+}
+
+impl From<BadPatch> for ApiError {
+    fn from(bad: BadPatch) -> Self {
+        match bad {
+            BadPatch::Invalid(invalid) => invalid.into(),
+            BadPatch::MediaType => Self::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, bad.to_string())
+                .with_header(
+                    HeaderName::from_static("accept-patch"),
+                    HeaderValue::from_static(crate::api::patch::ACCEPT_PATCH),
+                ),
+            BadPatch::Malformed(_) => Self::bad_request(bad.to_string()),
+            BadPatch::Location(bad) => bad.into(),
         }
     }
 }

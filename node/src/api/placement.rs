@@ -8,11 +8,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use glimpse_registry::{command::ImageData, copies::is_internal, image::Location, status::Status};
+use http::StatusCode;
 use serde_json::{Map, Value};
 
 use crate::{
-    api::{attribute, namer::Namer},
-    app::App,
+    api::{
+        attribute::{self},
+        error::ApiError,
+        namer::Namer,
+        state::ApiState,
+    },
     data::{hashes::Algorithm, learn, objects, references},
     outbound::without_credentials,
 };
@@ -191,7 +196,7 @@ impl Placement {
     /// Applies one location change to the metadata of an image's data.
     pub(super) async fn apply(
         &mut self,
-        app: &App,
+        app: &ApiState,
         namer: Namer<'_>,
         change: &LocationChange,
         data: &mut ImageData,
@@ -252,7 +257,7 @@ impl Placement {
     /// Validates a new location. It must not be a duplicate or in use, and its data must match the image's size.
     async fn admit(
         &mut self,
-        app: &App,
+        app: &ApiState,
         namer: Namer<'_>,
         wanted: &Wanted,
         data: &mut ImageData,
@@ -381,4 +386,21 @@ fn validate(
     }
     data.os_hash_algo = named.map(str::to_owned);
     Ok(())
+}
+
+impl From<BadLocation> for ApiError {
+    fn from(bad: BadLocation) -> Self {
+        let status = match &bad {
+            BadLocation::Form(_)
+            | BadLocation::Invalid
+            | BadLocation::Position
+            | BadLocation::Duplicate
+            | BadLocation::NotTheSame => StatusCode::BAD_REQUEST,
+            BadLocation::Hidden | BadLocation::Empty | BadLocation::Last => StatusCode::FORBIDDEN,
+            BadLocation::InUse | BadLocation::Status { .. } | BadLocation::Validation(_) => {
+                StatusCode::CONFLICT
+            }
+        };
+        Self::new(status, bad.to_string())
+    }
 }

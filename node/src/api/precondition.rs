@@ -5,9 +5,12 @@ use glimpse_registry::{
     Registry,
     image::{Image, Version},
 };
-use http::{HeaderMap, HeaderValue, Method, header};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
-use crate::http::conditional::{self, Condition};
+use crate::{
+    api::error::ApiError,
+    http::conditional::{self, Condition},
+};
 
 /// A precondition failed. The response is 412 and nothing is changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,6 +86,15 @@ fn judge(method: &Method, headers: &HeaderMap, version: Version) -> Condition {
 
 fn quoted(version: Version) -> String {
     format!("\"{version}\"")
+}
+
+impl From<Failed> for ApiError {
+    fn from(_: Failed) -> Self {
+        Self::new(
+            StatusCode::PRECONDITION_FAILED,
+            "The record has changed: it is not in the state that the request's conditions ask for.",
+        )
+    }
 }
 
 #[cfg(test)]

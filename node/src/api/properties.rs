@@ -10,10 +10,7 @@ use std::{collections::BTreeMap, path::Path};
 use regex::Regex;
 use serde_json::{Map, Value, json};
 
-use super::{
-    attribute::{self, Kind},
-    schemas::UUID_PATTERN,
-};
+use super::attribute::{self, Kind};
 
 /// Maximum size of the schema file in bytes.
 const FILE_BYTES: u64 = 256 << 10;
@@ -260,6 +257,9 @@ fn shipped() -> Value {
         },
     })
 }
+
+pub(crate) const UUID_PATTERN: &str = "^([0-9a-fA-F]){8}-([0-9a-fA-F]){4}-([0-9a-fA-F]){4}-\
+                            ([0-9a-fA-F]){4}-([0-9a-fA-F]){12}$";
 
 #[cfg(test)]
 mod tests {

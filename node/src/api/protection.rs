@@ -53,12 +53,8 @@ pub(super) fn check_change(
         Change::Remove { .. } | Change::Replace { .. } if !there => true,
         Change::Remove { .. } => may(Action::Delete),
         Change::Replace { .. } => may(Action::Update),
-        Change::Add { .. } if !there => may(Action::Create),
-        Change::Add { .. } if may(Action::Read) => may(Action::Update),
-        // Locations are not a property. The last arm covers adding over an unreadable property: it looks new to the
-        // caller, but overwriting it still needs update permission.
+        Change::Add { .. } => policy.may_write(name, there, context),
         Change::Locations(_) => true,
-        Change::Add { .. } => may(Action::Create) && may(Action::Update),
     };
     match allowed {
         true => Ok(()),

@@ -4,12 +4,8 @@
 use glimpse_registry::{image::Image, task::ImageChange};
 use serde_json::{Map, Value};
 
-use super::{
-    attribute::{self, Invalid, Kind},
-    patch::Change,
-    protection,
-};
-use crate::{app::App, auth::Context};
+use super::attribute::{self, Invalid, Kind};
+use crate::{auth::Context, data::services::Services};
 
 /// Builds the change that copies the remote image's disk and container formats, and those properties that match a
 /// prefix in `import.glance_download.extra_properties` and that the caller may set here.
@@ -17,7 +13,7 @@ use crate::{app::App, auth::Context};
 /// # Errors
 /// The same validation and quota errors that a client would get for these values.
 pub(crate) fn take_over(
-    app: &App,
+    services: &Services,
     context: &Context,
     image: &Image,
     said: &Map<String, Value>,
@@ -25,7 +21,7 @@ pub(crate) fn take_over(
     let before = &image.attributes;
     let mut after = before.clone();
     let mut change = ImageChange::default();
-    let wanted = &app.config.import.glance_download.extra_properties;
+    let wanted = &services.config.import.glance_download.extra_properties;
     for (name, value) in said {
         let is_format = matches!(name.as_str(), "disk_format" | "container_format");
         let is_wanted = wanted.iter().any(|start| name.starts_with(start.as_str()))
@@ -33,20 +29,16 @@ pub(crate) fn take_over(
         let Some(text) = value.as_str().filter(|_| is_format || is_wanted) else {
             continue;
         };
-        let written = Change::Add {
-            name: name.clone(),
-            value: value.clone(),
-            fresh: false,
-        };
-        if protection::check_change(&app.policy, context, before, &written).is_err() {
+        let exists = before.properties.contains_key(name);
+        if is_wanted && !services.policy.may_write(name, exists, context) {
             continue;
         }
-        attribute::set(&mut after, name, value, &app.config.image_format)?;
+        attribute::set(&mut after, name, value, &services.config.image_format)?;
         if is_wanted {
             change.properties.insert(name.clone(), text.to_owned());
         }
     }
-    attribute::check_quotas(Some(before), &after, &app.config.limits)?;
+    attribute::check_quotas(Some(before), &after, &services.config.limits)?;
     (change.disk_format, change.container_format) = (after.disk_format, after.container_format);
     Ok(change)
 }

@@ -21,10 +21,10 @@ use crate::{
         error::ApiError,
         image_data::{self, Accepted, Target, closing, unread},
         images, precondition,
+        state::ApiState,
     },
-    app::App,
     auth::{self, Context},
-    cluster::Relayed,
+    cluster::wire::Relayed,
     config::Config,
     data::{
         delta,
@@ -67,7 +67,7 @@ fn is_spoken(headers: &HeaderMap) -> bool {
 
 /// `PUT /v2/images/{id}/file` with `Upload-Complete`. `base` is the base URL for the `Location` header.
 pub(super) async fn create(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     id: &str,
     request: Request<Body>,
@@ -122,7 +122,7 @@ async fn announce(config: &Config, head: &Parts, place: &str) {
 }
 
 async fn begin(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     id: &str,
     accepted: Accepted,
 ) -> Result<(Arc<parts::Part>, Option<Arc<Signature>>, Slot), ApiError> {
@@ -141,7 +141,7 @@ async fn begin(
 
 /// Runs all checks needed before a resumable upload starts.
 async fn accept(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     id: &str,
     head: &Parts,
@@ -167,7 +167,7 @@ async fn accept(
 
 /// Handles `/v2/images/{id}/uploads/{upload}`, relaying the request if another node holds the data received so far.
 pub(super) async fn call(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Arc<Context>,
     id: &str,
     name: &str,
@@ -195,7 +195,7 @@ pub(super) async fn call(
 }
 
 /// Returns the ID of the node that holds an upload's parts.
-async fn holder(app: &App, id: &str, name: &str) -> Result<Option<u64>, ApiError> {
+async fn holder(app: &ApiState, id: &str, name: &str) -> Result<Option<u64>, ApiError> {
     if name != CURRENT {
         return Ok(named(name).map(resumable::node_of));
     }
@@ -206,7 +206,7 @@ async fn holder(app: &App, id: &str, name: &str) -> Result<Option<u64>, ApiError
 
 /// `PATCH`: appends a part to an upload.
 async fn append(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Arc<Context>,
     id: &str,
     name: &str,
@@ -266,7 +266,7 @@ async fn append(
             let (app, context) = (Arc::clone(app), Arc::clone(context));
             let expansion = Expansion::new(Arc::clone(&app), context, head.headers, body, rest);
             let (data, mut refusal) = expansion.into_body();
-            let outcome = resumable::append(app, part, append, data, slot).await;
+            let outcome = resumable::append(Arc::clone(&app.plane), part, append, data, slot).await;
             match (outcome, refusal.try_recv()) {
                 // The upload only knows that its body failed, so prefer the expansion's more specific error.
                 (Ok(Outcome::Failed(_)), Ok(error)) => Ok(Outcome::Failed(told(error))),
@@ -286,7 +286,12 @@ async fn append(
 }
 
 /// `GET` and `HEAD`: reports an upload's offset and whether it is complete.
-async fn look(app: &App, context: &Context, id: &str, name: &str) -> Result<Response, ApiError> {
+async fn look(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+    name: &str,
+) -> Result<Response, ApiError> {
     let (image, found) = find(app, context, id, name).await?;
     let state = match &found {
         Found::Open(part) => resumable::look(part).await,
@@ -311,7 +316,7 @@ async fn look(app: &App, context: &Context, id: &str, name: &str) -> Result<Resp
 
 /// `DELETE`: cancels an upload.
 async fn cancel(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     id: &str,
     name: &str,
@@ -337,7 +342,7 @@ pub(super) fn offer(config: &Config) -> HeaderValue {
 
 /// Looks up the upload named in the path, checking that the caller may upload to the image.
 async fn find(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     id: &str,
     name: &str,

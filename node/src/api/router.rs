@@ -621,7 +621,10 @@ fn unroutable(method: &Method) -> ApiError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::data::tests::rig::{Rig, person};
+    use crate::{
+        api::state::ApiState,
+        data::testing::{Fixture, person},
+    };
 
     #[test]
     fn paths_name_resources() {
@@ -687,8 +690,8 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn every_method_that_a_resource_lists_has_an_answer_and_no_other_has_one() {
-        let rig = Rig::new();
-        let api = Api::new(Arc::clone(&rig.app));
+        let rig = Fixture::open();
+        let api = Api::from_state(Arc::new(ApiState::new(Arc::clone(&rig.services))));
         for resource in crate::api::operations::every() {
             for method in ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE"] {
                 let method = Method::from_bytes(method.as_bytes()).unwrap();

@@ -4,14 +4,11 @@
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
 
-use crate::config::ImageFormatConfig;
+use crate::{api::properties::UUID_PATTERN, config::ImageFormatConfig};
 
 mod metadefs;
 
 pub(super) use metadefs::{MetadefBodies, bodies as metadef_bodies};
-
-pub(super) const UUID_PATTERN: &str = "^([0-9a-fA-F]){8}-([0-9a-fA-F]){4}-([0-9a-fA-F]){4}-\
-                            ([0-9a-fA-F]){4}-([0-9a-fA-F]){12}$";
 
 /// The schema documents by name, such as `image` or `metadefs/tags`.
 pub(super) struct Schemas(Vec<(&'static str, Bytes)>);

@@ -10,8 +10,7 @@ use http::{HeaderMap, Method, StatusCode, header};
 use serde_json::Value;
 
 use crate::{
-    api::error::ApiError,
-    app::App,
+    api::{error::ApiError, state::ApiState},
     keystone::transport::{Reach, Transport},
 };
 
@@ -23,7 +22,7 @@ const PASSED: [&str; 3] = ["x-auth-token", "x-service-token", "x-image-meta-stor
 
 /// Returns the URL of the Glance worker that holds the image's staged data, if the request should be forwarded. Clients
 /// cannot set this URL through either Glance or Glimpse.
-pub(super) fn of<'i>(app: &App, image: &'i Image, headers: &HeaderMap) -> Option<&'i str> {
+pub(super) fn of<'i>(app: &ApiState, image: &'i Image, headers: &HeaderMap) -> Option<&'i str> {
     let is_ours = image.import.as_ref().is_some_and(|it| it.staged.is_some());
     if !app.config.registry.is_database() || image.status != Status::Uploading || is_ours {
         return None;
@@ -40,7 +39,7 @@ pub(super) fn of<'i>(app: &App, image: &'i Image, headers: &HeaderMap) -> Option
 /// 504 if the worker does not respond within the `outbound` timeouts, or the worker's own status if it rejects the
 /// request.
 pub(super) async fn ask(
-    app: &App,
+    app: &ApiState,
     (host, image): (&str, &Image),
     (method, rest): (Method, &str),
     headers: &HeaderMap,

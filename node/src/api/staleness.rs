@@ -9,7 +9,7 @@ use glimpse_registry::{Registry, View};
 use http::{HeaderMap, header};
 use tokio::time::Instant;
 
-use crate::{api::error::ApiError, app::App};
+use crate::api::{error::ApiError, state::ApiState};
 
 /// The last time at which a response's data is known to have been current, or `None` if the request did not allow a
 /// stale read.
@@ -30,7 +30,7 @@ impl Age {
 
 /// Returns a registry view that includes every write acknowledged by any node, or a slightly stale view if the request
 /// allows it.
-pub(super) async fn read(app: &App, headers: &HeaderMap) -> Result<(View, Age), ApiError> {
+pub(super) async fn read(app: &ApiState, headers: &HeaderMap) -> Result<(View, Age), ApiError> {
     match allowed(headers, app.config.limits.max_staleness) {
         None => Ok((app.registry.read().await?, Age::default())),
         Some(most) => read_within(&app.registry, most).await,

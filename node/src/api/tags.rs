@@ -5,14 +5,13 @@ use glimpse_registry::{Error as RegistryError, Registry, image::ImageId, outcome
 use http::HeaderMap;
 
 use crate::{
-    api::{attribute, authorize, error::ApiError, images, precondition},
-    app::App,
+    api::{attribute, authorize, error::ApiError, images, precondition, state::ApiState},
     auth::Context,
 };
 
 /// `PUT`: adds the tag. Also returns 204 if the image already has it.
 pub(super) async fn add(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     id: &str,
     tag: &str,
@@ -36,7 +35,7 @@ pub(super) async fn add(
 
 /// `DELETE`: removes the tag, or fails with 404 if the image does not have it.
 pub(super) async fn remove(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     id: &str,
     tag: &str,
@@ -50,7 +49,7 @@ pub(super) async fn remove(
 /// Checks that the caller may modify the image. Returns its ID and a registry handle that enforces the request's
 /// `If-Match`.
 async fn modifiable(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     id: &str,
     headers: &HeaderMap,

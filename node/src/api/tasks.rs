@@ -11,9 +11,9 @@ use crate::{
         error::ApiError,
         images, import,
         list_query::{self, BadQuery},
+        state::ApiState,
         task_view,
     },
-    app::App,
     auth::Context,
     policy::image::check_project,
 };
@@ -44,7 +44,7 @@ struct Query {
 
 /// `GET /v2/tasks`
 pub(super) async fn list(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     query: Option<&str>,
 ) -> Result<Response, ApiError> {
@@ -135,7 +135,7 @@ fn link(query: &[(String, String)], marker: Option<TaskId>) -> String {
 /// `POST /v2/tasks` (deprecated in Glance): creates a task of type `import`, which creates an image and downloads its
 /// data. `base` is the base URL for the `Location` header.
 pub(super) async fn create(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     request: Request<Body>,
     base: &str,
@@ -209,14 +209,18 @@ pub(super) async fn create(
 }
 
 /// `GET /v2/tasks/{id}`
-pub(super) async fn show(app: &App, context: &Context, id: &str) -> Result<Response, ApiError> {
+pub(super) async fn show(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+) -> Result<Response, ApiError> {
     check(app, context)?;
     let task = find(app, context, id).await?;
     Ok(images::json(task_view::whole(&task).to_string()))
 }
 
 /// `DELETE /v2/tasks/{id}`: always rejected, because tasks expire automatically.
-pub(super) fn delete(app: &App, context: &Context) -> Result<Response, ApiError> {
+pub(super) fn delete(app: &ApiState, context: &Context) -> Result<Response, ApiError> {
     check(app, context)?;
     Err(ApiError::new(
         StatusCode::METHOD_NOT_ALLOWED,
@@ -229,7 +233,11 @@ pub(super) fn delete(app: &App, context: &Context) -> Result<Response, ApiError>
 /// `POST /v2/tasks/{id}/actions/cancel`, a Glimpse extension. Returns 204 once the cancellation is recorded. The task's
 /// work is then rolled back, except for what was already committed to the image. The caller must be allowed to modify
 /// the image or to use the tasks API.
-pub(super) async fn cancel(app: &App, context: &Context, id: &str) -> Result<Response, ApiError> {
+pub(super) async fn cancel(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+) -> Result<Response, ApiError> {
     let task = find(app, context, id).await?;
     if check(app, context).is_err() {
         let image = images::find(app, context, &task.image.to_string()).await?;
@@ -243,7 +251,11 @@ pub(super) async fn cancel(app: &App, context: &Context, id: &str) -> Result<Res
 
 /// `GET /v2/images/{id}/tasks`: lists the image's most recent tasks. A task is visible only to the image's owner, the
 /// task's project and admins, because its input may contain secrets such as a download URL. Glance shows all tasks.
-pub(super) async fn of_image(app: &App, context: &Context, id: &str) -> Result<Response, ApiError> {
+pub(super) async fn of_image(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+) -> Result<Response, ApiError> {
     let image = images::find(app, context, id).await?;
     if !authorize::allows(&app.policy, "get_image", context, &image) {
         return Err(ApiError::no_image(id));
@@ -259,7 +271,7 @@ pub(super) async fn of_image(app: &App, context: &Context, id: &str) -> Result<R
 }
 
 /// Looks up a task. Fails with 404 unless it is visible to the caller.
-async fn find(app: &App, context: &Context, id: &str) -> Result<Task, ApiError> {
+async fn find(app: &ApiState, context: &Context, id: &str) -> Result<Task, ApiError> {
     let none = || ApiError::not_found(format!("No task found with ID {id}"));
     let parsed = id.parse::<TaskId>().map_err(|_| none())?;
     let view = app.registry.read().await?;
@@ -279,6 +291,6 @@ fn sees(context: &Context, task: &Task) -> bool {
     context.is_admin || context.project_id.is_some() && context.project_id == task.made.owner
 }
 
-fn check(app: &App, context: &Context) -> Result<(), ApiError> {
+fn check(app: &ApiState, context: &Context) -> Result<(), ApiError> {
     Ok(check_project(&app.policy, "tasks_api_access", context)?)
 }

@@ -10,22 +10,23 @@ use serde_json::{Value, json};
 
 use super::layers::Api;
 use crate::{
+    api::state::ApiState,
     config::Config,
-    data::tests::rig::{Rig, attributes},
+    data::testing::{Fixture, attributes},
     serve::Service as _,
 };
 
 const V21: &str = "application/openstack-images-v2.1-json-patch";
 
 struct Node {
-    rig: Rig,
+    rig: Fixture,
     api: Api,
 }
 
 impl Node {
     fn with(change: impl FnOnce(&mut Config)) -> Self {
-        let rig = Rig::with(change);
-        let api = Api::new(Arc::clone(&rig.app));
+        let rig = Fixture::with(change);
+        let api = Api::from_state(Arc::new(ApiState::new(Arc::clone(&rig.services))));
         Self { rig, api }
     }
 
@@ -55,7 +56,7 @@ impl Node {
         let mut attributes = attributes("p", Visibility::Private);
         let text = "x".repeat(size);
         attributes.properties.insert("p".to_owned(), Some(text));
-        let registry = &self.rig.app.registry;
+        let registry = &self.rig.services.registry;
         registry.create_image(id, attributes).await.unwrap();
         id
     }
@@ -93,8 +94,8 @@ async fn large_answers_that_are_not_taken_are_bounded_and_small_ones_go_on() {
     drop(held);
     assert_eq!(value(node.get(&large).await).await["name"], Value::Null);
     assert_eq!(node.get("/v2/images").await.status(), 200);
-    assert_eq!(node.rig.app.memory.held(), 0);
-    assert_eq!(node.rig.app.memory.refused(), 5);
+    assert_eq!(node.api.app.memory.held(), 0);
+    assert_eq!(node.api.app.memory.refused(), 5);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -111,7 +112,7 @@ async fn no_image_is_shown_in_more_bytes_than_its_writer_made_room_for() {
     attributes.name = Some("\u{3}".repeat(255));
     let most = super::image_view::most_bytes(&attributes);
     let id = ImageId::from_random(rand::random());
-    let registry = &node.rig.app.registry;
+    let registry = &node.api.app.registry;
     registry.create_image(id, attributes).await.unwrap();
     let shown = node.get(&format!("/v2/images/{id}")).await.into_body();
     let shown = shown.collect().await.unwrap().to_bytes().len();
@@ -131,14 +132,14 @@ async fn who_does_not_get_its_turn_is_told_to_come_back() {
     drop(page);
     assert_eq!(node.get("/v2/images?sort_key=name").await.status(), 200);
 
-    let turn = super::images::turn(&node.rig.app, node.api.turns.queue(id).lock());
+    let turn = super::images::turn(&node.api.app, node.api.turns.queue(id).lock());
     let first = turn.await.unwrap();
-    let turn = super::images::turn(&node.rig.app, node.api.turns.queue(id).lock());
+    let turn = super::images::turn(&node.api.app, node.api.turns.queue(id).lock());
     let error = turn.await.unwrap_err();
     assert_eq!(error.status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(error.retry_after.is_some());
     drop(first);
-    assert_eq!(node.rig.app.metrics.http_refused_turns.get(), 2);
+    assert_eq!(node.api.app.metrics.http_refused_turns.get(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -151,7 +152,7 @@ async fn a_list_ends_where_the_policy_hides_a_whole_page_and_names_nothing_hidde
         let mut attributes = attributes("p", Visibility::Private);
         attributes.owner = None;
         let id = ImageId::from_random(rand::random());
-        let registry = &node.rig.app.registry;
+        let registry = &node.api.app.registry;
         registry.create_image(id, attributes).await.unwrap();
         hidden.push(id.to_string());
     }

@@ -2,19 +2,22 @@
 
 pub mod keystone;
 mod none;
+pub(crate) mod responses;
 mod trusted_headers;
 
 use std::sync::{Arc, LazyLock};
 
 use http::{HeaderMap, HeaderValue, Method};
+use keystone::Tokens;
 
 use crate::{
+    api::access::Principal,
     config::{AuthConfig, AuthMode},
     keystone::{Keystone, SetupError},
     metrics::Metrics,
     policy::{Policy, Target},
 };
-use keystone::Tokens;
+
 pub(crate) use trusted_headers::NAMES as IDENTITY_HEADERS;
 
 /// The identity and roles of a request's caller.
@@ -170,6 +173,20 @@ fn is_admin(policy: &Policy, context: &Context) -> bool {
         ..Target::default()
     };
     policy.allows("context_is_admin", context, &own_project)
+}
+
+impl Principal for Context {
+    fn user_id(&self) -> Option<&str> {
+        self.user_id.as_deref()
+    }
+
+    fn project_id(&self) -> Option<&str> {
+        self.project_id.as_deref()
+    }
+
+    fn roles(&self) -> String {
+        self.roles.join(",")
+    }
 }
 
 #[cfg(test)]

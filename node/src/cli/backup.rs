@@ -13,7 +13,7 @@ use glimpse_replication::Clock as _;
 use serde_json::json;
 
 use super::{
-    ConfigFile, OutputFormat, USAGE,
+    arguments::{ConfigFile, OutputFormat, USAGE},
     output::{Output, fail, plain, print, print_json},
     status,
 };

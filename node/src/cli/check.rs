@@ -5,7 +5,7 @@ use std::{fmt::Write as _, process::ExitCode};
 use serde::Serialize;
 
 use super::{
-    USAGE,
+    arguments::USAGE,
     output::{Output, print, print_json},
     surroundings,
 };

@@ -6,14 +6,15 @@ use std::{path::PathBuf, process::ExitCode};
 use clap::Args;
 
 use super::{
-    ConfigFile, OutputFormat, USAGE,
+    arguments::{ConfigFile, OutputFormat, USAGE},
     output::{Failure, fail, warn_of_cloud},
 };
-pub(super) use crate::client::{Client, escape};
 use crate::client::{
     Login, Stalls,
     cloud::{self, Cloud},
 };
+
+pub(super) use crate::client::{Client, escape};
 
 /// Who is asked, and as whom.
 #[derive(Debug, Args)]

@@ -6,7 +6,7 @@ use clap::Subcommand;
 use indicatif::HumanBytes;
 
 use super::{
-    ConfigFile, OutputFormat, USAGE,
+    arguments::{ConfigFile, OutputFormat, USAGE},
     backup::{self, SnapshotCommand},
     output::{Output, columns, fail, print, print_json},
 };

@@ -6,7 +6,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::{
-    ConfigFile, OutputFormat, USAGE,
+    arguments::{ConfigFile, OutputFormat, USAGE},
     output::{Output, fail, plain, print, print_json},
     progress, status,
     worker::{cell, findings},

@@ -1,6 +1,7 @@
 //! The command-line interface. The exit code is 0 on success, 1 for a runtime failure, 2 for invalid usage or
 //! configuration, and 3 if a configuration conversion lost a setting.
 
+pub(crate) mod arguments;
 mod backup;
 mod cache;
 mod check;
@@ -28,17 +29,15 @@ mod worker;
 
 use std::{path::PathBuf, process::ExitCode, sync::Arc};
 
-use clap::{Args, CommandFactory as _, Parser, Subcommand};
-use output::{Output, fail, print};
+use clap::{CommandFactory as _, Parser, Subcommand};
+use output::{fail, print};
 
 use crate::{
-    config::{Config, ConfigError},
+    cli::arguments::{ConfigFile, OutputFormat, USAGE},
+    config::Config,
     node::{self, StartError},
     telemetry,
 };
-
-/// The exit code for invalid usage or configuration.
-const USAGE: u8 = 2;
 
 /// Glimpse: an OpenStack Image API v2 node.
 ///
@@ -131,33 +130,6 @@ enum ConfigCommand {
     /// 3), "dropped" does not, "note" is worth knowing. No value is said there. Variables
     /// `OS_<GROUP>__<NAME>` of the environment stand in place of options, as for Glance.
     FromGlance(from_glance::Arguments),
-}
-
-#[derive(Debug, Args)]
-struct ConfigFile {
-    /// The configuration file (TOML); without one the defaults hold
-    #[arg(short, long, value_name = "FILE", global = true)]
-    config: Option<PathBuf>,
-}
-
-impl ConfigFile {
-    fn load(&self) -> Result<Config, ConfigError> {
-        Config::load(self.config.as_deref(), std::env::vars_os())
-    }
-
-    /// Loads the configuration for an edge command. Without `--config`, uses the file that `glimpse edge up` wrote in
-    /// the current directory, if it exists.
-    fn load_edge(&self) -> Result<Config, ConfigError> {
-        let written = Some(std::path::Path::new(edge::CONFIG_FILE)).filter(|file| file.exists());
-        Config::load(self.config.as_deref().or(written), std::env::vars_os())
-    }
-}
-
-#[derive(Debug, Args)]
-struct OutputFormat {
-    /// How to write the answer
-    #[arg(short, long, value_enum, default_value_t = Output::Table, global = true)]
-    output: Output,
 }
 
 /// Runs the selected command and returns its exit code.

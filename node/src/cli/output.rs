@@ -19,7 +19,7 @@ use crate::{
 
 /// How an answer is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Output {
+pub(crate) enum Output {
     /// For people
     Table,
     /// For programs

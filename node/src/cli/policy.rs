@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 
 use super::{
-    ConfigFile, OutputFormat, USAGE,
+    arguments::{ConfigFile, OutputFormat, USAGE},
     output::{Output, fail, print, print_json},
 };
 use crate::{

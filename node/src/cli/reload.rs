@@ -6,7 +6,7 @@ use std::{fmt::Write as _, process::ExitCode};
 use serde_json::{Value, json};
 
 use super::{
-    USAGE,
+    arguments::USAGE,
     output::{Output, fail, print, print_json},
     status,
 };

@@ -10,7 +10,8 @@ use std::{
 use serde_json::{Value, json};
 
 use super::{
-    USAGE, edge,
+    arguments::USAGE,
+    edge::status as edge_status,
     output::{Output, fail, plain, print, print_json},
 };
 use crate::config::{Config, ConfigError};
@@ -40,8 +41,8 @@ pub(super) fn show(
             let code = if is_ready(&status) { 0 } else { 1 };
             match output {
                 Output::Json => print_json(&status, code),
-                Output::Table if edge::status::is_of_edge(&status) => {
-                    print(edge::status::table(&status).as_bytes(), code)
+                Output::Table if edge_status::is_of_edge(&status) => {
+                    print(edge_status::table(&status).as_bytes(), code)
                 }
                 Output::Table => print(table(&status).as_bytes(), code),
             }
@@ -66,7 +67,7 @@ pub(super) fn look(config: &Config) -> Result<Value, String> {
     if let Some(fields) = status.as_object_mut() {
         fields.insert("ready".to_owned(), ready.into());
     }
-    edge::status::add_hit_ratio(&mut status);
+    edge_status::add_hit_ratio(&mut status);
     Ok(status)
 }
 

@@ -28,7 +28,11 @@ fn arguments_are_read_as_documented() {
         &["glimpse", "check", "-o", "xml"],
     ] {
         let error = Cli::try_parse_from(wrong).unwrap_err();
-        assert_eq!(error.exit_code(), i32::from(super::USAGE), "{wrong:?}");
+        assert_eq!(
+            error.exit_code(),
+            i32::from(super::arguments::USAGE),
+            "{wrong:?}"
+        );
     }
 }
 

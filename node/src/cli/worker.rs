@@ -8,7 +8,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use super::{
-    ConfigFile, OutputFormat, USAGE,
+    arguments::{ConfigFile, OutputFormat, USAGE},
     output::{Output, columns, fail, print, print_json},
     status,
 };

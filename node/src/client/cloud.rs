@@ -2,6 +2,7 @@
 //! does. In addition, the variables supply what a named cloud leaves out, and `OS_REGION_NAME` selects its region.
 //! Unlike in the `openstack` client, no other variable overrides a setting of a named cloud.
 
+pub(crate) mod credentials;
 mod files;
 mod settings;
 mod variables;

@@ -1,13 +1,12 @@
 //! The HTTP transport for a cloud. It applies the cloud's TLS settings, never follows redirects, and limits the size
 //! and duration of responses other than image data.
 
-use std::{path::PathBuf, time::Duration};
+use std::time::Duration;
 
-use glimpse_tls::Trust;
 use http::{HeaderMap, StatusCode};
 use reqwest::{Method, RequestBuilder};
 
-use super::cloud::Cloud;
+use super::cloud::{Cloud, credentials};
 use crate::outbound::chain;
 
 /// Timeout for connecting. The next constant is the timeout for a whole response that is not image data.
@@ -43,26 +42,7 @@ pub(super) struct Wire(reqwest::Client);
 impl Wire {
     /// Creates an HTTP client for requests to the server at `url`.
     pub(super) fn new(cloud: &Cloud, url: &str, stalls: Stalls) -> Result<Self, String> {
-        let file = |key: &str| cloud.text(&[key]).map(expand_home);
-        let (ca_file, certificate, key) = (file("cacert"), file("cert"), file("key"));
-        let insecure = cloud.says("insecure", true) || cloud.says("verify", false);
-        let trust = match url.starts_with("https://") {
-            true => Trust::new(ca_file.as_deref(), insecure),
-            false => Trust::Nothing,
-        };
-        // If `key` is not set, the certificate file also contains the key.
-        let identity = certificate.as_deref();
-        let identity = identity.map(|path| (path, key.as_deref().unwrap_or(path)));
-        let tls = glimpse_tls::client_config(trust, identity).map_err(|cause| {
-            let setting = match cause {
-                glimpse_tls::Error::Trust(_) if ca_file.is_none() => return cause.to_string(),
-                glimpse_tls::Error::Trust(_) if ca_file == file("verify") => "verify",
-                glimpse_tls::Error::Trust(_) => "cacert",
-                glimpse_tls::Error::Key(_) if key.is_some() => "key",
-                glimpse_tls::Error::Certificate(_) | glimpse_tls::Error::Key(_) => "cert",
-            };
-            format!("{setting}: {cause}")
-        })?;
+        let tls = credentials::tls_config(cloud, url)?;
         let builder = reqwest::Client::builder()
             .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
             // Following a redirect could send the token to another server.
@@ -115,12 +95,5 @@ pub(crate) fn failed(error: reqwest::Error) -> String {
     match server {
         Some(server) => format!("{server}: {}", chain(error)),
         None => chain(error),
-    }
-}
-
-fn expand_home(path: &str) -> PathBuf {
-    match path.strip_prefix("~/") {
-        Some(rest) => std::env::home_dir().unwrap_or_default().join(rest),
-        None => PathBuf::from(path),
     }
 }

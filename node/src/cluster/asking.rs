@@ -20,12 +20,12 @@ use tokio::time::timeout;
 use super::{
     Cluster,
     connection::{self, Proof},
-    draining::{self, Left},
-    founders, sole_data,
+    founders,
+    handler::PeerHandler,
     tls::{Keys, Tls},
-    wire::{self, Hello, Reply, VERSION, Wants},
+    wire::{self, Hello, Left, Reply, VERSION, Wants},
 };
-use crate::{app::App, config::Config, workers::roster};
+use crate::config::Config;
 
 /// An administrative request to a cluster member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -162,12 +162,12 @@ impl Role {
 /// Handles an administrative request. An error is a message for the operator.
 pub(super) async fn answer(
     cluster: &Arc<Cluster>,
-    app: &Arc<App>,
+    registry: &Registry,
+    handler: &dyn PeerHandler,
     proof: &Proof,
     question: Question,
     relayed: bool,
 ) -> Result<Reply, String> {
-    let registry = &app.registry;
     let known = founders::with_absent(&cluster.members, registry);
     let known = known.map_err(|error| error.to_string())?;
     if !known.nodes.is_empty() && !known.live().any(|node| proof.is_of(&node.name)) {
@@ -210,20 +210,20 @@ pub(super) async fn answer(
             let mut live = known.live();
             Ok(Reply::Knows(live.any(|node| node.raft_id == raft_id)))
         }
-        Question::SoleData(name) => Ok(Reply::SoleData(sole_data::find(app, &name).await?)),
+        Question::SoleData(name) => Ok(Reply::SoleData(handler.sole_data(&name).await?)),
         Question::Drain(name, is) => {
-            let set = roster::set_draining(registry, named(&name)?.raft_id, is).await;
+            let set = handler.set_draining(named(&name)?.raft_id, is).await;
             set.map_err(|error| error.to_string())?;
             Ok(Reply::Done)
         }
-        Question::Left(name) => Ok(Reply::Left(draining::left(app, &named(&name)?.name).await?)),
+        Question::Left(name) => Ok(Reply::Left(handler.copies_left(&named(&name)?.name).await?)),
         Question::Remove(ref name) | Question::Abandon(ref name) => {
             let node = named(name)?;
             if known.live().count() == 1 {
                 return Err("no other node would be left".to_owned());
             }
             if matches!(question, Question::Remove(_))
-                && let Some(images) = sole_data::find(app, name).await?
+                && let Some(images) = handler.sole_data(name).await?
             {
                 return Err(format!(
                     "only {name} has the data of {images}: drain it first (`glimpse cluster drain`), or \

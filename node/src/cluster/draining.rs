@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use glimpse_registry::{Error, image::Location};
-use serde::{Deserialize, Serialize};
 
 use crate::{
-    app::App,
+    cluster::wire::Left,
+    data::services::Services,
     workers::{
         Worker as _, holdings::Holdings, notes, replicator::Replicator, roster::spooled_at, wants,
     },
@@ -16,20 +16,9 @@ use crate::{
 /// Number of image records that are read at a time.
 const PAGE: usize = 1000;
 
-/// What a node still stores on its local disks.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Left {
-    /// Number of images.
-    pub(crate) images: u64,
-    /// Total size of those images in bytes.
-    pub(crate) bytes: u64,
-    /// A reason why at least one of the images cannot be moved at present.
-    pub(crate) obstacle: Option<String>,
-}
-
 /// Counts what the node named `node` still stores on its local disks.
-pub(super) async fn left(app: &Arc<App>, node: &str) -> Result<Left, String> {
-    count(&Holdings::of(app), node)
+pub(crate) async fn left(services: &Arc<Services>, node: &str) -> Result<Left, String> {
+    count(&Holdings::of(services), node)
         .await
         .map_err(|error| error.to_string())
 }

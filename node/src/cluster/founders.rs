@@ -67,8 +67,12 @@ pub(super) async fn make_known(registry: &Registry, node: &Node) -> Result<(), E
 
 #[cfg(test)]
 mod tests {
+    use std::{sync::Arc, time::Duration};
+
+    use glimpse_registry::testing;
+
     use super::*;
-    use crate::data::tests::rig::Rig;
+    use crate::clock::SystemClock;
 
     #[test]
     fn the_first_known_node_gives_the_id_unless_an_earlier_release_founded_the_cluster() {
@@ -93,8 +97,10 @@ mod tests {
 
     #[tokio::test]
     async fn one_that_is_absent_can_be_made_known_after_another_has_come() {
-        let rig = Rig::new();
-        let registry = &rig.app.registry;
+        let dir = tempfile::tempdir().unwrap();
+        let config =
+            testing::single_node_config(dir.path().join("registry"), Duration::from_secs(300), 1);
+        let registry = &Registry::open(config, Arc::new(SystemClock::default())).unwrap();
         let away = absent(Member::new(7, "away", "a:1"));
         let came = Node {
             disk: "its own".to_owned(),

@@ -14,12 +14,12 @@ use super::{
     asking::{self, Question, ask},
     connection::Proof,
     founders,
-    members::{Kept, Member, new_mark, parse},
+    members::{Kept, Member, new_mark},
     wire::{Reply, Wants},
 };
 use crate::{
     clock::SystemClock,
-    config::Config,
+    config::{Config, sections::cluster::parse},
     data_dir::{DataDir, Founder, new_raft_id},
 };
 

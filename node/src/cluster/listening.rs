@@ -19,9 +19,10 @@ use tokio::{
 };
 
 use super::{
-    AppSlot, Cluster, answering, asking,
+    Cluster, asking,
     calls::Purpose,
     connection::{self, Proof},
+    handler::{self, HandlerSlot},
     joining, steward,
     wire::{self, Greeting, Hello, OLDEST, Reply, VERSION, Wants},
 };
@@ -49,7 +50,7 @@ impl Listener {
     }
 
     /// Accepts and serves connections for as long as the future is polled.
-    pub(super) async fn run(self, cluster: Arc<Cluster>, registry: Registry, served: AppSlot) {
+    pub(super) async fn run(self, cluster: Arc<Cluster>, registry: Registry, served: HandlerSlot) {
         let for_each = FOR_EACH + Purpose::COUNT * cluster.config.requests;
         let mut connections = JoinSet::new();
         let mut strangers: VecDeque<Stranger> = VecDeque::new();
@@ -118,7 +119,7 @@ async fn receive(
     stranger: Arc<()>,
     cluster: &Arc<Cluster>,
     registry: &Registry,
-    served: &AppSlot,
+    served: &HandlerSlot,
 ) -> io::Result<()> {
     let patience = cluster.config.timeout;
     let keys = cluster.tls.as_ref().map(|tls| tls.keys());
@@ -138,9 +139,9 @@ async fn receive(
         );
         return wire::say(&mut stream, &Reply::Refused(cause)).await;
     }
-    let app = served.get().map(|(app, _)| app);
-    let is_database = app.is_some_and(|app| app.config.registry.is_database());
-    let (greeting, calls) = match (hello.wants, app) {
+    let handler = served.get();
+    let is_database = handler.is_some_and(|handler| handler.uses_database());
+    let (greeting, calls) = match (hello.wants, handler) {
         (Wants::Send(greeting), _) => (greeting, false),
         (Wants::Call(greeting), _) => (greeting, true),
         (Wants::Join { .. } | Wants::Ask { .. }, None) => {
@@ -167,8 +168,16 @@ async fn receive(
             let reply = taken.await.unwrap_or_else(Reply::Refused);
             return wire::say(&mut stream, &reply).await;
         }
-        (Wants::Ask { question, relayed }, Some(app)) => {
-            let answer = asking::answer(cluster, app, &proof, question, relayed).await;
+        (Wants::Ask { question, relayed }, Some(handler)) => {
+            let answer = asking::answer(
+                cluster,
+                registry,
+                handler.as_ref(),
+                &proof,
+                question,
+                relayed,
+            )
+            .await;
             return wire::say(&mut stream, &answer.unwrap_or_else(Reply::Refused)).await;
         }
     };
@@ -209,7 +218,7 @@ async fn receive(
             Proof::Near => Arc::default(),
         };
         let stream = FileReads { stream, mappings };
-        return answering::serve(stream, from, cluster, registry, served).await;
+        return handler::serve(stream, from, cluster, registry, served).await;
     }
     let messages = async {
         while let Some(body) = wire::read(&mut stream, cluster.config.max_message).await? {

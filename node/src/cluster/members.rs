@@ -20,7 +20,7 @@ use tokio::sync::watch;
 
 use super::{connection::Proof, wire::Greeting};
 use crate::{
-    config::{ClusterConfig, NodeConfig},
+    config::{ClusterConfig, NodeConfig, sections::cluster::parse},
     data_dir::{DataDir, DataDirError, Founder},
     tls::TlsError,
 };
@@ -127,14 +127,6 @@ pub(super) struct Members {
     features: Mutex<u32>,
     /// Signals each change to the persisted member list.
     changes: watch::Sender<()>,
-}
-
-/// Parses `name@host:port` into the name and the address.
-pub(crate) fn parse(entry: &str) -> Option<(&str, &str)> {
-    let (name, address) = entry.split_once('@')?;
-    let (host, port) = address.rsplit_once(':')?;
-    let whole = !name.is_empty() && !host.is_empty();
-    (whole && port.parse::<u16>().is_ok_and(|port| port != 0)).then_some((name, address))
 }
 
 /// Derives a cluster id and the founding members from `cluster.bootstrap`. Every founding node gets the same result.

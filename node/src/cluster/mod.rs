@@ -8,12 +8,13 @@
 //! node needs to find its peers at startup. The leader's membership controller (`steward`) changes the Raft group to
 //! match the registry.
 
-mod answering;
+pub(crate) mod answering;
 mod asking;
 mod calls;
 mod connection;
-mod draining;
+pub(crate) mod draining;
 mod founders;
+pub(crate) mod handler;
 mod joining;
 mod listening;
 mod members;
@@ -22,10 +23,10 @@ pub(crate) mod owners;
 mod plan;
 mod sending;
 mod snapshots;
-mod sole_data;
+pub(crate) mod sole_data;
 pub(crate) mod steward;
 pub(crate) mod tls;
-mod wire;
+pub(crate) mod wire;
 
 use std::{
     sync::{Arc, OnceLock},
@@ -37,11 +38,11 @@ use glimpse_cache::Mappings;
 use glimpse_registry::{Registry, cluster::Cluster as Known};
 use glimpse_replication::{Status, transport::Transport};
 use parking_lot::Mutex;
-use tokio::sync::SetOnce;
 use tokio_util::sync::CancellationToken;
 
 use self::{
     calls::Calls,
+    handler::{HandlerSlot, PeerHandler},
     members::Members,
     owners::{Late, Silent},
     sending::Peers,
@@ -50,31 +51,22 @@ use self::{
     wire::Greeting,
 };
 use crate::{
-    api::ImageApi,
-    app::App,
     config::{ClusterConfig, Config},
     data_dir::DataDir,
 };
 
-pub(crate) use answering::Relayed;
-#[cfg(test)]
-pub(crate) use answering::answer_for_store;
 pub(crate) use asking::{ClusterStatus, Question, ask_own, ask_what_is_left};
 pub(crate) use calls::{Peer, Purpose};
 pub(crate) use joining::join;
 pub(crate) use listening::Listener;
 pub use members::MembersError;
-pub(crate) use members::{founder, parse as member};
+pub(crate) use members::founder;
 pub(crate) use messages::Messages;
 pub(crate) use tls::{check as check_tls, doubt as doubt_tls};
 
 /// How long a connection attempt from another cluster counts as recent. Nodes reconnect continually, so one that has
 /// been quiet this long has stopped trying. Also the interval at which a repeated rejection is logged again.
 const SOUGHT: Duration = Duration::from_secs(30);
-
-/// Holds the application that serves requests from other nodes, once it exists. A founding node receives Raft messages
-/// before then.
-pub(crate) type AppSlot = Arc<SetOnce<(Arc<App>, Arc<ImageApi>)>>;
 
 /// This node's view of its cluster, and its connections to the other members.
 pub(crate) struct Cluster {
@@ -142,7 +134,7 @@ impl Cluster {
         self: Arc<Self>,
         listener: Listener,
         registry: Registry,
-        served: AppSlot,
+        served: HandlerSlot,
     ) {
         let _ends = self.ended.clone().drop_guard();
         let status = registry.status();
@@ -160,9 +152,14 @@ impl Cluster {
     }
 
     /// Starts answering the requests of other nodes.
-    pub(crate) fn serve(&self, served: &AppSlot, app: &Arc<App>, api: &Arc<ImageApi>) {
-        self.mappings.get_or_init(|| app.cache.mappings().clone());
-        drop(served.set((Arc::clone(app), Arc::clone(api))));
+    pub(crate) fn serve(
+        &self,
+        served: &HandlerSlot,
+        handler: Arc<dyn PeerHandler>,
+        mappings: &Mappings,
+    ) {
+        self.mappings.get_or_init(|| mappings.clone());
+        drop(served.set(handler));
     }
 
     /// Returns the cluster id that the founding members have agreed on, or `None` if they have not agreed yet.

@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, HashSet},
-    fmt,
     sync::Arc,
 };
 
@@ -10,9 +9,8 @@ use glimpse_registry::{
     Result, View,
     image::{Image, Location},
 };
-use serde::{Deserialize, Serialize};
 
-use crate::app::App;
+use crate::{cluster::wire::SoleData, data::plane::DataPlane};
 
 /// Number of image records that are read at a time.
 const PAGE: usize = 1000;
@@ -34,13 +32,13 @@ struct Holders {
 }
 
 impl Holders {
-    fn new(app: &App, known: &glimpse_registry::cluster::Cluster, node: &str) -> Self {
+    fn new(plane: &DataPlane, known: &glimpse_registry::cluster::Cluster, node: &str) -> Self {
         // Data on a removed node is lost, even if another node has taken its name since.
         let removed = known.nodes.iter().filter(|one| one.removed);
         let removed: HashSet<_> = removed.map(|one| &one.name).collect();
         let others = known.live().map(|one| &one.name);
         let others = others.filter(|name| *name != node && !removed.contains(name));
-        let stores = app.stores.by_name.iter();
+        let stores = plane.stores.by_name.iter();
         let parts = stores.filter(|(_, store)| store.elsewhere.is_some());
         Self {
             node: node.to_owned(),
@@ -69,30 +67,15 @@ impl Holders {
     }
 }
 
-/// Images whose only data is on one node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SoleData {
-    count: u64,
-    /// The id of one of the images.
-    example: String,
-}
-
-impl fmt::Display for SoleData {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.count {
-            1 => write!(f, "image {}", self.example),
-            // The count is an upper bound, because only two images of each group are checked.
-            count => write!(f, "up to {count} images, such as {}", self.example),
-        }
-    }
-}
-
 /// Finds the images whose only data is on the node named `node`. Returns `None` if there are none.
-pub(super) async fn find(app: &App, node: &str) -> std::result::Result<Option<SoleData>, String> {
-    let view = app.registry.read().await;
+pub(crate) async fn find(
+    plane: &DataPlane,
+    node: &str,
+) -> std::result::Result<Option<SoleData>, String> {
+    let view = plane.registry.read().await;
     let view = view.map_err(|error| error.to_string())?;
     let known = view.cluster().map_err(|error| error.to_string())?;
-    let holders = Holders::new(app, &known, node);
+    let holders = Holders::new(plane, &known, node);
     let held = tokio::task::spawn_blocking(move || held(&view, &holders)).await;
     let held = held.map_err(|error| error.to_string())?;
     let mut found: Option<SoleData> = None;
@@ -100,7 +83,7 @@ pub(super) async fn find(app: &App, node: &str) -> std::result::Result<Option<So
         // Check both the first and the last image, because a node that took over another node's name has only the data
         // written since then.
         for image in [&held.first, &held.last] {
-            if !is_there_without(app, node, image).await? {
+            if !is_there_without(plane, node, image).await? {
                 found = Some(SoleData {
                     count: held.count + found.map_or(0, |found| found.count),
                     example: image.id.to_string(),
@@ -141,13 +124,13 @@ fn held(view: &View, holders: &Holders) -> Result<Vec<Held>> {
 /// Returns true if a healthy copy of the image is available without `node`, because another node has a copy or mounts
 /// the same directory.
 async fn is_there_without(
-    app: &App,
+    plane: &DataPlane,
     node: &str,
     image: &Image,
 ) -> std::result::Result<bool, String> {
     let sound = Vec::from_iter(image.copies().filter(|copy| copy.defect().is_none()));
     for location in &sound {
-        let store = app.stores.get(&location.store);
+        let store = plane.stores.get(&location.store);
         if let Some(parts) = store.and_then(|store| store.elsewhere.as_ref()) {
             let found = parts.is_there_without(node, &location.url).await;
             if found.map_err(|error| format!("store {}: {error}", location.store))? {

@@ -1,16 +1,14 @@
 //! The wire protocol between nodes. A connection starts with one line of JSON in each direction. It then carries either
 //! HTTP, or Raft messages in one direction, each prefixed with its length (32 bits, little endian).
 
-use std::io;
+use std::{fmt, io};
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::{
     asking::{ClusterStatus, Pace, Question},
-    draining::Left,
     members::Member,
-    sole_data::SoleData,
 };
 
 /// The current protocol version.
@@ -149,6 +147,39 @@ pub(super) async fn read(
         false => Err(io::ErrorKind::UnexpectedEof.into()),
     }
 }
+
+/// What a node still stores on its local disks.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Left {
+    /// Number of images.
+    pub(crate) images: u64,
+    /// Total size of those images in bytes.
+    pub(crate) bytes: u64,
+    /// A reason why at least one of the images cannot be moved at present.
+    pub(crate) obstacle: Option<String>,
+}
+
+/// Images whose only data is on one node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SoleData {
+    pub(crate) count: u64,
+    /// The id of one of the images.
+    pub(crate) example: String,
+}
+
+impl fmt::Display for SoleData {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.count {
+            1 => write!(f, "image {}", self.example),
+            // The count is an upper bound, because only two images of each group are checked.
+            count => write!(f, "up to {count} images, such as {}", self.example),
+        }
+    }
+}
+
+/// Marks a request that another node has forwarded. Such a request is never forwarded again.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Relayed;
 
 #[cfg(test)]
 mod tests {

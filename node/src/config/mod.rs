@@ -12,11 +12,12 @@ mod keystone;
 mod limits_keystone;
 mod listener;
 mod live;
+pub(crate) mod network;
 mod pinned_sets;
 mod remote;
 mod schedule;
 mod schema;
-mod sections;
+pub(crate) mod sections;
 #[cfg(test)]
 mod tests;
 mod unbuilt;

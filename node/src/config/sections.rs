@@ -1,19 +1,19 @@
 //! The configuration sections, with their keys and defaults.
 
-mod api;
-mod auth;
-mod cache;
-mod cluster;
-mod edge;
+pub(crate) mod api;
+pub(crate) mod auth;
+pub(crate) mod cache;
+pub(crate) mod cluster;
+pub(crate) mod edge;
 mod image_format;
-mod limits;
+pub(crate) mod limits;
 mod log;
 mod nbd;
 mod node;
 mod outbound;
 mod placement;
 mod registry;
-mod sites;
+pub(crate) mod sites;
 mod store;
 mod upkeep;
 mod workers;

@@ -3,49 +3,12 @@
 
 use std::path::PathBuf;
 
-pub use glimpse_store::Secret;
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::AuthMode;
-use crate::data::hashes::Algorithm;
+pub use glimpse_store::Secret;
 
 pub(super) fn strings(words: &[&str]) -> Vec<String> {
     words.iter().map(|&word| word.to_owned()).collect()
-}
-
-impl Serialize for AuthMode {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(self.as_str())
-    }
-}
-
-impl<'de> Deserialize<'de> for AuthMode {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        match String::deserialize(deserializer)?.as_str() {
-            "none" => Ok(Self::None),
-            "trusted-headers" => Ok(Self::TrustedHeaders),
-            "keystone" => Ok(Self::Keystone),
-            other => Err(D::Error::custom(format!(
-                "{other:?} is no mode: none, keystone or trusted-headers"
-            ))),
-        }
-    }
-}
-
-impl Serialize for Algorithm {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(self.as_str())
-    }
-}
-
-impl<'de> Deserialize<'de> for Algorithm {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let name = String::deserialize(deserializer)?;
-        Self::parse(&name).ok_or_else(|| {
-            let known = Self::ALL.map(Self::as_str).join(", ");
-            D::Error::custom(format!("{name:?} is no hash: {known}"))
-        })
-    }
 }
 
 /// The size units, largest first, each with its power of two. [`parse_size`] accepts further spellings.

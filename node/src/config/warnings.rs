@@ -6,7 +6,7 @@ use super::{
     AuthMode, Config, ImageFormatConfig, KeystoneConfig, Placement, Problem, StoreCache,
     values::strings,
 };
-use crate::{cluster::doubt_tls, telemetry, workers::site_replicator::cloud_of};
+use crate::{cluster::doubt_tls, config::sections::sites::cloud_of, telemetry};
 
 /// The known log targets. Each one also covers its submodules.
 const LOG_TARGETS: [&str; 8] = [

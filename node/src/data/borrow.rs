@@ -8,7 +8,7 @@ use glimpse_registry::image::{Image, ManifestRef};
 use http::Request;
 use tokio::time::timeout;
 
-use crate::{app::App, cluster::Purpose};
+use crate::{cluster::Purpose, data::plane::DataPlane};
 
 /// Allowance in bytes for the part of an encoded manifest that is not chunk digests.
 const OVERHEAD: u64 = 64 << 10;
@@ -16,11 +16,11 @@ const OVERHEAD: u64 = 64 << 10;
 /// Asks the peers for a manifest, starting with the node that stores the image's data. The result is verified against
 /// its digest and saved locally.
 pub(super) async fn from_others(
-    app: &App,
+    plane: &DataPlane,
     image: &Image,
     reference: ManifestRef,
 ) -> Option<Manifest> {
-    let cluster = app.cluster.as_ref()?;
+    let cluster = plane.cluster.as_ref()?;
     let holder = image
         .locations
         .iter()
@@ -48,7 +48,7 @@ pub(super) async fn from_others(
         if manifest.length() != reference.length {
             continue;
         }
-        let (bodies, kept) = (Arc::clone(&app.manifests), manifest.clone());
+        let (bodies, kept) = (Arc::clone(&plane.manifests), manifest.clone());
         let kept = tokio::task::spawn_blocking(move || bodies.put(&kept)).await;
         if !matches!(kept, Ok(Ok(_))) {
             tracing::warn!(image.id = %image.id, "a manifest of another node is not kept here");

@@ -22,7 +22,7 @@ use super::{
     locations::{Locations, Place},
     pass::{agrees, algorithm, keep_manifest, safety},
 };
-use crate::{app::App, format::Inspector};
+use crate::{data::plane::DataPlane, format::Inspector};
 
 /// Why the hashes and manifest could not be recorded.
 #[derive(Debug, thiserror::Error)]
@@ -54,9 +54,9 @@ pub(crate) struct Describing {
 
 impl Describing {
     /// Starts reading from the first location whose object has the image's size.
-    pub(crate) async fn begin(app: &App, image: Arc<Image>) -> Result<Self, Error> {
+    pub(crate) async fn begin(plane: &DataPlane, image: Arc<Image>) -> Result<Self, Error> {
         let mut failure = Error::Changed;
-        let locations = Locations::of(&image, &app.stores, &[]);
+        let locations = Locations::of(&image, &plane.stores, &[]);
         for place in locations.iter() {
             let pieces = match place.store.stat(&place.url).await {
                 Ok(stat) if Some(stat.size) != image.size => Err(DIFFERS),
@@ -71,8 +71,8 @@ impl Describing {
             let Ok(pieces) = pieces.map_err(|error| failure = error) else {
                 continue;
             };
-            let algorithm = algorithm(&image, app.config.api.hashing_algorithm);
-            let judge = || Inspector::new(safety(&image, app));
+            let algorithm = algorithm(&image, plane.config.api.hashing_algorithm);
+            let judge = || Inspector::new(safety(&image, plane));
             return Ok(Self {
                 place: place.clone(),
                 pieces,
@@ -87,8 +87,8 @@ impl Describing {
 
     /// Reads about `slice` more bytes, at a lower priority than the store's clients. Returns the number read, which is
     /// smaller at the end of the data.
-    pub(crate) async fn read(&mut self, app: &App, slice: u64) -> Result<u64, Error> {
-        let _place = match app.stores.get(&self.place.name) {
+    pub(crate) async fn read(&mut self, plane: &DataPlane, slice: u64) -> Result<u64, Error> {
+        let _place = match plane.stores.get(&self.place.name) {
             Some(named) => Some(named.turn_after_clients().await),
             None => None,
         };
@@ -108,13 +108,13 @@ impl Describing {
 
     /// Adds the missing hashes and manifest to the record, provided that the data matches every value already there.
     /// Call it after all data has been read.
-    pub(crate) async fn record(self, app: &App) -> Result<(), Error> {
+    pub(crate) async fn record(self, plane: &DataPlane) -> Result<(), Error> {
         if self.inspector.is_some_and(|it| it.finish().is_err()) {
             return Err(UNSAFE);
         }
         let digests = self.hashers.finish().await;
         let digests = digests.map_err(StoreError::unavailable)?;
-        let now = app.registry.read().await?.image(self.image.id)?;
+        let now = plane.registry.read().await?.image(self.image.id)?;
         let is_there = |now: &Arc<Image>| now.copies().any(|at| at.url == self.place.url);
         let now = now.filter(is_there).ok_or(Error::Changed)?;
         let length = now.size.ok_or(Error::Changed)?;
@@ -123,14 +123,14 @@ impl Describing {
         }
         let mut data = ImageData::of(&now);
         if data.manifest.is_none() {
-            keep_manifest(app, &now, &digests.manifest).await;
+            keep_manifest(plane, &now, &digests.manifest).await;
             data.manifest = Some(ManifestRef {
                 name: digests.manifest.encode().0.0,
                 length,
                 chunk_size: CHUNK_SIZE,
             });
         }
-        if app.config.locations.do_secure_hash {
+        if plane.config.locations.do_secure_hash {
             data.checksum.get_or_insert(digests.md5);
             if data.os_hash_value.is_none() {
                 data.os_hash_algo = Some(self.algorithm.as_str().to_owned());
@@ -138,7 +138,7 @@ impl Describing {
             }
         }
         if data != ImageData::of(&now) {
-            let (registry, attributes) = (&app.registry, now.attributes.clone());
+            let (registry, attributes) = (&plane.registry, now.attributes.clone());
             let set = registry.set_data(now.id, now.version, attributes, data, None);
             set.await?;
         }

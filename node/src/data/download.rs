@@ -23,7 +23,7 @@ use super::{
     chunk_use::ChunkUse, locations::Locations, reading::Names, recents::Recent, runs, slots::Slot,
     source::ChunkSource, trails::Trail,
 };
-use crate::app::App;
+use crate::data::plane::DataPlane;
 
 /// Size of the first write after a cache miss. It is small so that every client waiting for the chunk gets data early.
 const GREETING: usize = 64 << 10;
@@ -40,7 +40,7 @@ enum Chunk {
 
 /// A response body for a byte range of an image. It holds its download slot until it is dropped.
 pub struct ChunkBody {
-    app: Arc<App>,
+    plane: Arc<DataPlane>,
     names: Names,
     locations: Arc<Locations>,
     chunks: Arc<ChunkUse>,
@@ -74,8 +74,8 @@ pub struct ChunkBody {
 
 impl ChunkBody {
     /// Creates a body for `range`, which must be within the image. Nothing is fetched yet.
-    pub fn new(
-        app: Arc<App>,
+    pub fn from_plane(
+        plane: Arc<DataPlane>,
         names: Names,
         locations: Arc<Locations>,
         chunks: Arc<ChunkUse>,
@@ -84,7 +84,7 @@ impl ChunkBody {
     ) -> Self {
         let Range { start: next, end } = chunks_of(&range);
         Self {
-            app,
+            plane,
             names,
             locations,
             chunks,
@@ -106,9 +106,9 @@ impl ChunkBody {
 
     /// Marks this body as a range request, so that read-ahead carries over between a client's consecutive ranges.
     pub fn of_part(mut self) -> Self {
-        if self.app.config.cache.read_ahead > 0 && !self.locations.are_near() {
+        if self.plane.config.cache.read_ahead > 0 && !self.locations.are_near() {
             let client = self.locations.reader().client;
-            let trails = &self.app.data.trails;
+            let trails = &self.plane.data.trails;
             let (trail, goes_on) = trails.of(self.locations.image(), client, &self.range);
             (self.trail, self.goes_on) = (trail.into(), goes_on);
         }
@@ -136,7 +136,7 @@ impl ChunkBody {
                 .inspect_err(|error| self.fail(error))?;
         }
         self.begun = true;
-        self.app.data.counters.downloads.add(1);
+        self.plane.data.counters.downloads.add(1);
         Ok(())
     }
 
@@ -165,7 +165,7 @@ impl ChunkBody {
         let due = Some(chunk_index(self.range.start));
         if result.is_pending() && self.waited_for != due {
             self.waited_for = due;
-            self.trail().wait(self.app.config.cache.read_ahead);
+            self.trail().wait(self.plane.config.cache.read_ahead);
         }
         let ahead = self.trail.get().map_or(0, |trail| trail.ahead());
         // Do not prefetch until the first chunk has arrived, so that the first bytes reach the client sooner.
@@ -189,7 +189,8 @@ impl ChunkBody {
             && left > 0
         {
             let next = self.end..self.end.saturating_add(left);
-            self.trail().fetch(&self.app, known, &self.locations, next);
+            self.trail()
+                .fetch(&self.plane, known, &self.locations, next);
         }
     }
 
@@ -221,7 +222,7 @@ impl ChunkBody {
                 }
                 // Fast path: a cache hit needs neither a source nor a future.
                 ChunkRef::Data(name) => {
-                    if let Some((bytes, tier)) = self.app.cache.get_from(name) {
+                    if let Some((bytes, tier)) = self.plane.cache.get_from(name) {
                         self.chunks.hold(index, Some(tier));
                         return Chunk::Ready(bytes);
                     }
@@ -232,7 +233,7 @@ impl ChunkBody {
         let offset = u64::from(index) * u64::from(CHUNK_SIZE);
         let (names, chunks) = (self.names.clone(), Arc::clone(&self.chunks));
         let locations = Arc::clone(&self.locations);
-        let (app, trail) = (Arc::clone(&self.app), Arc::clone(self.trail()));
+        let (plane, trail) = (Arc::clone(&self.plane), Arc::clone(self.trail()));
         let (began, run_end) = (Instant::now(), self.run_end(index).unwrap_or(offset));
         let fetch = async move {
             let chunk = names.chunk(index).await;
@@ -246,9 +247,10 @@ impl ChunkBody {
                     (found, None)
                 }
                 ChunkRef::Data(name) => {
-                    let source = ChunkSource::new(Arc::clone(&app), locations, name, offset);
+                    let source =
+                        ChunkSource::from_plane(Arc::clone(&plane), locations, name, offset);
                     let source = Arc::new(source.before(run_end));
-                    let fill = app.cache.chunk(name, len, Arc::clone(&source), turn);
+                    let fill = plane.cache.chunk(name, len, Arc::clone(&source), turn);
                     (fill.await?, source.gave())
                 }
             };
@@ -274,7 +276,7 @@ impl ChunkBody {
         else {
             return None;
         };
-        let App { cache, cluster, .. } = &*self.app;
+        let DataPlane { cache, cluster, .. } = &*self.plane;
         let mut seen = vec![known.manifest.chunk(index)];
         let is_to_read = |next: &u32| match known.manifest.chunk(*next) {
             chunk @ ChunkRef::Data(name) if !seen.contains(&chunk) => {
@@ -327,9 +329,9 @@ impl ChunkBody {
         self.chunks.fail(error);
         self.queue.clear();
         let (image, offset) = (self.locations.image(), self.range.start);
-        let said = &self.app.data.said;
+        let said = &self.plane.data.said;
         if self.begun {
-            self.app.data.counters.downloads_broken.add(1);
+            self.plane.data.counters.downloads_broken.add(1);
             if said.first(image, "broken off") {
                 tracing::error!(image.id = %image, offset, %error, "download broken off");
             }
@@ -437,7 +439,11 @@ impl Body for ChunkBody {
         };
         Poll::Ready(Some(match ready.and_then(|()| this.take()) {
             Ok(part) => {
-                this.app.data.counters.download_bytes.add(part.len() as u64);
+                this.plane
+                    .data
+                    .counters
+                    .download_bytes
+                    .add(part.len() as u64);
                 Ok(Frame::data(part))
             }
             Err(error) => {
@@ -458,8 +464,8 @@ impl Body for ChunkBody {
 
 impl Drop for ChunkBody {
     fn drop(&mut self) {
-        let (image, now) = (self.locations.image(), self.app.registry.clock());
-        self.app.data.recents.note(Recent {
+        let (image, now) = (self.locations.image(), self.plane.registry.clock());
+        self.plane.data.recents.note(Recent {
             image,
             at: now,
             chunks: Arc::clone(&self.chunks),
@@ -468,10 +474,10 @@ impl Drop for ChunkBody {
             return;
         }
         if !self.failed && !self.range.is_empty() {
-            self.app.data.counters.downloads_left.add(1);
+            self.plane.data.counters.downloads_left.add(1);
         }
         let (manifest, hit) = (self.names.manifest(), self.chunks.is_hit());
-        let cached = &self.app.data.cached;
+        let cached = &self.plane.data.cached;
         cached.note_read(image, manifest, hit, now);
     }
 }

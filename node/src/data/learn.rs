@@ -18,8 +18,9 @@ use super::{
     manifests::ManifestError,
 };
 use crate::{
-    app::{App, NamedStore},
+    data::plane::DataPlane,
     outbound::{Refused, shown},
+    stores::named::NamedStore,
 };
 
 /// Maximum number of attempts to update a record that is being changed concurrently.
@@ -27,20 +28,20 @@ const ATTEMPTS: usize = 16;
 
 /// Checks `url` against the outbound filter. Stores bound to one configured server are exempt, because their URLs
 /// cannot lead anywhere else.
-pub async fn filter(app: &App, store: &NamedStore, url: &str) -> Result<(), Refused> {
+pub async fn filter(plane: &DataPlane, store: &NamedStore, url: &str) -> Result<(), Refused> {
     match store.store.capabilities().one_server {
         true => Ok(()),
-        false => app.outbound.check(url).await,
+        false => plane.outbound.check(url).await,
     }
 }
 
 /// Returns the size in bytes, never 0, of the object at a user-supplied URL. Every failure returns `None`, so that the
 /// response does not reveal the cause (OSSN-0078).
-pub async fn size_at(app: &App, store: &NamedStore, url: &str) -> Option<u64> {
-    let cause = match filter(app, store, url).await {
+pub async fn size_at(plane: &DataPlane, store: &NamedStore, url: &str) -> Option<u64> {
+    let cause = match filter(plane, store, url).await {
         Err(refusal) => refusal.0.to_owned(),
         Ok(()) => match store.store.stat(url).await {
-            Ok(stat) if stat.size > 0 && stat.size <= app.config.limits.image_size_cap => {
+            Ok(stat) if stat.size > 0 && stat.size <= plane.config.limits.image_size_cap => {
                 return Some(stat.size);
             }
             Ok(stat) => format!("{} bytes", stat.size),
@@ -59,7 +60,7 @@ pub async fn size_at(app: &App, store: &NamedStore, url: &str) -> Option<u64> {
 /// Records the manifest computed from `url`, and the hashes if a task is adding that location. Fails if the image's
 /// data has changed since `read` was loaded.
 pub(super) async fn record(
-    app: &App,
+    plane: &DataPlane,
     read: &Image,
     url: &str,
     digests: &Digests,
@@ -77,7 +78,7 @@ pub(super) async fn record(
         (image.size, image.checksum.clone(), hash)
     };
     for _ in 0..ATTEMPTS {
-        let view = app.registry.read().await.map_err(failed)?;
+        let view = plane.registry.read().await.map_err(failed)?;
         let image = view.image(read.id).map_err(failed)?;
         let now = image.ok_or(ManifestError::Lost)?;
         if let Some(manifest) = now.manifest {
@@ -91,7 +92,7 @@ pub(super) async fn record(
         }
         let mut data = ImageData::of(&now);
         data.manifest = Some(reference);
-        if app.config.locations.do_secure_hash && is_being_added(&view, &now).map_err(failed)? {
+        if plane.config.locations.do_secure_hash && is_being_added(&view, &now).map_err(failed)? {
             if digests.md5.is_empty() {
                 // The read began before the task did, so it computed no hashes.
                 return Err(ManifestError::Busy);
@@ -101,7 +102,7 @@ pub(super) async fn record(
             data.os_hash_value = Some(digests.hash.clone());
         }
         let attributes = now.attributes.clone();
-        let set = app
+        let set = plane
             .registry
             .set_data(now.id, now.version, attributes, data, None);
         match set.await {

@@ -11,9 +11,9 @@ use glimpse_store::Store;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::places::{self, Places, Reader};
-use crate::{
-    app::{NamedStore, Stores},
-    stores::Health,
+use crate::stores::{
+    Health,
+    named::{NamedStore, Stores},
 };
 
 /// One location of an image, with the store that serves it.

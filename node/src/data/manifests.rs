@@ -9,7 +9,7 @@ use http::HeaderValue;
 use parking_lot::Mutex;
 
 use super::rebuild::Rebuilds;
-use crate::config::CacheConfig;
+use crate::{config::CacheConfig, data::etag::etag};
 
 /// Approximate size in bytes of a manifest, excluding its chunk digests.
 const OVERHEAD: u64 = 512;
@@ -146,15 +146,6 @@ fn check(known: Arc<Known>, reference: &ManifestRef) -> Result<Arc<Known>, Manif
     } else {
         Err(ManifestError::Mismatch)
     }
-}
-
-/// Returns the strong ETag for image data, including the quotes.
-pub(crate) fn etag(name: ManifestName) -> HeaderValue {
-    let mut text = String::with_capacity(66);
-    text.push('"');
-    text.push_str(&hex::encode(name.0));
-    text.push('"');
-    HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("\"\""))
 }
 
 impl Inner {

@@ -35,12 +35,15 @@ pub mod chunk_use;
 pub(crate) mod delta;
 pub(crate) mod describe;
 pub mod download;
+pub(crate) mod etag;
 mod gather;
 pub mod hashes;
+pub(crate) mod imports;
 pub(crate) mod kept_boots;
 pub mod learn;
 pub mod locations;
 pub mod manifests;
+pub(crate) mod no_pause;
 pub mod objects;
 pub(crate) mod once;
 mod outages;
@@ -48,21 +51,29 @@ pub mod parts;
 mod pass;
 pub mod pipeline;
 pub mod places;
+pub mod plane;
 pub(crate) mod quarantine;
 mod ranges;
 pub mod reading;
 mod rebuild;
 pub mod recents;
 pub(crate) mod references;
+pub(crate) mod rendezvous;
+pub(crate) mod responses;
 mod runs;
 pub mod said;
+pub mod services;
 pub mod slots;
 pub mod source;
 pub mod staging;
 pub mod straight;
+pub(crate) mod tickets;
 pub mod trails;
 pub mod upload;
+pub(crate) mod worker_state;
 
+#[cfg(test)]
+pub mod testing;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -80,7 +91,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use crate::{config::CacheConfig, workers::holdings::Tidings};
+use crate::{config::CacheConfig, data::worker_state::Tidings};
 
 /// Maximum number of leftover objects queued for the reaper.
 const MAX_LEFTOVERS: usize = 1024;
@@ -112,7 +123,7 @@ pub struct DataState {
     /// State shared between this node's workers.
     pub(crate) tidings: Arc<Tidings>,
     /// The tasks running on this node.
-    pub jobs: crate::jobs::Jobs,
+    pub jobs: crate::data::imports::Jobs,
     /// The store and key of each leftover object that blocked an upload.
     leftovers: Mutex<BTreeSet<(String, ImageId)>>,
     /// The uploads running in this process, each with its image and a token that cancels it when the image is deleted.
@@ -140,7 +151,7 @@ impl DataState {
             said: said::Said::default(),
             reaper_wake: watch::Sender::default(),
             tidings: Arc::default(),
-            jobs: crate::jobs::Jobs::default(),
+            jobs: crate::data::imports::Jobs::default(),
             leftovers: Mutex::default(),
             live: Mutex::default(),
             resolving: Mutex::default(),

@@ -13,7 +13,7 @@ use glimpse_registry::{
 use glimpse_store::{Stat, Store, StoreError, Stored, Write};
 
 use super::pipeline::{Broken, Received};
-use crate::app::{App, NamedStore};
+use crate::{data::plane::DataPlane, stores::named::NamedStore};
 
 /// A failure to commit uploaded data.
 pub struct Unfinished {
@@ -35,7 +35,7 @@ pub enum Left {
 
 /// Makes the object and its manifest durable, concurrently. Afterwards the object is visible in its store.
 pub async fn finish(
-    app: &App,
+    plane: &DataPlane,
     store: &NamedStore,
     writer: Box<dyn Write>,
     received: Received,
@@ -45,7 +45,7 @@ pub async fn finish(
         verdict,
         digests,
     } = received;
-    let manifests = Arc::clone(&app.manifests);
+    let manifests = Arc::clone(&plane.manifests);
     let manifest = digests.manifest;
     let keep = tokio::task::spawn_blocking(move || {
         let name = manifests.put(&manifest)?;
@@ -83,7 +83,7 @@ pub async fn finish(
         // Empty data has a null virtual size, as in Glance.
         virtual_size: verdict.virtual_size.filter(|bytes| *bytes > 0),
         checksum: digests.md5,
-        os_hash_algo: app.config.api.hashing_algorithm.as_str().to_owned(),
+        os_hash_algo: plane.config.api.hashing_algorithm.as_str().to_owned(),
         os_hash_value: digests.hash,
         manifest: ManifestRef {
             name: name.0,
@@ -150,9 +150,9 @@ pub async fn remove_key_everywhere(named: &NamedStore, key: &str) -> Result<bool
 
 /// Fails with `InUse` if instances or volumes are cloned from any of the locations. A store that cannot be queried does
 /// not block the deletion; it will reject the reaper's attempts for as long as clones exist.
-pub async fn refuse_cloned(app: &App, locations: &[Location]) -> Result<(), StoreError> {
+pub async fn refuse_cloned(plane: &DataPlane, locations: &[Location]) -> Result<(), StoreError> {
     for location in locations {
-        if let Some(named) = app.stores.get(&location.store)
+        if let Some(named) = plane.stores.get(&location.store)
             && named.store.capabilities().clones
             && named.health.check().is_ok()
             && named.store.has_clones(&location.url).await.unwrap_or(false)

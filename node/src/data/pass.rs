@@ -32,7 +32,7 @@ use super::{
     upload,
 };
 use crate::{
-    app::App,
+    data::plane::DataPlane,
     format::{Inspector, Rules},
     outbound::shown,
 };
@@ -45,7 +45,7 @@ const KEPT_AT_ONCE: usize = 4;
 
 /// One read of an image's whole data to compute its manifest.
 pub(super) struct Pass {
-    pub(super) app: Arc<App>,
+    pub(super) plane: Arc<DataPlane>,
     pub(super) image: Arc<Image>,
     /// Identifies the lost manifest, or is `None` if the image never had one.
     pub(super) reference: Option<ManifestRef>,
@@ -57,20 +57,20 @@ impl Pass {
     /// Waits for a permit and obtains the manifest, from a peer if possible and otherwise by trying each location.
     pub(super) async fn run(&self) -> Result<Arc<Known>, ManifestError> {
         let Self {
-            app,
+            plane,
             image,
             reference,
             reading,
         } = self;
-        let locations = Locations::of(image, &app.stores, &[]);
+        let locations = Locations::of(image, &plane.stores, &[]);
         if reference.is_none()
             && !locations.are_near()
-            && let Some(known) = once::readings::follow(app, image, reading).await
+            && let Some(known) = once::readings::follow(plane, image, reading).await
         {
-            keep_manifest(app, image, &known.manifest).await;
+            keep_manifest(plane, image, &known.manifest).await;
             return Ok(known);
         }
-        let manifests = &app.data.manifests;
+        let manifests = &plane.data.manifests;
         let permits = match reference {
             Some(_) => &manifests.rebuilds.permits,
             None => &manifests.rebuilds.learning,
@@ -81,7 +81,7 @@ impl Pass {
             return known;
         }
         if let Some(reference) = *reference
-            && let Some(manifest) = borrow::from_others(app, image, reference).await
+            && let Some(manifest) = borrow::from_others(plane, image, reference).await
         {
             drop(permit);
             return Ok(manifests.insert(ManifestName(reference.name), manifest));
@@ -99,7 +99,7 @@ impl Pass {
                 "the data came without a manifest; computing it"
             ),
         }
-        let algorithm = algorithm(image, app.config.api.hashing_algorithm);
+        let algorithm = algorithm(image, plane.config.api.hashing_algorithm);
         // Stays true only if every location was read in full and rejected.
         let mut differs = !locations.is_empty();
         let mut away = false;
@@ -119,9 +119,9 @@ impl Pass {
                 Ok(Some(digests)) if agrees(image, *reference, length, &digests, algorithm) => {
                     // Save the manifest before recording it. A peer that sees it in the record asks for it, and would
                     // otherwise read all the data again.
-                    keep_manifest(app, image, &digests.manifest).await;
+                    keep_manifest(plane, image, &digests.manifest).await;
                     if reference.is_none() {
-                        learn::record(app, image, url, &digests, algorithm).await?;
+                        learn::record(plane, image, url, &digests, algorithm).await?;
                     }
                     let (name, _) = digests.manifest.encode();
                     return Ok(manifests.insert(name, digests.manifest));
@@ -193,7 +193,7 @@ impl Pass {
         let image = &self.image;
         // Data that was added by URL has never been inspected.
         let unknown = self.reference.is_none();
-        let mut judged = unknown.then(|| Inspector::new(safety(image, &self.app)));
+        let mut judged = unknown.then(|| Inspector::new(safety(image, &self.plane)));
         // Skip the whole-image hashes if there is nothing to compare them with and no import to record them for.
         let wanted =
             image.checksum.is_some() || image.os_hash_value.is_some() || image.import.is_some();
@@ -254,7 +254,7 @@ impl Pass {
         (pieces, len): (Vec<Bytes>, u32),
         keep: Keep,
     ) -> impl Future<Output = Result<(ChunkRef, u32), String>> + use<> {
-        let kept = self.app.cache.keep(pieces, keep);
+        let kept = self.plane.cache.keep(pieces, keep);
         async move { Ok((kept.await.map_err(|error| error.to_string())?, len)) }
     }
 
@@ -269,7 +269,7 @@ impl Pass {
     }
 
     fn is_needed(&self) -> bool {
-        let now = self.app.registry.read_local().image(self.image.id);
+        let now = self.plane.registry.read_local().image(self.image.id);
         !now.is_ok_and(|now| now.is_none_or(|now| now.status == Status::Queued))
     }
 }
@@ -300,10 +300,10 @@ impl Cut {
 
 /// Returns the inspection rules for data at an added location. These are the upload safety checks without the format
 /// match, because Glance does not require such data to match its declared format.
-pub(super) fn safety(image: &Image, app: &App) -> Rules {
+pub(super) fn safety(image: &Image, plane: &DataPlane) -> Rules {
     Rules {
         require_match: false,
-        ..upload::rules(image, &app.config)
+        ..upload::rules(image, &plane.config)
     }
 }
 
@@ -339,8 +339,8 @@ pub(super) fn agrees(
 
 /// Saves a manifest to disk so that it survives a restart. A failure is only logged, and the manifest is then served
 /// from memory.
-pub(super) async fn keep_manifest(app: &App, image: &Image, manifest: &Manifest) {
-    let (bodies, manifest) = (Arc::clone(&app.manifests), manifest.clone());
+pub(super) async fn keep_manifest(plane: &DataPlane, image: &Image, manifest: &Manifest) {
+    let (bodies, manifest) = (Arc::clone(&plane.manifests), manifest.clone());
     let kept = tokio::task::spawn_blocking(move || bodies.put(&manifest)).await;
     let failure = match kept {
         Ok(Ok(_)) => {
@@ -359,7 +359,7 @@ mod tests {
     use glimpse_registry::image::{ImageId, Timestamp, Version, Visibility};
 
     use super::*;
-    use crate::data::tests::rig::attributes;
+    use crate::data::testing::attributes;
 
     fn digests() -> Digests {
         let mut builder = ManifestBuilder::new();

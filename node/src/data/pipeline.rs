@@ -23,9 +23,6 @@ use crate::{
     signatures::Signature,
 };
 
-/// Default for `limits.upload_window`, the maximum number of bytes in flight per upload.
-pub const WINDOW: usize = 4 << 20;
-
 /// Size of the pieces passed to the hashers and the store, if the window has room for four. It is not configurable
 /// because it is the store's best write size.
 pub const PIECE: usize = BLOCK;

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use crate::workers::Unbroken;
+use crate::data::no_pause::Unbroken;
 
 /// One in this many permits goes to a class other than the highest one waiting.
 const OTHERS: usize = 8;

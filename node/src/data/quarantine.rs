@@ -15,7 +15,7 @@ use glimpse_registry::{
 use glimpse_store::{Result, Stat, Store, StoreError};
 use jiff::{civil::Date, tz::Offset};
 
-use crate::app::{App, NamedStore};
+use crate::{data::plane::DataPlane, stores::named::NamedStore};
 
 const INFIX: &str = "-quarantine-";
 const DATE_LENGTH: usize = "2000-01-01".len();
@@ -48,7 +48,7 @@ impl Quarantined {
     }
 }
 
-impl App {
+impl DataPlane {
     /// Calls [`save`] with this node's registry and configuration.
     pub(crate) async fn quarantine(&self, named: &NamedStore, id: ImageId) -> Result<bool> {
         save(

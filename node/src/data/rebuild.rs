@@ -16,7 +16,7 @@ use super::{
     pass::Pass,
     reading::{Names, Reading},
 };
-use crate::{app::App, config::CacheConfig};
+use crate::{config::CacheConfig, data::plane::DataPlane};
 
 /// Identifies a pass by the manifest's digest (`None` if not yet known) and the image. The image is included because
 /// identical images share a manifest, and one of them may have lost its object.
@@ -51,7 +51,7 @@ impl Rebuilds {
     /// Joins the existing pass for this manifest, or starts one.
     fn join(
         &self,
-        app: &Arc<App>,
+        plane: &Arc<DataPlane>,
         image: &Arc<Image>,
         reference: Option<ManifestRef>,
     ) -> Result<Arc<Reading>, ManifestError> {
@@ -59,7 +59,7 @@ impl Rebuilds {
             manifest_rebuild_queue: most,
             manifest_rebuild_pause: pause,
             ..
-        } = app.config.cache;
+        } = plane.config.cache;
         let length = reference.map(|reference| reference.length).or(image.size);
         let length = length.ok_or(ManifestError::Lost)?;
         let key = (reference.map(|reference| reference.name), image.id);
@@ -89,7 +89,7 @@ impl Rebuilds {
         };
         table.insert(key, rebuild);
         let pass = Pass {
-            app: Arc::clone(app),
+            plane: Arc::clone(plane),
             image: Arc::clone(image),
             reference,
             reading: Arc::clone(&reading),
@@ -116,7 +116,7 @@ struct Done<'a> {
 
 impl Done<'_> {
     fn forget(&self) {
-        let rebuilds = &self.pass.app.data.manifests.rebuilds;
+        let rebuilds = &self.pass.plane.data.manifests.rebuilds;
         let mut table = rebuilds.table.lock();
         if table.get(&self.key).is_some_and(|row| self.is_of(row)) {
             table.remove(&self.key);
@@ -131,7 +131,7 @@ impl Done<'_> {
 
 impl Drop for Done<'_> {
     fn drop(&mut self) {
-        let rebuilds = &self.pass.app.data.manifests.rebuilds;
+        let rebuilds = &self.pass.plane.data.manifests.rebuilds;
         let mut table = rebuilds.table.lock();
         if let Some(row) = table.get_mut(&self.key).filter(|row| self.is_of(row)) {
             row.failed = Some(Instant::now());
@@ -153,26 +153,30 @@ impl ManifestCache {
     pub async fn of(
         &self,
         image: &Arc<Image>,
-        app: &Arc<App>,
+        plane: &Arc<DataPlane>,
     ) -> Result<Arc<Known>, ManifestError> {
         if let Some(reference) = &image.manifest {
-            match self.get(reference, &app.manifests).await {
+            match self.get(reference, &plane.manifests).await {
                 Err(ManifestError::Missing | ManifestError::Damaged) => {}
                 other => return other,
             }
         }
-        let reading = self.rebuilds.join(app, image, image.manifest)?;
+        let reading = self.rebuilds.join(plane, image, image.manifest)?;
         reading.outcome().await
     }
 
     /// Returns the image's chunk digests for a full download. If the image has neither manifest nor hash, the digests
     /// are streamed during its first read, since no recorded value could contradict them later.
-    pub async fn along(&self, image: &Arc<Image>, app: &Arc<App>) -> Result<Names, ManifestError> {
+    pub async fn along(
+        &self,
+        image: &Arc<Image>,
+        plane: &Arc<DataPlane>,
+    ) -> Result<Names, ManifestError> {
         let hashed = image.checksum.is_some() || image.os_hash_value.is_some();
         if image.manifest.is_some() || hashed {
-            return self.of(image, app).await.map(Names::Known);
+            return self.of(image, plane).await.map(Names::Known);
         }
-        let reading = self.rebuilds.join(app, image, None)?;
+        let reading = self.rebuilds.join(plane, image, None)?;
         // Wait for the first chunk, so that an immediate failure can still be reported with an HTTP status.
         match reading.chunk(0).await {
             // A later location differs from chunks already published, so this client waits for the final manifest.

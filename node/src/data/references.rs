@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use glimpse_registry::{Error, View, image::ImageId};
 
-use crate::{app::NamedStore, outbound::without_credentials};
+use crate::{outbound::without_credentials, stores::named::NamedStore};
 
 /// Number of records or queued deletes to read before yielding to other tasks.
 const PAGE: usize = 256;

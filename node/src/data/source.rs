@@ -33,11 +33,15 @@ use super::{
     outages::{Asked, Outages},
     places::{Class, Reader},
 };
-use crate::{app::App, cluster::Peer, outbound::shown, workers::holdings::Doubt};
+use crate::{
+    cluster::Peer,
+    data::{plane::DataPlane, worker_state::Doubt},
+    outbound::shown,
+};
 
 /// The source from which the cache fills one chunk of an image.
 pub struct ChunkSource {
-    app: Arc<App>,
+    plane: Arc<DataPlane>,
     locations: Arc<Locations>,
     chunk: ChunkName,
     offset: u64,
@@ -62,24 +66,29 @@ pub struct ChunkSource {
 
 impl ChunkSource {
     /// Creates a source for the chunk that starts at `offset`.
-    pub fn new(app: Arc<App>, locations: Arc<Locations>, chunk: ChunkName, offset: u64) -> Self {
-        let cluster = app.cluster.as_ref().filter(|_| !locations.are_near());
+    pub fn from_plane(
+        plane: Arc<DataPlane>,
+        locations: Arc<Locations>,
+        chunk: ChunkName,
+        offset: u64,
+    ) -> Self {
+        let cluster = plane.cluster.as_ref().filter(|_| !locations.are_near());
         let owners = cluster.map(|cluster| cluster.owners(&chunk.0));
         Self {
             owners: owners.unwrap_or_default(),
-            ..Self::for_another(Arc::clone(&app), locations, chunk, offset)
+            ..Self::for_peer(Arc::clone(&plane), locations, chunk, offset)
         }
     }
 
     /// Creates a source for a chunk that a peer has asked this node to read. It never asks other owners.
-    pub fn for_another(
-        app: Arc<App>,
+    pub fn for_peer(
+        plane: Arc<DataPlane>,
         locations: Arc<Locations>,
         chunk: ChunkName,
         offset: u64,
     ) -> Self {
         Self {
-            app,
+            plane,
             locations,
             chunk,
             offset,
@@ -120,17 +129,21 @@ impl ChunkSource {
 
     /// Fetches the chunk from its owners, or else from a peer that has it cached.
     async fn ask_nodes(&self, wanted: &chunks::Wanted, line: &Line) -> Option<Vec<Bytes>> {
-        let (app, was_learned) = (&self.app, self.locations.was_learned);
+        let (plane, was_learned) = (&self.plane, self.locations.was_learned);
         let asked = async {
-            match chunks::from_owners(app, &self.owners, wanted, line).await {
-                None => chunks::from_holder(app, wanted, was_learned, line).await,
+            match chunks::from_owners(plane, &self.owners, wanted, line).await {
+                None => chunks::from_holder(plane, wanted, was_learned, line).await,
                 given => given,
             }
         };
         // A peer could take forever, for example if its disk hangs.
-        let given = timeout(self.app.config.cache.fill_timeout, asked).await;
+        let given = timeout(self.plane.config.cache.fill_timeout, asked).await;
         let chunks::Given { pieces, by } = given.ok()??;
-        app.data.counters.bytes_from_nodes.add(wanted.length.into());
+        plane
+            .data
+            .counters
+            .bytes_from_nodes
+            .add(wanted.length.into());
         *self.given_by.lock() = Some(by);
         Some(pieces)
     }
@@ -218,11 +231,11 @@ impl ChunkSource {
         if let Some(cause) = rests.and_then(|(outages, asked)| outages.rests(&asked)) {
             return Err(cause);
         }
-        let (patience, began) = (self.app.config.cache.fill_timeout, Instant::now());
+        let (patience, began) = (self.plane.config.cache.fill_timeout, Instant::now());
         let read = timeout(patience, async {
             if store.capabilities().long_ranges
                 && let Some(chunk) = self
-                    .app
+                    .plane
                     .data
                     .runs
                     .read(store, url, self.offset..self.run_end)
@@ -287,7 +300,7 @@ impl ChunkSource {
             chunk: self.chunk,
         };
         let can = place.store.capabilities();
-        can.is_remote().then_some((&self.app.data.outages, asked))
+        can.is_remote().then_some((&self.plane.data.outages, asked))
     }
 
     /// Returns the name of the peer or store that supplied the last read, or `None` if nothing was read.
@@ -331,19 +344,19 @@ impl ChunkSource {
             store: place.name.clone(),
             holder: None,
         };
-        let most = self.app.config.workers.store_auditor.max_findings;
-        self.app.data.tidings.doubt(doubt, most);
+        let most = self.plane.config.workers.store_auditor.max_findings;
+        self.plane.data.tidings.doubt(doubt, most);
     }
 
     fn to_say(&self, what: &'static str) -> bool {
-        self.app.data.said.first(self.locations.image, what)
+        self.plane.data.said.first(self.locations.image, what)
     }
 }
 
 impl Source for ChunkSource {
     async fn permit(&self, work: Work) -> Option<Permit> {
         let places = match (work, &self.locations.places) {
-            (Work::Check, _) => &self.app.data.checks,
+            (Work::Check, _) => &self.plane.data.checks,
             (Work::Read, None) => return None,
             // Use separate limiters, so that an owner never waits for permits held by reads that are themselves
             // waiting for an owner.
@@ -386,7 +399,7 @@ impl Source for ChunkSource {
         }
         let places = self.locations.places.as_ref();
         let places = places.map(|(here, _)| Arc::clone(here));
-        let line = Line::new(places, self.app.config.cache.peer_timeout);
+        let line = Line::new(places, self.plane.config.cache.peer_timeout);
         let wanted = self.wanted(len);
         let nodes = pin!(self.ask_nodes(&wanted, &line));
         let turn = pin!(async {
@@ -405,7 +418,7 @@ impl Source for ChunkSource {
             Either::Left((Some(pieces), _)) => Ok(pieces),
             Either::Left((None, stores)) => stores.await,
             Either::Right((Ok(pieces), _)) => {
-                chunks::was_late(&self.app, line.laggard(), &wanted);
+                chunks::was_late(&self.plane, line.laggard(), &wanted);
                 Ok(pieces)
             }
             Either::Right((Err(error), nodes)) => nodes.await.ok_or(error),
@@ -415,7 +428,7 @@ impl Source for ChunkSource {
     fn damaged(&self, damage: Damage) {
         if damage == Damage::Source {
             self.refused.store(true, Ordering::Relaxed);
-            self.app.data.cached.note_damaged(self.locations.image);
+            self.plane.data.cached.note_damaged(self.locations.image);
             if self.given_by.lock().is_none() {
                 self.note_damaged();
             }

@@ -27,7 +27,7 @@ use glimpse_store::{
 use parking_lot::Mutex;
 
 use super::{parts::Parts, places::Places, quarantine::Quarantined};
-use crate::{app::NamedStore, stores::Shares};
+use crate::stores::{Shares, named::NamedStore};
 
 /// This node's staging area.
 #[derive(Clone)]

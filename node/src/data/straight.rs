@@ -17,11 +17,11 @@ use tokio::time::timeout;
 use super::{
     chunk_use::ChunkUse, download::chunks_of, locations::Place, recents::Recent, slots::Slot,
 };
-use crate::app::App;
+use crate::data::plane::DataPlane;
 
 /// A response body that streams a byte range directly from a store.
 pub struct StraightBody {
-    app: Arc<App>,
+    plane: Arc<DataPlane>,
     image: ImageId,
     chunks: Arc<ChunkUse>,
     /// The first piece, which was read before the response started.
@@ -36,15 +36,15 @@ pub struct StraightBody {
 impl StraightBody {
     /// Creates a body for `range`, which must be within the image. Waits for the first bytes, so that an immediate
     /// failure can still be reported with an HTTP status.
-    pub async fn begin(
-        app: Arc<App>,
+    pub async fn open(
+        plane: Arc<DataPlane>,
         image: ImageId,
         place: &Place,
         range: Range<u64>,
         chunks: Arc<ChunkUse>,
     ) -> Result<Self, StoreError> {
         let (left, all) = (range.end - range.start, chunks_of(&range));
-        let patience = app.config.cache.fill_timeout;
+        let patience = plane.config.cache.fill_timeout;
         let begun = timeout(patience, async {
             let mut rest = match left {
                 0 => futures_util::stream::empty().boxed(),
@@ -57,7 +57,7 @@ impl StraightBody {
         let (first, rest) = begun.await.map_err(too_slow)??;
         chunks.trust(all, &place.name);
         Ok(Self {
-            app,
+            plane,
             image,
             chunks,
             first,
@@ -69,7 +69,7 @@ impl StraightBody {
 
     /// Attaches the download slot and counts the download as started.
     pub fn holding(mut self, slot: Slot) -> Self {
-        self.app.data.counters.downloads.add(1);
+        self.plane.data.counters.downloads.add(1);
         self._slot = Some(slot);
         self
     }
@@ -77,9 +77,9 @@ impl StraightBody {
 
 impl Drop for StraightBody {
     fn drop(&mut self) {
-        self.app.data.recents.note(Recent {
+        self.plane.data.recents.note(Recent {
             image: self.image,
-            at: self.app.registry.clock(),
+            at: self.plane.registry.clock(),
             chunks: Arc::clone(&self.chunks),
         });
     }
@@ -111,12 +111,16 @@ impl Body for StraightBody {
         let part = part.inspect_err(|error| {
             this.left = 0;
             this.chunks.fail(error);
-            this.app.data.counters.downloads_broken.add(1);
-            if this.app.data.said.first(this.image, "broken off") {
+            this.plane.data.counters.downloads_broken.add(1);
+            if this.plane.data.said.first(this.image, "broken off") {
                 tracing::error!(image.id = %this.image, %error, "download broken off");
             }
         })?;
-        this.app.data.counters.download_bytes.add(part.len() as u64);
+        this.plane
+            .data
+            .counters
+            .download_bytes
+            .add(part.len() as u64);
         Poll::Ready(Some(Ok(Frame::data(part))))
     }
 

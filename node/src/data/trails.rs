@@ -17,7 +17,7 @@ use glimpse_registry::image::ImageId;
 use parking_lot::Mutex;
 
 use super::{ahead::Ahead, locations::Locations, manifests::Known, source::ChunkSource};
-use crate::app::App;
+use crate::data::plane::DataPlane;
 
 /// Maximum number of tracked readers, each a pair of client and image. This limit and the next are not configurable: an
 /// entry takes a few hundred bytes, and an evicted reader merely waits once more.
@@ -139,7 +139,7 @@ impl Trail {
     /// Prefetches `chunks` in the background, at a lower priority than reads that clients are waiting for.
     pub(super) fn fetch(
         self: &Arc<Self>,
-        app: &Arc<App>,
+        plane: &Arc<DataPlane>,
         known: &Known,
         locations: &Arc<Locations>,
         chunks: Range<u32>,
@@ -148,20 +148,21 @@ impl Trail {
         let begin = chunks.start.max(self.0.lock().reach);
         for index in begin..end {
             if let ChunkRef::Data(name) = known.manifest.chunk(index)
-                && !app.cache.has_or_gets(name)
+                && !plane.cache.has_or_gets(name)
             {
                 // A later call fetches the remaining chunks once permits are free.
                 let Some(room) = locations.room_ahead() else {
                     return;
                 };
                 let offset = u64::from(index) * u64::from(CHUNK_SIZE);
-                let source = ChunkSource::new(Arc::clone(app), Arc::clone(locations), name, offset);
+                let source =
+                    ChunkSource::from_plane(Arc::clone(plane), Arc::clone(locations), name, offset);
                 let source = Arc::new(source.unasked());
                 let len = chunk_len(known.manifest.length(), index);
-                let (app, trail) = (Arc::clone(app), Arc::clone(self));
+                let (plane, trail) = (Arc::clone(plane), Arc::clone(self));
                 tokio::spawn(async move {
                     let began = Instant::now();
-                    let fetched = app.cache.chunk(name, len, source, Turn::Ahead).await;
+                    let fetched = plane.cache.chunk(name, len, source, Turn::Ahead).await;
                     // Errors are ignored; the client that needs the chunk fetches it again.
                     if fetched.is_ok() {
                         trail.come(began.elapsed());

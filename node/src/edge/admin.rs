@@ -33,7 +33,9 @@ pub(super) fn router(edge: Arc<Edge>, stopping: CancellationToken) -> Router {
             get(async |State(admin)| told(admin, Admin::boot_sets).await),
         )
         .route("/boot-sets/learn", post(learn))
-        .layer(axum::middleware::from_fn(crate::admin::refuse_web_pages))
+        .layer(axum::middleware::from_fn(
+            crate::http::admin::refuse_web_pages,
+        ))
         .with_state(Arc::new(Admin { edge, stopping }))
 }
 

@@ -30,8 +30,8 @@ use super::{
     upstream::Priority,
 };
 use crate::{
-    api::{chunks::TICKET, delivery::Delivery},
-    data::{batch, slots::Slot},
+    api::delivery::Delivery,
+    data::{batch, slots::Slot, tickets::HEADER as TICKET},
     http::range::Wanted,
 };
 

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use http::StatusCode;
 
+use crate::api::error::ApiError;
+
 /// The reason why an edge cannot answer a request itself. The messages never contain anything about a client.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Failure {
@@ -49,5 +51,32 @@ impl Failure {
     /// Creates a connection failure whose message includes the error's full chain of causes.
     pub(super) fn unreachable(error: &(dyn std::error::Error + 'static)) -> Self {
         Self::Unreachable(crate::outbound::causes(error))
+    }
+}
+
+impl From<crate::edge::Failure> for ApiError {
+    fn from(failure: crate::edge::Failure) -> Self {
+        use crate::edge::Failure;
+        let message = failure.to_string();
+        match failure {
+            Failure::CutOff | Failure::Busy => Self::unavailable(message),
+            Failure::Silent => Self::new(StatusCode::GATEWAY_TIMEOUT, message),
+            Failure::Refused(status) if status.is_client_error() => Self::new(status, message),
+            Failure::Refused(StatusCode::NO_CONTENT) => Self::conflict("the image has no data"),
+            Failure::Unfit(_) => Self::conflict(message),
+            Failure::Mismatch(pause) => Self {
+                retry_after: Some(u32::try_from(pause.as_secs() + 1).unwrap_or(u32::MAX)),
+                ..Self::new(StatusCode::BAD_GATEWAY, message)
+            },
+            // Only log the cause, because it may contain internal addresses behind the edge.
+            Failure::Unreachable(_) => Self {
+                cause: message,
+                ..Self::new(
+                    StatusCode::BAD_GATEWAY,
+                    "the connection to the upstream has failed",
+                )
+            },
+            Failure::Refused(_) | Failure::Wrong(_) => Self::new(StatusCode::BAD_GATEWAY, message),
+        }
     }
 }

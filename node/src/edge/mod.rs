@@ -36,8 +36,12 @@ use std::sync::Arc;
 
 use glimpse_cache::Cache;
 
-pub(crate) use self::{failure::Failure, run::Running, upstream::trust};
 use crate::{config::Config, data::slots::Slots, metrics::Metrics, overload::Overload};
+
+pub(crate) use self::{
+    failure::Failure,
+    run::{Running, StartError},
+};
 
 /// The shared state and components of an edge.
 pub(crate) struct Edge {

@@ -25,12 +25,13 @@ use crate::{
     cluster,
     config::{AuthMode, Config},
     data::{batch::Encoder, slots::Slots},
-    data_dir::DataDir,
+    data_dir::{DataDir, DataDirError},
+    keystone,
     metrics::Metrics,
-    node::{self, RunError, StartError, bind},
     overload::{self, Overload},
-    serve::{Counters, Drained, Settings},
-    tls::Certificate,
+    policy::{self, Policy},
+    serve::{Counters, Drained, ListenError, Settings, bind},
+    tls::{Certificate, TlsError},
 };
 
 /// A running edge.
@@ -51,7 +52,7 @@ impl Running {
         let data_dir = DataDir::open(&config.node.data_dir, SystemClock::default().wall())?;
         if data_dir.has_registry() || data_dir.is_of_database() {
             let dir = data_dir.root().display();
-            return Err(StartError::Edge(format!(
+            return Err(StartError::Settings(format!(
                 "node.data_dir: {dir} has a registry; an edge needs a directory of its own"
             )));
         }
@@ -70,7 +71,7 @@ impl Running {
         let keys = (!site.listen.is_empty())
             .then(|| cluster::tls::read(&site.tls))
             .transpose();
-        let keys = keys.map_err(|cause| StartError::Edge(format!("edge.site.tls: {cause}")))?;
+        let keys = keys.map_err(|cause| StartError::Settings(format!("edge.site.tls: {cause}")))?;
         let site = keys
             .as_ref()
             .map(|keys| Site::new(data_dir.identity().raft_id, Arc::clone(&keys.client)));
@@ -105,7 +106,7 @@ impl Running {
         }
         if let Some(path) = &config.edge.socket {
             let bound = api.with_socket(path, config.edge.socket_mode);
-            api = bound.map_err(|cause| StartError::Listen {
+            api = bound.map_err(|cause| ListenError {
                 key: "edge.socket",
                 address: path.display().to_string(),
                 cause,
@@ -113,7 +114,7 @@ impl Running {
         }
         for export in &config.edge.nbd {
             let bound = nbd::bind(&edge, export).await;
-            tasks.spawn(bound.map_err(|cause| StartError::Listen {
+            tasks.spawn(bound.map_err(|cause| ListenError {
                 key: "edge.nbd",
                 address: match &export.socket {
                     Some(path) => path.display().to_string(),
@@ -174,7 +175,7 @@ impl Running {
     }
 
     /// Serves until `shutdown` completes, then gives running transfers `limits.drain_timeout` to finish.
-    pub(crate) async fn run(mut self, shutdown: impl Future<Output = ()>) -> Result<(), RunError> {
+    pub(crate) async fn run(mut self, shutdown: impl Future<Output = ()>) -> Result<(), String> {
         shutdown.await;
         tracing::info!("stopping: running transfers may end (limits.drain_timeout)");
         self.stopping.cancel();
@@ -191,10 +192,7 @@ impl Running {
         });
         let saved = saved.await.unwrap_or_else(|cause| Err(cause.to_string()));
         tracing::info!("stopped");
-        saved.map_err(|cause| RunError::Stop {
-            part: "the cache",
-            cause,
-        })
+        saved
     }
 }
 
@@ -215,13 +213,16 @@ fn build(
     let doorman = match config.auth.mode {
         AuthMode::Keystone => Some(Doorman {
             auth: Auth::new(&config.auth, &metrics)?,
-            policy: node::build_policy(&config, &metrics)?,
+            policy: Policy::from_config(&config.auth, &metrics)?,
         }),
         AuthMode::None | AuthMode::TrustedHeaders => None,
     };
     let edge = Edge {
-        upstream: Upstream::new(&config.edge, &pseudonym, &metrics).map_err(StartError::Edge)?,
-        cache: Cache::open(node::cache_config(&config, data_dir))?,
+        upstream: Upstream::new(&config.edge, &pseudonym, &metrics)
+            .map_err(StartError::Settings)?,
+        cache: Cache::open(crate::config::sections::cache::cache_config(
+            &config, data_dir,
+        ))?,
         rights: Rights::new(&config, keeper::read(&folder, keeper::RIGHTS)),
         images: Images::open(&config, folder.join(keeper::IMAGES)),
         documents: Documents::new(keeper::read(&folder, keeper::DOCUMENTS)),
@@ -236,4 +237,33 @@ fn build(
         config,
     };
     Ok((Arc::new(edge), Keeper::new(folder)))
+}
+
+/// The reason why an edge did not start.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StartError {
+    /// The data directory is unusable.
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    /// The cache cannot be opened.
+    #[error(transparent)]
+    Cache(#[from] glimpse_cache::Error),
+    /// The policy cannot be loaded.
+    #[error(transparent)]
+    Policy(#[from] policy::SetupError),
+    /// The Keystone client cannot be set up.
+    #[error(transparent)]
+    Keystone(#[from] keystone::SetupError),
+    /// The certificate of the API listener is unusable.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// A listener cannot be opened.
+    #[error(transparent)]
+    Listen(#[from] ListenError),
+    /// A setting is unusable. The message names it.
+    #[error("{0}")]
+    Settings(String),
+    /// A thread panicked during the start.
+    #[error(transparent)]
+    Aborted(#[from] tokio::task::JoinError),
 }

@@ -21,14 +21,9 @@ use super::{
     proxy::{self, fields},
 };
 use crate::{
-    api::{
-        access::Line,
-        cors,
-        error::ApiError,
-        framing,
-        layers::{REQUEST_ID, adopted},
-    },
+    api::{access::Line, cors, error::ApiError, framing},
     config::{AuthMode, Unverified},
+    http::request_id::{REQUEST_ID, adopted},
     serve::{Client, Service},
     telemetry,
 };

@@ -33,7 +33,7 @@ use super::{
     upstream::{self, Endpoint, Lane, Priority},
 };
 use crate::{
-    cluster::owners::draw,
+    data::rendezvous::draw,
     serve::{Client, Service},
 };
 

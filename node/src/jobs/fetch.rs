@@ -83,7 +83,7 @@ impl Room for Fits<'_> {
         let Some(owner) = &self.owner else {
             return Ok(());
         };
-        let has = self.job.app.registry.read_local().owned(owner)?;
+        let has = self.job.services.registry.read_local().owned(owner)?;
         let used = has.used();
         let used = used.saturating_sub(self.reserved);
         let requested = total.saturating_mul(self.stores);
@@ -149,7 +149,7 @@ impl Job {
         fetch: &mut Fetch,
         room: &Fits<'_>,
     ) -> Result<UploadedData, Failure> {
-        let config = &self.app.config;
+        let config = &self.services.config;
         let to = self.store(store)?;
         let signature = signature(task)?;
         let image = self.image()?;
@@ -181,8 +181,9 @@ impl Job {
     }
 
     async fn open(&self, uri: &str) -> Result<Fetch, Failure> {
-        let cap = self.app.config.limits.image_size_cap;
-        self.answered(self.app.outbound.download(uri, cap)).await
+        let cap = self.services.config.limits.image_size_cap;
+        self.answered(self.services.outbound.download(uri, cap))
+            .await
     }
 
     /// Starts the fetch over if it failed because it could not be resumed. Otherwise returns the failure.
@@ -227,7 +228,7 @@ impl Job {
             }
         };
         let staged = Staged {
-            node: self.app.registry.node(),
+            node: self.services.registry.node(),
             location: data.location,
             manifest: data.manifest,
         };
@@ -246,10 +247,10 @@ impl Job {
         told: &Told,
         room: &Fits<'_>,
     ) -> Result<UploadedData, Failure> {
-        let config = &self.app.config;
+        let config = &self.services.config;
         let (body, size) = self.body(fetch)?;
         let incoming = Incoming {
-            to: &self.app.staging.named,
+            to: &self.services.staging.named,
             key: &staged_key(self.image, 0),
             size: told.size.or(size),
             cap: config.limits.image_size_cap,
@@ -284,7 +285,7 @@ impl Job {
                 (bytes, fetch)
             }))
         });
-        let max_ratio = self.app.config.import.decompression.max_ratio;
+        let max_ratio = self.services.config.import.decompression.max_ratio;
         let body = decompress::decode(pieces.boxed(), &codecs, max_ratio);
         Ok((body, size.filter(|_| codecs.is_empty())))
     }

@@ -53,19 +53,19 @@ impl Job {
         hashed: bool,
         signature: Option<&Arc<Signature>>,
     ) -> Result<UploadedData, Failure> {
-        let algorithm = (!hashed).then_some(self.app.config.api.hashing_algorithm);
+        let algorithm = (!hashed).then_some(self.services.config.api.hashing_algorithm);
         let (places, size, expected) = match origin {
             Origin::Staged(_, staged) => {
                 let place = (
-                    Arc::clone(&self.app.staging.named.store),
+                    Arc::clone(&self.services.staging.named.store),
                     staged.location.url.clone(),
                 );
                 (vec![place], staged.manifest.length, Some(staged.manifest))
             }
             Origin::Image(image) => {
                 // Try the copy in the default store first.
-                let prefer = [self.app.stores.default.clone()];
-                let locations = Locations::of(image, &self.app.stores, &prefer);
+                let prefer = [self.services.stores.default.clone()];
+                let locations = Locations::of(image, &self.services.stores, &prefer);
                 let places = locations
                     .iter()
                     .map(|place| (Arc::clone(&place.store), place.url.clone()))
@@ -76,7 +76,7 @@ impl Job {
         let mut failure =
             Failure::Failed("no store that is configured here has the data".to_owned());
         let to = self.store(store)?;
-        let config = &self.app.config;
+        let config = &self.services.config;
         for place in &places {
             let incoming = Incoming {
                 to,

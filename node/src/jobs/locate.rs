@@ -25,7 +25,7 @@ impl Job {
         location: &Location,
         hash: Option<&(String, String)>,
     ) -> Result<(), Failure> {
-        let hashes = self.app.config.locations.do_secure_hash;
+        let hashes = self.services.config.locations.do_secure_hash;
         if self.image()?.locations.is_empty() {
             let status = match hashes && hash.is_some() {
                 true => Status::Importing,
@@ -48,8 +48,8 @@ impl Job {
         hash: Option<&(String, String)>,
         status: Status,
     ) -> Result<(), Failure> {
-        let size = match self.app.stores.get(&location.store) {
-            Some(store) => learn::size_at(&self.app, store, &location.url).await,
+        let size = match self.services.stores.get(&location.store) {
+            Some(store) => learn::size_at(&self.services, store, &location.url).await,
             None => None,
         };
         let Some(size) = size else {
@@ -57,8 +57,14 @@ impl Job {
         };
         let (algorithm, os_hash_value) = hash.cloned().unzip();
         // An algorithm without a value tells clients that the hash is still being computed.
-        let follows = self.app.config.locations.do_secure_hash;
-        let configured = self.app.config.api.hashing_algorithm.as_str().to_owned();
+        let follows = self.services.config.locations.do_secure_hash;
+        let configured = self
+            .services
+            .config
+            .api
+            .hashing_algorithm
+            .as_str()
+            .to_owned();
         let os_hash_algo = algorithm.or(follows.then_some(configured));
         let data = Box::new(ImageData {
             status,
@@ -79,10 +85,16 @@ impl Job {
     /// Reads the data to compute its hashes, with retries, and returns the task's final message. If hashing fails, an
     /// active image stays active and the message gives the reason; an image that is still importing fails the task.
     async fn hash(&self) -> Result<&'static str, Failure> {
-        let mut tries = self.app.config.locations.http_retries;
+        let mut tries = self.services.config.locations.http_retries;
         loop {
             let image = self.image()?;
-            let Err(error) = self.app.data.manifests.of(&image, &self.app).await else {
+            let Err(error) = self
+                .services
+                .data
+                .manifests
+                .of(&image, &self.services)
+                .await
+            else {
                 return Ok("");
             };
             let differs = matches!(error, ManifestError::Differs);
@@ -96,7 +108,7 @@ impl Job {
             }
             tries -= 1;
             // The manifest builder would not make another attempt during this pause.
-            tokio::time::sleep(self.app.config.cache.manifest_rebuild_pause).await;
+            tokio::time::sleep(self.services.config.cache.manifest_rebuild_pause).await;
         }
     }
 }

@@ -26,12 +26,11 @@ mod undo;
 mod work;
 
 use std::{
-    collections::HashMap,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use glimpse_registry::{
@@ -39,15 +38,21 @@ use glimpse_registry::{
     command::Bounds,
     image::ImageId,
     outcome::Rejection,
-    task::{Step, Task, TaskId, TaskKind},
+    task::{Step, Task, TaskId},
 };
-use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
-pub use region::Caller;
-use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::{app::App, data::pipeline::Broken, quotas::Allowed};
+use crate::{
+    data::{
+        imports::{Live, moves},
+        pipeline::Broken,
+        services::Services,
+    },
+    quotas::Allowed,
+};
+
+pub use crate::data::imports::Caller;
 
 // These delays are not configurable. They only pace the retries while the registry or a store is unavailable, and a
 // job keeps retrying for as long as the node runs.
@@ -56,77 +61,6 @@ use crate::{app::App, data::pipeline::Broken, quotas::Allowed};
 const RETRY_FIRST: Duration = Duration::from_millis(100);
 /// Maximum retry delay. The delay doubles until it reaches this value.
 const RETRY_MOST: Duration = Duration::from_secs(5);
-
-/// The import jobs running in this process.
-#[derive(Default)]
-pub struct Jobs {
-    /// Wakes the importer, for example when a task is created or has to be stopped.
-    pub wake: Notify,
-    live: Mutex<HashMap<TaskId, Live>>,
-    /// The caller whose token each task needs to fetch its data. Tokens are never persisted.
-    callers: Mutex<HashMap<TaskId, (Instant, Caller)>>,
-}
-
-/// The state of a running job that other tasks can see.
-struct Live {
-    image: ImageId,
-    /// The project that owns the task.
-    owner: Option<String>,
-    /// Whether the job transfers data. A location import only reads data, possibly for a long time.
-    moves: bool,
-    /// Whether the job has failed and is only waiting to complete its rollback.
-    undoing: bool,
-    lost: CancellationToken,
-}
-
-impl Jobs {
-    /// Counts the running jobs that share a concurrency limit with `kind`. Jobs in rollback are excluded, since they
-    /// may be waiting for an unavailable store in order to remove their data.
-    pub fn running(&self, kind: TaskKind) -> usize {
-        self.count(kind, |_| true)
-    }
-
-    /// Counts the running jobs of project `owner` that share a concurrency limit with `kind`, excluding jobs in
-    /// rollback.
-    pub fn running_of(&self, kind: TaskKind, owner: Option<&str>) -> usize {
-        self.count(kind, |job| job.owner.as_deref() == owner)
-    }
-
-    fn count(&self, kind: TaskKind, wanted: impl Fn(&Live) -> bool) -> usize {
-        let live = self.live.lock();
-        let of_its_kind = |job: &&Live| !job.undoing && job.moves == moves(kind);
-        let counted = live.values().filter(of_its_kind);
-        counted.filter(|job| wanted(job)).count()
-    }
-
-    /// Returns true if this process is running a job for the task.
-    pub fn is_live(&self, id: TaskId) -> bool {
-        self.live.lock().contains_key(&id)
-    }
-
-    /// Interrupts the task's job. The job looks up the reason in the registry.
-    pub fn end_task(&self, id: TaskId) {
-        if let Some(job) = self.live.lock().get(&id) {
-            job.lost.cancel();
-        }
-    }
-
-    /// Interrupts all jobs of a deleted image.
-    pub fn end_image(&self, id: ImageId) {
-        for job in self.live.lock().values() {
-            if job.image == id {
-                job.lost.cancel();
-            }
-        }
-    }
-}
-
-fn moves(kind: TaskKind) -> bool {
-    match kind {
-        TaskKind::ApiImageImport | TaskKind::Import => true,
-        TaskKind::LocationImport => false,
-    }
-}
 
 /// The reason why a job did not complete.
 #[derive(Debug, thiserror::Error)]
@@ -197,7 +131,7 @@ impl Moved {
 
 /// The execution of one import task by this process.
 pub(crate) struct Job {
-    app: Arc<App>,
+    services: Arc<Services>,
     id: TaskId,
     image: ImageId,
     /// Whether the job transfers data. False for a location import.
@@ -209,9 +143,9 @@ pub(crate) struct Job {
 
 impl Job {
     /// Creates and registers a job for `task`. Returns `None` if the task already has a job in this process.
-    pub(crate) fn new(app: &Arc<App>, task: &Task) -> Option<Self> {
+    pub(crate) fn new(services: &Arc<Services>, task: &Task) -> Option<Self> {
         let lost = CancellationToken::new();
-        let mut live = app.data.jobs.live.lock();
+        let mut live = services.data.jobs.live.lock();
         if live.contains_key(&task.id) {
             return None;
         }
@@ -224,14 +158,14 @@ impl Job {
         };
         live.insert(task.id, job);
         Some(Self {
-            app: Arc::clone(app),
+            services: Arc::clone(services),
             id: task.id,
             image: task.image,
             moves: moves(task.made.kind),
             lost,
             moved: Moved {
                 by_job: Arc::default(),
-                by_all: app.metrics.task_bytes.clone(),
+                by_all: services.metrics.task_bytes.clone(),
             },
         })
     }
@@ -248,20 +182,20 @@ impl Job {
             Err(failure) => Err(failure),
         };
         let failure = match result {
-            Ok(()) => return self.app.metrics.count_task("success"),
+            Ok(()) => return self.services.metrics.count_task("success"),
             Err(failure) => self.explain(failure),
         };
         match failure {
             Failure::Failed(message) | Failure::Refused(message) => {
                 tracing::info!(task.id = %self.id, image.id = %self.image, message, "a task failed");
-                if let Some(job) = self.app.data.jobs.live.lock().get_mut(&self.id) {
+                if let Some(job) = self.services.data.jobs.live.lock().get_mut(&self.id) {
                     job.undoing = true;
                 }
-                self.app.data.jobs.wake.notify_one();
+                self.services.data.jobs.wake.notify_one();
                 self.undo(&message).await;
-                let task = self.app.registry.read_local().task(self.id);
+                let task = self.services.registry.read_local().task(self.id);
                 let cancelled = task.is_ok_and(|task| task.is_some_and(|t| t.run.cancelled));
-                self.app.metrics.count_task(match cancelled {
+                self.services.metrics.count_task(match cancelled {
                     true => "cancelled",
                     false => "failure",
                 });
@@ -274,12 +208,12 @@ impl Job {
 
     /// Returns the quotas of the project that owns the task's data.
     async fn allowed(&self, task: &Task) -> Result<Allowed, Failure> {
-        let allowed = self.app.allowed(task.run.owner.as_deref()).await;
+        let allowed = self.services.allowed(task.run.owner.as_deref()).await;
         allowed.map_err(|cause| Broken::Fault(cause.to_string()).into())
     }
 
     async fn claim(&self) -> Result<Task, Failure> {
-        match self.app.registry.claim_task(self.id).await {
+        match self.services.registry.claim_task(self.id).await {
             Ok(task) => Ok(task),
             Err(RegistryError::Rejected(rejection)) => Err(rejection.into()),
             // The importer will retry the task.
@@ -290,18 +224,18 @@ impl Job {
     /// Periodically renews the task's lease and reports progress. Cancels the job if the registry rejects an update or
     /// closes.
     async fn keep(&self) {
-        let config = &self.app.config;
+        let config = &self.services.config;
         let lease = config.limits.upload_lease / 3;
         let period = config.import.progress_interval.min(lease).max(RETRY_FIRST);
         loop {
             tokio::time::sleep(period).await;
             let message = self.progress();
             let told = self
-                .app
+                .services
                 .registry
                 .step_task(self.id, Step::Progress { message });
             let is_lost = matches!(told.await, Err(RegistryError::Rejected(_)));
-            if is_lost || self.app.registry.closed().is_some() {
+            if is_lost || self.services.registry.closed().is_some() {
                 self.lost.cancel();
                 return std::future::pending().await;
             }
@@ -326,7 +260,7 @@ impl Job {
     /// Records a step of the task, provided that the owner stays within `bounds`. Retries for as long as the registry
     /// is unavailable.
     async fn step_within(&self, bounds: Bounds, step: Step) -> Result<Task, Failure> {
-        let registry = self.app.registry.within(bounds);
+        let registry = self.services.registry.within(bounds);
         let mut pause = RETRY_FIRST;
         loop {
             match registry.step_task(self.id, step.clone()).await {
@@ -340,7 +274,7 @@ impl Job {
 
     /// Sleeps before a retry and doubles the delay. Fails if the registry has stopped.
     async fn pause(&self, pause: &mut Duration) -> Result<(), Failure> {
-        if self.app.registry.status().stopped.is_some() {
+        if self.services.registry.status().stopped.is_some() {
             return Err(Failure::NotOurs);
         }
         tokio::time::sleep(*pause).await;
@@ -353,12 +287,13 @@ impl Job {
         if !matches!(failure, Failure::BrokenOff) {
             return failure;
         }
-        let view = self.app.registry.read_local();
+        let view = self.services.registry.read_local();
         let (Ok(task), Ok(image)) = (view.task(self.id), view.image(self.image)) else {
             return Failure::NotOurs;
         };
-        let ours =
-            |task: &Task| task.is_open() && task.run.incarnation == self.app.registry.incarnation();
+        let ours = |task: &Task| {
+            task.is_open() && task.run.incarnation == self.services.registry.incarnation()
+        };
         match task.filter(ours) {
             None => Failure::NotOurs,
             Some(task) if task.run.cancelled => Rejection::TaskCancelled.into(),
@@ -370,8 +305,8 @@ impl Job {
 
 impl Drop for Job {
     fn drop(&mut self) {
-        self.app.data.jobs.live.lock().remove(&self.id);
+        self.services.data.jobs.live.lock().remove(&self.id);
         // Tell the importer that a job slot is free.
-        self.app.data.jobs.wake.notify_one();
+        self.services.data.jobs.wake.notify_one();
     }
 }

@@ -54,7 +54,7 @@ impl Job {
         mut task: Task,
         mut staged: Staged,
     ) -> Result<(Task, Staged), Failure> {
-        let plugins = &self.app.config.import.plugins;
+        let plugins = &self.services.config.import.plugins;
         let done = usize::try_from(task.run.plugins).unwrap_or(usize::MAX);
         for (number, plugin) in plugins.iter().enumerate().skip(done) {
             let image = self.image()?;
@@ -70,7 +70,7 @@ impl Job {
                 _ => Made::default(),
             };
             let next = made.data.map(|data| Staged {
-                node: self.app.registry.node(),
+                node: self.services.registry.node(),
                 location: data.location,
                 manifest: data.manifest,
             });
@@ -83,7 +83,7 @@ impl Job {
             task = self.step_within(allowed.bounds, step).await?;
             if let Some(next) = next {
                 let old = std::mem::replace(&mut staged, next);
-                let store = &self.app.staging.named.store;
+                let store = &self.services.staging.named.store;
                 if let Err(error) = objects::remove(store.as_ref(), &old.location.url).await {
                     tracing::warn!(image.id = %self.image, %error, "staged data stays for now");
                 }
@@ -104,7 +104,7 @@ impl Job {
     fn inject(&self, task: &Task) -> Made {
         let mut change = ImageChange::default();
         if task.made.plan.inject {
-            change.properties = self.app.config.import.inject.pairs().collect();
+            change.properties = self.services.config.import.inject.pairs().collect();
         }
         Made { data: None, change }
     }
@@ -125,7 +125,7 @@ impl Job {
                 return Ok(Made::default());
             }
         }
-        let config = &self.app.config.import.decompression;
+        let config = &self.services.config.import.decompression;
         let pieces =
             decompress::expand(self.path(staged), staged.manifest.length, config.max_ratio);
         let received = self.stage(number, None, pieces, Inspector::idle(), room);
@@ -147,7 +147,7 @@ impl Job {
         number: usize,
         room: &Fits<'_>,
     ) -> Result<Made, Failure> {
-        let config = &self.app.config.import.conversion;
+        let config = &self.services.config.import.conversion;
         let target = config.output_format.as_str();
         let Some(source) = self.source_format(image, staged).await? else {
             return Ok(Made::default());
@@ -158,9 +158,9 @@ impl Job {
         let file = self.path(staged);
         let converted = convert::run(
             config,
-            &self.app.config.image_format.vmdk_allowed_types,
-            &self.app.staging,
-            self.app.config.limits.image_size_cap,
+            &self.services.config.image_format.vmdk_allowed_types,
+            &self.services.staging,
+            self.services.config.limits.image_size_cap,
             &file,
             &source,
         );
@@ -183,7 +183,7 @@ impl Job {
             .attributes
             .container_format
             .clone_from(&change.container_format);
-        let inspector = Inspector::new(crate::data::upload::rules(&changed, &self.app.config));
+        let inspector = Inspector::new(crate::data::upload::rules(&changed, &self.services.config));
         let pieces = decompress::read(converted.file.clone());
         let data = self
             .stage(number, Some(converted.size), pieces, inspector, room)
@@ -207,7 +207,7 @@ impl Job {
         if declared == "iso" || staged.manifest.length == 0 {
             return Ok(None);
         }
-        let mut rules = crate::data::upload::rules(image, &self.app.config);
+        let mut rules = crate::data::upload::rules(image, &self.services.config);
         "bare".clone_into(&mut rules.container_format);
         rules.require_match = is_disk(image) && declared != "ami";
         if !rules.require_match {
@@ -251,9 +251,9 @@ impl Job {
         inspector: Inspector,
         room: &Fits<'_>,
     ) -> Result<UploadedData, Failure> {
-        let config = &self.app.config;
+        let config = &self.services.config;
         let incoming = Incoming {
-            to: &self.app.staging.named,
+            to: &self.services.staging.named,
             key: &staged_key(self.image, plugins),
             size,
             cap: config.limits.image_size_cap,
@@ -270,7 +270,7 @@ impl Job {
 
     /// Returns the path of the staged file.
     fn path(&self, staged: &Staged) -> std::path::PathBuf {
-        self.app
+        self.services
             .staging
             .root
             .join(crate::data::staging::file_name(&staged.location.url))

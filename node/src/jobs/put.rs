@@ -11,7 +11,6 @@ use http_body_util::StreamBody;
 
 use super::{Failure, Job};
 use crate::{
-    app::NamedStore,
     data::{
         hashes::Algorithm,
         objects,
@@ -19,6 +18,7 @@ use crate::{
     },
     format::Inspector,
     signatures::Signature,
+    stores::named::NamedStore,
 };
 
 /// The destination, limits and checks for one write.
@@ -53,7 +53,7 @@ impl Job {
     ) -> Result<UploadedData, Broken> {
         let Incoming { to, key, size, .. } = incoming;
         // Clear away anything left by an earlier attempt that was not recorded.
-        if to.name != STAGING && !self.app.quarantine(to, self.image).await? {
+        if to.name != STAGING && !self.services.quarantine(to, self.image).await? {
             return Err(StoreError::Exists.into());
         }
         objects::remove_key(to, key).await?;
@@ -63,7 +63,7 @@ impl Job {
             cap: incoming.cap,
             idle: incoming.idle,
             min_rate: 0,
-            window: self.app.config.limits.upload_window,
+            window: self.services.config.limits.upload_window,
             algorithm: incoming.algorithm,
             signature: incoming.signature,
         };
@@ -86,7 +86,7 @@ impl Job {
                 return Err(broken);
             }
         };
-        let finished = objects::finish(&self.app, to, writer, received).await;
+        let finished = objects::finish(&self.services, to, writer, received).await;
         let (data, _) = finished.map_err(|unfinished| unfinished.broken)?;
         Ok(data)
     }

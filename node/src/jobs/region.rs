@@ -4,50 +4,18 @@
 //! kept in memory only, until the task ends. After a restart, an unfinished fetch therefore fails with a message that
 //! explains this. Requests that carry the token do not follow redirects.
 
-use std::time::{Duration, Instant};
-
-use glimpse_registry::task::{Staged, Task, TaskId};
+use glimpse_registry::task::{Staged, Task};
 use http::HeaderValue;
 use serde_json::{Map, Value};
 
 use super::{
-    Failure, Job, Jobs,
+    Failure, Job,
     fetch::{Hash, Told},
 };
-use crate::{api::remote_image, auth::Context, data::hashes::Algorithm};
-
-/// How long a caller's token is kept for a task that does not exist. After this time, the client is assumed to have
-/// disconnected before the task was created.
-const UNMADE: Duration = Duration::from_secs(60);
-
-/// The user who requested a task.
-#[derive(Clone)]
-pub struct Caller {
-    /// The user's Keystone token.
-    pub token: HeaderValue,
-    /// The user's authorization context on this service.
-    pub context: Context,
-}
-
-impl Jobs {
-    /// Remembers the caller of a task that is about to be created.
-    pub fn keep_caller(&self, id: TaskId, caller: Caller) {
-        self.callers.lock().insert(id, (Instant::now(), caller));
-    }
-
-    /// Discards the stored caller of a task.
-    pub fn forget_caller(&self, id: TaskId) {
-        self.callers.lock().remove(&id);
-    }
-
-    /// Discards the callers of tasks that have ended or were never created. `is_open` returns whether a task is still
-    /// open, or `None` if it does not exist.
-    pub fn forget_callers(&self, is_open: impl Fn(TaskId) -> Option<bool>) {
-        self.callers
-            .lock()
-            .retain(|id, (since, _)| is_open(*id).unwrap_or_else(|| since.elapsed() < UNMADE));
-    }
-}
+use crate::{
+    api::remote_image,
+    data::{hashes::Algorithm, imports::Caller},
+};
 
 fn failed(text: impl Into<String>) -> Failure {
     Failure::Failed(text.into())
@@ -62,15 +30,22 @@ impl Job {
         image: &str,
         interface: &str,
     ) -> Result<(Task, Staged), Failure> {
-        let caller = self.app.data.jobs.callers.lock().get(&self.id).cloned();
+        let caller = self
+            .services
+            .data
+            .jobs
+            .callers
+            .lock()
+            .get(&self.id)
+            .cloned();
         let caller = caller.map(|(_, caller)| caller);
-        let (Some(Caller { token, context }), Some(tokens)) = (caller, self.app.auth.tokens())
+        let (Some(Caller { token, context }), Some(tokens)) = (caller, self.services.auth.tokens())
         else {
             return Err(failed(
                 "The node ended before the data was fetched, and keeps no token: it has to be asked again.",
             ));
         };
-        let kind = &self.app.config.auth.keystone.service_type;
+        let kind = &self.services.config.auth.keystone.service_type;
         let asked = tokens.keystone().endpoint(&token, kind, interface, region);
         let endpoint = asked.await;
         let endpoint = endpoint.map_err(|_| failed("The identity service cannot be asked."))?;
@@ -84,15 +59,15 @@ impl Job {
         }
         let size = said.get("size").and_then(Value::as_u64);
         let size = size.ok_or_else(|| failed("The image of the other region has no size."))?;
-        let change = remote_image::take_over(&self.app, &context, &*self.image()?, &said);
+        let change = remote_image::take_over(&self.services, &context, &*self.image()?, &said);
         let told = Told {
             size: Some(size),
             hash: hash(&said),
             change: change.map_err(|invalid| failed(invalid.to_string()))?,
         };
-        let cap = self.app.config.limits.image_size_cap;
+        let cap = self.services.config.limits.image_size_cap;
         let file = format!("{url}/file");
-        let fetch = self.app.outbound.get_with_token(&file, &token, cap);
+        let fetch = self.services.outbound.get_with_token(&file, &token, cap);
         self.receive(task, self.answered(fetch).await?, told).await
     }
 
@@ -102,8 +77,8 @@ impl Job {
         url: &str,
         token: &HeaderValue,
     ) -> Result<Map<String, Value>, Failure> {
-        let most = self.app.config.limits.json_body_bytes as u64;
-        let fetch = self.app.outbound.get_with_token(url, token, most);
+        let most = self.services.config.limits.json_body_bytes as u64;
+        let fetch = self.services.outbound.get_with_token(url, token, most);
         let mut fetch = self.answered(fetch).await?;
         let mut text = Vec::new();
         while let Some(piece) = self.answered(fetch.next()).await? {

@@ -7,12 +7,12 @@ use glimpse_store::StoreError;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Job, RETRY_FIRST};
-use crate::{app::NamedStore, data::objects};
+use crate::{data::objects, stores::named::NamedStore};
 
 impl Job {
     /// Removes the data that the task wrote and the image does not use, then marks the task as failed.
     pub(super) async fn undo(&self, message: &str) {
-        self.app.data.manifests.forget(self.image);
+        self.services.data.manifests.forget(self.image);
         let mut pause = RETRY_FIRST;
         while let Err(error) = self.remove().await {
             tracing::warn!(task.id = %self.id, image.id = %self.image, %error, "undoing an import failed and will be tried again");
@@ -22,7 +22,7 @@ impl Job {
         }
         loop {
             let ended = self
-                .app
+                .services
                 .registry
                 .end_task(self.id, false, message.to_owned());
             match ended.await {
@@ -38,12 +38,12 @@ impl Job {
     async fn remove(&self) -> Result<(), StoreError> {
         let away = |error: RegistryError| StoreError::Unavailable(error.to_string());
         // Use a confirmed read, which fails if the registry has moved to another backend.
-        let view = self.app.registry.read().await.map_err(away)?;
+        let view = self.services.registry.read().await.map_err(away)?;
         let task: Option<Task> = view.task(self.id).map_err(away)?;
         let image = view.image(self.image).map_err(away)?;
         drop(view);
         // Stop if this process has lost the task: another job may hold the image and use the same key.
-        let incarnation = self.app.registry.incarnation();
+        let incarnation = self.services.registry.incarnation();
         let ours = |task: &Task| task.is_open() && task.run.incarnation == incarnation;
         let Some(task) = task.filter(ours) else {
             return Ok(());
@@ -54,10 +54,10 @@ impl Job {
                 continue;
             }
             // Quarantine an object that this task has not recorded, because it may predate the task.
-            if let Some(named) = self.app.stores.get(store)
+            if let Some(named) = self.services.stores.get(store)
                 && !task.run.done.contains(store)
             {
-                match self.app.quarantine(named, self.image).await {
+                match self.services.quarantine(named, self.image).await {
                     Ok(true) => {}
                     // Keep the image locked and retry for an unavailable directory, but not for an unavailable server.
                     Err(error) if !named.store.capabilities().one_server => return Err(error),
@@ -65,7 +65,7 @@ impl Job {
                 }
             }
             // A store that is no longer configured has no data to remove.
-            match self.app.stores.get(store) {
+            match self.services.stores.get(store) {
                 Some(named) if named.store.capabilities().one_server => {
                     match self.remove_on_server(named, &key).await {
                         // Another process has taken over the task.
@@ -77,9 +77,9 @@ impl Job {
                 None => {}
             }
         }
-        for number in 0..=self.app.config.import.plugins.len() {
+        for number in 0..=self.services.config.import.plugins.len() {
             let key = super::work::staged_key(self.image, number);
-            objects::remove_key(&self.app.staging.named, &key).await?;
+            objects::remove_key(&self.services.staging.named, &key).await?;
         }
         Ok(())
     }
@@ -90,9 +90,9 @@ impl Job {
     /// lease. An object that cannot be deleted in time is left as an orphan for the reaper or the next import, so that
     /// the image does not have to wait for the server.
     async fn remove_on_server(&self, named: &NamedStore, key: &str) -> Result<(), RegistryError> {
-        let until = Instant::now() + self.app.config.limits.upload_lease / 2;
-        self.app.registry.claim_task(self.id).await?;
-        let image = self.app.registry.read_local().image(self.image)?;
+        let until = Instant::now() + self.services.config.limits.upload_lease / 2;
+        self.services.registry.claim_task(self.id).await?;
+        let image = self.services.registry.read_local().image(self.image)?;
         if image.is_some_and(|image| image.is_in(&named.name)) {
             return Ok(());
         }
@@ -121,12 +121,15 @@ mod tests {
     use glimpse_store::testing::put;
 
     use super::*;
-    use crate::data::tests::rig::Rig;
+    use crate::data::testing::Fixture;
 
     #[tokio::test]
     async fn nothing_is_removed_from_a_server_once_the_task_is_another_nodes() {
-        let rig = Rig::new();
-        let (registry, named) = (&rig.app.registry, rig.app.stores.get("local").unwrap());
+        let rig = Fixture::open();
+        let (registry, named) = (
+            &rig.services.registry,
+            rig.services.stores.get("local").unwrap(),
+        );
         for (node, stays) in [(1, false), (2, true)] {
             let (id, image) = (TaskId::from_random(rand::random()), rig.image().await);
             let task = NewTask {
@@ -144,7 +147,7 @@ mod tests {
                 },
             };
             let task = registry.begin_task(id, image, task, None, Duration::ZERO, 9);
-            let job = Job::new(&rig.app, &task.await.unwrap()).unwrap();
+            let job = Job::new(&rig.services, &task.await.unwrap()).unwrap();
             let command = TaskCommand::Claim {
                 node,
                 incarnation: 99,

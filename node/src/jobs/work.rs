@@ -15,7 +15,7 @@ use glimpse_registry::{
 use glimpse_store::StoreError;
 
 use super::{Failure, Job, RETRY_FIRST, fill::Origin};
-use crate::{app::NamedStore, signatures::Signature};
+use crate::{signatures::Signature, stores::named::NamedStore};
 
 impl Job {
     /// Resumes the task from its last recorded step and runs it to completion.
@@ -59,7 +59,7 @@ impl Job {
 
     /// Returns the current record of the image.
     pub(super) fn image(&self) -> Result<Arc<Image>, Failure> {
-        match self.app.registry.read_local().image(self.image) {
+        match self.services.registry.read_local().image(self.image) {
             Ok(Some(image)) => Ok(image),
             Ok(None) => Err(Rejection::ImageNotFound.into()),
             Err(_) => Err(Failure::NotOurs),
@@ -68,7 +68,7 @@ impl Job {
 
     /// Returns the store with this name, or fails if it is not configured on this node.
     pub(super) fn store(&self, name: &str) -> Result<&NamedStore, Failure> {
-        let store = self.app.stores.get(name);
+        let store = self.services.stores.get(name);
         store.ok_or_else(|| Failure::Failed(format!("store {name:?} is not configured here")))
     }
 
@@ -82,7 +82,7 @@ impl Job {
         let image = self.image()?;
         // An earlier process with plugins configured may have staged the data already.
         let is_staged = image.import.as_ref().is_some_and(|i| i.staged.is_some());
-        let plugins = &self.app.config.import.plugins;
+        let plugins = &self.services.config.import.plugins;
         let idle = plugins.iter().all(|plugin| plugin == "no_op");
         Ok((idle && !is_staged).then_some((store, uri)))
     }
@@ -92,7 +92,7 @@ impl Job {
     async fn origin(&self, task: Task) -> Result<(Task, Origin), Failure> {
         let image = self.image()?;
         let staged = image.import.as_ref().and_then(|i| i.staged.clone());
-        let here = |staged: &Staged| staged.node == self.app.registry.node();
+        let here = |staged: &Staged| staged.node == self.services.registry.node();
         match (task.made.plan.origin(), staged) {
             (Source::Store, _) => Ok((task, Origin::Image(self.known(image).await?))),
             (_, Some(staged)) if here(&staged) => self.prepared(task, staged).await,
@@ -132,7 +132,7 @@ impl Job {
             return Ok(image);
         }
         tokio::select! {
-            read = self.app.data.manifests.of(&image, &self.app) => {
+            read = self.services.data.manifests.of(&image, &self.services) => {
                 read.map_err(|error| Failure::Failed(error.to_string()))?;
             }
             () = self.lost.cancelled() => return Err(Failure::BrokenOff),
@@ -152,7 +152,7 @@ impl Job {
         self.moved.by_job.store(0, Ordering::Relaxed);
         let at_once = match origin {
             Origin::Image(_) => 1,
-            Origin::Staged(..) => self.app.config.import.max_parallel_stores,
+            Origin::Staged(..) => self.services.config.import.max_parallel_stores,
         };
         let signature = signature(&task)?;
         let signature = signature.as_ref();
@@ -202,7 +202,7 @@ impl Job {
         else {
             return;
         };
-        let Some(named) = self.app.place(STAGING) else {
+        let Some(named) = self.services.place(STAGING) else {
             return;
         };
         match named.store.delete(&location.url).await {
@@ -218,7 +218,7 @@ impl Job {
         let mut pause = RETRY_FIRST;
         loop {
             let ended = self
-                .app
+                .services
                 .registry
                 .end_task(self.id, true, message.to_owned());
             match ended.await {

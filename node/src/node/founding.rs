@@ -20,7 +20,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::StartError;
 use crate::{
-    admin,
     api::error::ApiError,
     cluster::Cluster,
     serve::{Server, Service},
@@ -91,7 +90,7 @@ fn admin_routes(cluster: &Arc<Cluster>) -> Router {
                 "the registry has no leader: waiting for a quorum of the nodes in cluster.bootstrap{}",
                 missed.unwrap_or_default()
             );
-            admin::json(status, &body(cluster.name(), reason))
+            crate::http::admin::json(status, &body(cluster.name(), reason))
         })
     };
     let unavailable = StatusCode::SERVICE_UNAVAILABLE;

@@ -27,13 +27,18 @@ use arc_swap::ArcSwap;
 use glimpse_registry::image::{Image, ImageId};
 use parking_lot::Mutex;
 
+use self::protection::Action;
+use crate::{
+    auth::Context,
+    config::{AuthConfig, Problem},
+    metrics::Metrics,
+};
+
 pub use error::PolicyError;
 pub use language::SyntaxError;
 pub use remote::Remote;
 pub use rules::{Rule, Rules};
 pub use sources::Sources;
-
-use crate::{auth::Context, config::Problem};
 
 /// The object that a rule is evaluated against. It supplies the `%(name)s` values of a check.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -79,7 +84,40 @@ pub enum Reread {
     Kept(String),
 }
 
+/// The policy of a configuration could not be set up.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SetupError {
+    /// A policy or protections file is unusable.
+    #[error("{}: {_0}", .0.key())]
+    File(PolicyError),
+    /// The settings of remote checks are unusable.
+    #[error("{0}")]
+    Remote(String),
+}
+
 impl Policy {
+    /// Loads the policy files that `config` names, and sets up remote checks.
+    pub(crate) fn from_config(config: &AuthConfig, metrics: &Metrics) -> Result<Self, SetupError> {
+        let failures = metrics.policy_remote_failures.clone();
+        let remote = Remote::new(&config.remote, failures).map_err(SetupError::Remote)?;
+        let policy = Self::load(Sources::of(config)).map_err(SetupError::File)?;
+        Ok(policy.asking(remote))
+    }
+
+    /// Returns true if the property protections let the caller add the property `name`, or overwrite it if it `exists`.
+    pub(crate) fn may_write(&self, name: &str, exists: bool, context: &Context) -> bool {
+        if !self.rules().protects() {
+            return true;
+        }
+        let may = |action| self.may(action, name, context);
+        match exists {
+            false => may(Action::Create),
+            true if may(Action::Read) => may(Action::Update),
+            // The caller cannot see the property, so the write is a creation for the caller and an update for the image.
+            true => may(Action::Create) && may(Action::Update),
+        }
+    }
+
     /// Returns a policy with only the default rules.
     #[expect(
         clippy::expect_used,

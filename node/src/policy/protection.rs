@@ -5,7 +5,6 @@
 use std::path::Path;
 
 use regex::{Regex, RegexBuilder};
-use serde::{Deserialize, Serialize};
 
 use super::{
     PolicyError, Target,
@@ -16,24 +15,13 @@ use super::{
     rules::Rules,
     sources::{self, Sources},
 };
-use crate::auth::Context;
+use crate::{auth::Context, config::sections::auth::RuleFormat};
 
 /// The maximum size of a compiled pattern, in bytes.
 const PATTERN_BYTES: usize = 1 << 20;
 
 /// The prefix of the service's own properties. Those that it exposes to clients are readable by everyone.
 const OWN: &str = "os_glance";
-
-/// `auth.property_protection_rule_format`
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum RuleFormat {
-    /// Each value is a list of roles.
-    #[default]
-    Roles,
-    /// Each value names one policy rule.
-    Policies,
-}
 
 /// An operation on a custom property.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,8 +8,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{PolicyError, file, protection::RuleFormat};
-use crate::config::AuthConfig;
+use super::{PolicyError, file};
+use crate::config::{AuthConfig, sections::auth::RuleFormat};
 
 /// The maximum number of files in one policy directory.
 const MAX_FILES: usize = 256;

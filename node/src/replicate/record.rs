@@ -7,9 +7,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::{
-    api::attribute::{self, Invalid},
+    api::attribute::{self, DELETION_POLICY, Invalid},
     data::upload::Expected,
-    workers::purger::secrets::DELETION_POLICY,
 };
 
 /// The membership status of each member, by project ID.

@@ -424,3 +424,33 @@ pub(crate) fn set_options(
     stream.set_nodelay(true)?;
     socket2::SockRef::from(stream).set_tcp_user_timeout(Some(slow_client_timeout))
 }
+
+/// A listener could not be opened.
+#[derive(Debug, thiserror::Error)]
+#[error("{key} ({address}): {cause}")]
+pub(crate) struct ListenError {
+    /// The configuration key that names the address.
+    pub(crate) key: &'static str,
+    /// The address or socket path.
+    pub(crate) address: String,
+    /// The error from the operating system.
+    pub(crate) cause: std::io::Error,
+}
+
+/// Opens a listener on the address that the configuration gives under `key`.
+pub(crate) fn bind(
+    key: &'static str,
+    listen: &str,
+    settings: Settings,
+    counters: Counters,
+) -> Result<Server, ListenError> {
+    let failed = |cause| ListenError {
+        key,
+        address: listen.to_owned(),
+        cause,
+    };
+    let address = listen
+        .parse()
+        .map_err(|_| failed(std::io::ErrorKind::InvalidInput.into()))?;
+    Server::bind(address, settings, counters).map_err(failed)
+}

@@ -13,23 +13,25 @@ use glimpse_registry::{
 };
 
 use crate::{
-    app::{App, NamedStore, Stores},
+    data::plane::DataPlane,
     outbound::without_credentials,
+    stores::named::{NamedStore, Stores},
 };
 
 /// Returns the image with its locations repaired, and saves the repair where that is allowed. If saving fails, the next
 /// reader tries again.
-pub(crate) async fn heal(app: &App, image: Arc<Image>) -> Arc<Image> {
-    let Some(healed) = healed(&app.stores, &image) else {
+pub(crate) async fn heal(plane: &DataPlane, image: Arc<Image>) -> Arc<Image> {
+    let Some(healed) = healed(&plane.stores, &image) else {
         return image;
     };
-    if !is_to_be_saved(app, &image, &healed) {
+    if !is_to_be_saved(plane, &image, &healed) {
         return healed;
     }
     let (attributes, data) = (healed.attributes.clone(), ImageData::of(&healed));
     // Box the future, since otherwise this rare path would enlarge the future of every request.
     match Box::pin(
-        app.registry
+        plane
+            .registry
             .set_data(image.id, image.version, attributes, data, None),
     )
     .await
@@ -47,9 +49,9 @@ pub(crate) async fn heal(app: &App, image: Arc<Image>) -> Arc<Image> {
 
 /// Returns whether a repair may be saved. With a database backend, Glance may need the locations unchanged, so the only
 /// change saved is filling in a missing store, as Glance itself does.
-pub(crate) fn is_to_be_saved(app: &App, image: &Image, healed: &Image) -> bool {
+pub(crate) fn is_to_be_saved(plane: &DataPlane, image: &Image, healed: &Image) -> bool {
     let mut pairs = image.locations.iter().zip(&healed.locations);
-    !app.config.registry.is_database()
+    !plane.config.registry.is_database()
         || pairs.all(|(old, new)| old == new || old.store.is_empty() && old.url == new.url)
 }
 

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::fence;
-use crate::{app::NamedStore, config::StoreConfig};
+use crate::{config::StoreConfig, stores::named::NamedStore};
 
 /// A key that no image uses. A "not found" response verifies the server and the credentials at almost no cost.
 const PROBE_KEY: &str = "00000000-glimpse-probe";

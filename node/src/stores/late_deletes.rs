@@ -137,7 +137,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::data::tests::rig::Rig;
+    use crate::data::testing::Fixture;
 
     /// A server that never answers a delete.
     struct Silent;
@@ -154,10 +154,10 @@ mod tests {
 
     #[tokio::test]
     async fn no_node_writes_under_a_key_while_an_unanswered_delete_may_still_take_it() {
-        let rig = Rig::new();
+        let rig = Fixture::open();
         let (registry, files) = (
-            &rig.app.registry,
-            &rig.app.stores.get("local").unwrap().store,
+            &rig.services.registry,
+            &rig.services.stores.get("local").unwrap().store,
         );
         let node = |store: Arc<dyn Store>, window| {
             let registry = Arc::new(registry.clone().into());

@@ -15,8 +15,9 @@ use http::HeaderMap;
 use tokio::time::timeout;
 
 use crate::{
-    app::{App, NamedStore, Stores},
     auth::{self, Context},
+    data::plane::DataPlane,
+    stores::named::{NamedStore, Stores},
 };
 
 /// Number of images read from the registry per page.
@@ -49,7 +50,7 @@ impl Stores {
 /// If the caller's project owns the image, creates a Keystone trust that lets `stores` access that project. A failure
 /// is only logged: the store may have other access, and otherwise the operation that needs it fails.
 pub(crate) async fn entrust(
-    app: &App,
+    plane: &DataPlane,
     context: &Context,
     headers: &HeaderMap,
     image: &Image,
@@ -69,7 +70,7 @@ pub(crate) async fn entrust(
         roles: &context.roles,
         token: Secret::new(token),
     };
-    for named in stores.iter().filter_map(|name| app.stores.get(name)) {
+    for named in stores.iter().filter_map(|name| plane.stores.get(name)) {
         if let Some(projects) = named.store.projects()
             && named.health.check().is_ok()
             && let Err(error) = projects.entrust(&user).await
@@ -83,19 +84,19 @@ pub(crate) async fn entrust(
 /// trustors may have left. If Keystone is slow, this continues in the background, and a store with no other access
 /// waits for it.
 pub(crate) async fn entrust_holders(
-    app: &Arc<App>,
+    plane: &Arc<DataPlane>,
     context: &Arc<Context>,
     headers: &HeaderMap,
     id: ImageId,
 ) {
-    let Ok(Some(image)) = app.registry.image_local(id) else {
+    let Ok(Some(image)) = plane.registry.image_local(id) else {
         return;
     };
-    let (app, context, headers) = (Arc::clone(app), Arc::clone(context), headers.clone());
+    let (plane, context, headers) = (Arc::clone(plane), Arc::clone(context), headers.clone());
     let mut giving = Box::pin(async move {
         let mut stores = Vec::from_iter(image.locations.iter().map(|copy| copy.store.clone()));
         stores.extend(image.upload.iter().map(|upload| upload.store.clone()));
-        entrust(&app, &context, &headers, &image, &stores).await;
+        entrust(&plane, &context, &headers, &image, &stores).await;
     });
     if timeout(PATIENCE, &mut giving).await.is_err() {
         tokio::spawn(giving);

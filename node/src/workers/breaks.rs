@@ -4,7 +4,7 @@
 //! same moment. So once a step has used a [`QUANTUM`] of CPU time, it is paused at its next await point and joins a
 //! queue shared by all workers. Time spent waiting for a store is not counted here (see `pace::rest`).
 
-use std::{cell::Cell, future::poll_fn, pin::pin, sync::Arc, task::Poll, time::Duration};
+use std::{cell::Cell, future::poll_fn, pin::pin, task::Poll, time::Duration};
 
 use glimpse_cache::CHUNK_SIZE;
 use parking_lot::Mutex;
@@ -13,7 +13,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use crate::config::WorkersConfig;
+use crate::{config::WorkersConfig, data::no_pause};
 
 /// The CPU time that a step may use without a pause, and the amount it is charged for starting. A shorter time is not
 /// worth a timer.
@@ -30,30 +30,13 @@ tokio::task_local! {
 struct Step {
     /// CPU time for which the step has not been paused yet.
     used: Cell<Duration>,
-    /// Cloned by each [`Unbroken`], so the reference count shows whether any exist.
-    unbroken: Arc<()>,
     /// Whether the step has been paused at least once.
     has_waited: Cell<bool>,
 }
 
 impl Step {
     fn is_due(&self) -> bool {
-        self.used.get() >= QUANTUM && Arc::strong_count(&self.unbroken) == 1
-    }
-}
-
-/// A guard that prevents the current step from being paused, because the step holds a resource that clients may be
-/// waiting for.
-#[derive(Debug, Default)]
-pub(crate) struct Unbroken {
-    _of: Option<Arc<()>>,
-}
-
-impl Unbroken {
-    /// Creates a guard for the current step. It has no effect outside a step.
-    pub(crate) fn new() -> Self {
-        let _of = STEP.try_with(|step| Arc::clone(&step.unbroken)).ok();
-        Self { _of }
+        self.used.get() >= QUANTUM && !no_pause::is_guarded()
     }
 }
 
@@ -126,10 +109,9 @@ impl Breaks {
         };
         let step = Step {
             used: Cell::new(QUANTUM),
-            unbroken: Arc::default(),
             has_waited: Cell::new(false),
         };
-        let done = STEP.scope(step, stepping).await;
+        let done = STEP.scope(step, no_pause::counting(stepping)).await;
         (done, held)
     }
 

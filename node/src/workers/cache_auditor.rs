@@ -16,7 +16,7 @@ use glimpse_registry::image::Timestamp;
 use tokio::time::Instant;
 
 use super::{Pace, Progress, Report, StepError, Work, Worker, breaks};
-use crate::{app::App, config::CacheConfig};
+use crate::{config::CacheConfig, data::services::Services};
 
 /// The minimum time between batches. All slots that become due in this time are audited together.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -29,7 +29,7 @@ const PLANNED: f64 = 0.75;
 
 /// The worker that verifies cached chunks.
 pub struct CacheAuditor {
-    app: Arc<App>,
+    services: Arc<Services>,
     walk: Walk,
     /// Rate limit in bytes per second.
     rate: u64,
@@ -45,20 +45,21 @@ pub struct CacheAuditor {
 
 impl CacheAuditor {
     /// Creates the auditor for this node's cache. Returns `None` if auditing is disabled.
-    pub fn new(app: Arc<App>) -> Option<Self> {
+    pub fn from_services(services: Arc<Services>) -> Option<Self> {
         let CacheConfig {
             audit_interval,
             audit_rate,
             cold_audit_interval,
             ..
-        } = app.config.cache;
+        } = services.config.cache;
         // With an interval of zero, every read verifies its chunk anyway.
         let wanted = !audit_interval.is_zero() && audit_rate > 0;
         let walks_in = |time: Duration| time.div_duration_f64(audit_interval);
         wanted.then(|| Self {
             rounds: walks_in(cold_audit_interval).ceil() as u64,
-            first_round: (walks_in(Duration::from_micros(app.registry.clock().0)) / PLANNED) as u64,
-            app,
+            first_round: (walks_in(Duration::from_micros(services.registry.clock().0)) / PLANNED)
+                as u64,
+            services,
             walk: Walk::new(audit_interval, Instant::now()),
             rate: audit_rate,
             passes: 0,
@@ -69,7 +70,7 @@ impl CacheAuditor {
 
     /// Audits up to `due` slots, stopping early at the rate limit. Returns the number of bytes audited.
     async fn audit(&mut self, due: u32) -> u64 {
-        let cache = Arc::clone(&self.app.cache);
+        let cache = Arc::clone(&self.services.cache);
         let first = self.walk.next;
         let (round, rounds) = (self.first_round + self.passes, self.rounds);
         let reach = move |place: u32| match (round + u64::from(place)).checked_rem(rounds) {
@@ -95,7 +96,7 @@ impl CacheAuditor {
     fn tell(&mut self, now: Instant) {
         let takes = self.walk.takes(now);
         let seconds = i64::try_from(takes.as_secs()).unwrap_or(i64::MAX);
-        self.app.metrics.cache_audit_walk.set(seconds);
+        self.services.metrics.cache_audit_walk.set(seconds);
         let too_slow = takes > self.walk.interval;
         if too_slow && !self.too_slow {
             tracing::warn!(
@@ -111,11 +112,11 @@ impl Worker for CacheAuditor {
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         let now = Instant::now();
-        let (cache, begun) = (&self.app.cache, self.walk.begun);
+        let (cache, begun) = (&self.services.cache, self.walk.begun);
         let due = self.walk.due(now, cache.places(), || cache.is_waited_for());
         if self.walk.begun != begun {
             self.passes += 1;
-            self.last_pass = Some(self.app.registry.clock());
+            self.last_pass = Some(self.services.registry.clock());
         }
         let bytes = match due {
             0 => 0,
@@ -140,7 +141,7 @@ impl Worker for CacheAuditor {
     }
 
     fn report(&self) -> Report {
-        let cache = &self.app.cache;
+        let cache = &self.services.cache;
         // A damaged chunk is evicted as soon as the auditor or a reader finds it, and fetched again on demand, so it
         // counts as repaired.
         let damaged = cache.stats().corrupt_slots;

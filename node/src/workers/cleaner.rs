@@ -9,14 +9,16 @@ use glimpse_registry::image::ImageId;
 
 use super::{Finding, Progress, Report, StepError, Worker, notes, timetable::Timetable};
 use crate::{
-    app::App,
     config::values::show_duration,
-    data::cached::{self, Account},
+    data::{
+        cached::{self, Account},
+        services::Services,
+    },
 };
 
 /// The worker that cleans and prunes the cache.
 pub struct Cleaner {
-    app: Arc<App>,
+    services: Arc<Services>,
     timetable: Timetable,
     found: u64,
     dropped: u64,
@@ -26,10 +28,13 @@ pub struct Cleaner {
 
 impl Cleaner {
     /// Creates a cleaner that waits for its first scheduled time.
-    pub fn new(app: Arc<App>) -> Self {
+    pub fn from_services(services: Arc<Services>) -> Self {
         Self {
-            timetable: Timetable::new(&app.config.workers.cleaner.schedule, app.registry.clock()),
-            app,
+            timetable: Timetable::new(
+                &services.config.workers.cleaner.schedule,
+                services.registry.clock(),
+            ),
+            services,
             found: 0,
             dropped: 0,
             spared: Vec::new(),
@@ -45,10 +50,13 @@ fn is_unread(account: &Account, is_wanted: bool, now: u64, most: Duration) -> bo
 }
 
 /// Returns the images to evict from the cache, each with the reason.
-async fn pick(app: &Arc<App>) -> Result<BTreeMap<ImageId, String>, StepError> {
-    let (cached, most) = (&app.data.cached, app.config.workers.cleaner.max_unread);
+async fn pick(services: &Arc<Services>) -> Result<BTreeMap<ImageId, String>, StepError> {
+    let (cached, most) = (
+        &services.data.cached,
+        services.config.workers.cleaner.max_unread,
+    );
     let (now, wanted) = (
-        app.registry.clock(),
+        services.registry.clock(),
         [cached.pins(), cached.queue()].concat(),
     );
     let mut leaving = BTreeMap::new();
@@ -58,7 +66,7 @@ async fn pick(app: &Arc<App>) -> Result<BTreeMap<ImageId, String>, StepError> {
         }
     }
     let known = cached.known();
-    let view = app.registry.read().await?;
+    let view = services.registry.read().await?;
     let gone = off_thread(move || cached::gone(&view, known)).await?;
     leaving.extend(gone.into_iter().map(|id| (id, "is gone".to_owned())));
     Ok(leaving)
@@ -75,32 +83,34 @@ impl Worker for Cleaner {
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        let app = Arc::clone(&self.app);
-        if !self.timetable.is_due(app.registry.clock()) {
+        let services = Arc::clone(&self.services);
+        if !self.timetable.is_due(services.registry.clock()) {
             return Ok(Progress::Idle);
         }
-        let leaving = pick(&app).await?;
+        let leaving = pick(&services).await?;
         let count = leaving.len() as u64;
         self.spared.clear();
-        if notes::settings(&app.registry, Self::NAME).dry_run {
+        if notes::settings(&services.registry, Self::NAME).dry_run {
             self.spared = findings(leaving);
         } else if count > 0 {
-            let turn = Arc::clone(&app.data.cached.surveys).acquire_owned().await;
+            let turn = Arc::clone(&services.data.cached.surveys)
+                .acquire_owned()
+                .await;
             let images = Vec::from_iter(leaving.into_keys());
             off_thread(move || {
                 let _one = turn;
-                cached::forget(&app, &images)
+                cached::forget(&services, &images)
             })
             .await?;
             self.dropped += count;
         }
         self.found += count;
-        self.timetable.passed(self.app.registry.clock());
+        self.timetable.passed(self.services.registry.clock());
         Ok(Progress::Idle)
     }
 
     async fn wait(&mut self) {
-        tokio::time::sleep(self.timetable.rest(self.app.registry.clock())).await;
+        tokio::time::sleep(self.timetable.rest(self.services.registry.clock())).await;
     }
 
     fn hurry(&mut self) {

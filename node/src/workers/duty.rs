@@ -155,12 +155,12 @@ mod tests {
     use glimpse_tests::eventually;
 
     use super::*;
-    use crate::data::tests::rig::Rig;
+    use crate::data::testing::Fixture;
 
     #[tokio::test]
     async fn work_renews_its_lease_and_ends_with_it() {
-        let (rig, lease) = (Rig::new(), Duration::from_secs(3600));
-        let (registry, mut duty) = (&rig.app.registry, Duty::new("any", Some(lease)));
+        let (rig, lease) = (Fixture::open(), Duration::from_secs(3600));
+        let (registry, mut duty) = (&rig.services.registry, Duty::new("any", Some(lease)));
         let held = || registry.read_local().cluster().unwrap().duties.remove(0);
         assert!(duty.take(registry).await.unwrap());
         let (first, soon) = (held(), Some(Instant::now() + lease / 4));

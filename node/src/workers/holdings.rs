@@ -16,22 +16,20 @@ use futures_util::future::BoxFuture;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest};
 use glimpse_registry::{
     Error, Registry, View,
-    image::{Image, ImageId, Location},
+    image::{Image, Location},
 };
 use glimpse_store::{Store, StoreError};
-use parking_lot::Mutex;
-use tokio::time::Instant;
 
-use super::duty::{Company, Duty};
 use super::{
-    roster::{Member, Roster, Silence},
+    duty::{Company, Duty},
+    roster::{Member, Roster},
     wants::Want,
 };
 use crate::{
-    app::{NamedStore, Stores},
     config::{Placement, WorkersConfig},
-    data::{Counters, places::Place},
+    data::{Counters, places::Place, worker_state::Tidings},
     metrics::Metrics,
+    stores::named::{NamedStore, Stores},
 };
 
 /// The registry, stores, configuration and shared state used by the workers that maintain stored copies.
@@ -73,53 +71,6 @@ pub(crate) trait Machine: Send + Sync {
     /// Opens the spool, which holds an image while its only copy is being replaced. Returns `None` if the spool does
     /// not exist yet and `is_needed` is false.
     async fn spool(&self, is_needed: bool) -> Result<Option<Arc<dyn Store>>, StoreError>;
-}
-
-/// State shared between the workers of one node.
-#[derive(Default)]
-pub(crate) struct Tidings {
-    /// Tracks how long each other node has been silent, by Raft ID.
-    pub(super) silences: Mutex<BTreeMap<u64, Silence>>,
-    /// URLs of objects on this node's disks that their image's record does not list, by image and store.
-    pub(super) strays: Mutex<BTreeMap<(ImageId, String), String>>,
-    /// Suspect copies that the store auditor checks ahead of its regular pass.
-    pub(super) doubts: Mutex<BTreeSet<Doubt>>,
-    /// Images that may be in this node's spool, and when each last needed its spooled copy.
-    pub(super) spooled: Mutex<BTreeMap<ImageId, Instant>>,
-    /// Stores that had no space for a copy, and when that happened.
-    pub(super) full: Mutex<BTreeMap<String, Instant>>,
-    /// Stores with suspiciously many orphans, each with the time at which an operator confirmed them, if any.
-    pub(super) alarms: Mutex<BTreeMap<String, Option<Instant>>>,
-}
-
-/// A copy in which a reader has encountered a defect.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Doubt {
-    pub(crate) image: ImageId,
-    pub(crate) store: String,
-    /// The node that served the copy. If this is unknown (`None`), this node's copy is assumed, if it has one.
-    pub(crate) holder: Option<String>,
-}
-
-impl Tidings {
-    /// Queues a copy for an early audit. If the queue already has `most` entries, the next regular pass checks the copy
-    /// instead.
-    pub(crate) fn doubt(&self, doubt: Doubt, most: usize) {
-        let mut doubts = self.doubts.lock();
-        if doubts.len() < most {
-            doubts.insert(doubt);
-        }
-    }
-
-    /// Allows the reaper to remove the current suspected orphans even though they exceed the safety limit. Returns
-    /// false if no store is over the limit.
-    pub(crate) fn confirm_orphans(&self) -> bool {
-        let mut alarms = self.alarms.lock();
-        alarms
-            .values_mut()
-            .for_each(|at| *at = Some(Instant::now()));
-        !alarms.is_empty()
-    }
 }
 
 impl Holdings {

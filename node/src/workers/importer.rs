@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use super::{Progress, Report, StepError, Worker};
-use crate::{app::App, jobs::Job};
+use crate::{data::services::Services, jobs::Job};
 
 /// How often to poll for tasks. A task created on this node wakes the importer immediately. Not configurable; the
 /// reaper polls as often and as cheaply.
@@ -26,7 +26,7 @@ const BATCH: usize = 256;
 /// The worker that runs import jobs. Dropping it aborts its jobs as if the process were killed, and the next process
 /// resumes them.
 pub struct Importer {
-    app: Arc<App>,
+    services: Arc<Services>,
     jobs: JoinSet<()>,
     next_sweep: Instant,
     /// Staged files that the last sweep found to be unused.
@@ -37,9 +37,9 @@ pub struct Importer {
 
 impl Importer {
     /// Creates an importer with no running jobs.
-    pub fn new(app: Arc<App>) -> Self {
+    pub fn from_services(services: Arc<Services>) -> Self {
         Self {
-            app,
+            services,
             jobs: JoinSet::new(),
             next_sweep: Instant::now(),
             suspects: Vec::new(),
@@ -53,33 +53,33 @@ impl Importer {
                 tracing::error!(%error, "a job died");
             }
         }
-        let last = self.app.registry.read_local();
+        let last = self.services.registry.read_local();
         let is_open = |id| last.task(id).ok()?.map(|task| task.is_open());
-        self.app.data.jobs.forget_callers(is_open);
+        self.services.data.jobs.forget_callers(is_open);
         let open = last.open_tasks()?;
         self.report.backlog = open.len() as u64;
         self.report.backlog_since = open.iter().map(|task| task.created_at).min();
         if open.is_empty() {
             return Ok(());
         }
-        let view = self.app.registry.read_local();
+        let view = self.services.registry.read_local();
         for task in open {
-            let config = &self.app.config;
+            let config = &self.services.config;
             let most = match task.made.kind {
                 TaskKind::LocationImport => config.locations.concurrency,
                 TaskKind::ApiImageImport | TaskKind::Import => config.import.concurrent_jobs,
             };
             // Leave a slot for other projects, so that one project's slow sources cannot block them.
-            let jobs = &self.app.data.jobs;
+            let jobs = &self.services.data.jobs;
             let of_project = jobs.running_of(task.made.kind, task.made.owner.as_deref());
             if jobs.running(task.made.kind) >= most || most > 1 && of_project + 1 >= most {
                 continue;
             }
-            let node = self.app.registry.node();
+            let node = self.services.registry.node();
             if !may_begin(&task, node, view.time().0) || !has_data(&view, &task, node)? {
                 continue;
             }
-            if let Some(job) = Job::new(&self.app, &task) {
+            if let Some(job) = Job::new(&self.services, &task) {
                 self.jobs.spawn(job.run());
             }
         }
@@ -87,7 +87,7 @@ impl Importer {
     }
 
     async fn expire(&self) -> Result<(), StepError> {
-        let registry = &self.app.registry;
+        let registry = &self.services.registry;
         let expired = registry
             .read_local()
             .expired_tasks(registry.clock(), BATCH)?;
@@ -102,10 +102,12 @@ impl Importer {
     async fn quarantine_suspects(&mut self) -> Result<(), StepError> {
         for suspect in std::mem::take(&mut self.suspects) {
             if let Ok(id) = suspect.key.parse()
-                && (self.app.registry.image_local(id)?)
+                && (self.services.registry.image_local(id)?)
                     .is_none_or(|image| image.locations.is_empty())
                 && !matches!(
-                    self.app.quarantine(&self.app.staging.named, id).await,
+                    self.services
+                        .quarantine(&self.services.staging.named, id)
+                        .await,
                     Ok(true)
                 )
             {
@@ -121,13 +123,13 @@ impl Importer {
             return Ok(());
         }
         // Do one linearizable read, so that local reads during the sweep are at least as recent.
-        drop(self.app.registry.read().await?);
-        let staging = self.app.staging.clone();
+        drop(self.services.registry.read().await?);
+        let staging = self.services.staging.clone();
         let unfinished = staging.named.store.remove_unfinished().await;
         let unfinished = unfinished.map_err(|error| StepError::store("staging", error))?;
         self.quarantine_suspects().await?;
-        let registry = &self.app.registry;
-        let max_age = self.app.config.limits.resumable_max_age;
+        let registry = &self.services.registry;
+        let max_age = self.services.config.limits.resumable_max_age;
         let removed = staging
             .sweep(|| registry.read_local(), max_age, &mut self.suspects)
             .await?;
@@ -140,7 +142,7 @@ impl Importer {
         }
         let (now, mut interval) = (
             registry.clock(),
-            self.app.config.workers.reaper.sweep_interval,
+            self.services.config.workers.reaper.sweep_interval,
         );
         if !self.suspects.is_empty() {
             // Recheck soon: the files take space that uploads need, and no other node is involved.
@@ -194,7 +196,7 @@ impl Worker for Importer {
     }
 
     async fn woken(&mut self) {
-        self.app.data.jobs.wake.notified().await;
+        self.services.data.jobs.wake.notified().await;
     }
 
     fn hurry(&mut self) {

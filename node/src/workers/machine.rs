@@ -17,28 +17,31 @@ use super::{
     breaks,
     holdings::{Holdings, Machine},
 };
-use crate::{app::App, data::once, workers::duty::Company};
+use crate::{
+    data::{once, services::Services},
+    workers::duty::Company,
+};
 
 /// The spool's directory, below `node.data_dir`.
 const SPOOL: &str = "spool";
 
 impl Holdings {
     /// Creates the worker context for a node.
-    pub(crate) fn of(app: &Arc<App>) -> Arc<Self> {
-        let config = &app.config;
+    pub(crate) fn of(services: &Arc<Services>) -> Arc<Self> {
+        let config = &services.config;
         Arc::new(Self {
-            registry: app.registry.clone(),
-            stores: app.stores.clone(),
-            staging: app.staging.named.clone(),
-            node: app.cluster.as_ref().map(|_| config.node.name.clone()),
+            registry: services.registry.clone(),
+            stores: services.stores.clone(),
+            staging: services.staging.named.clone(),
+            node: services.cluster.as_ref().map(|_| config.node.name.clone()),
             company: Company::of(config),
             config: config.workers.clone(),
             placement: config.placement.clone(),
             upload_lease: config.limits.upload_lease,
-            counters: app.data.counters.clone(),
-            metrics: Arc::clone(&app.metrics),
-            tidings: Arc::clone(&app.data.tidings),
-            machine: Box::new(Arc::clone(app)),
+            counters: services.data.counters.clone(),
+            metrics: Arc::clone(&services.metrics),
+            tidings: Arc::clone(&services.data.tidings),
+            machine: Box::new(Arc::clone(services)),
         })
     }
 }
@@ -51,7 +54,7 @@ pub(crate) fn name_of(chunk: &[Bytes]) -> ChunkRef {
 }
 
 #[async_trait]
-impl Machine for Arc<App> {
+impl Machine for Arc<Services> {
     fn name(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {
         let naming = breaks::compute(move || name_of(&chunk));
         Box::pin(async { naming.await.map_err(StoreError::unavailable) })
@@ -89,8 +92,8 @@ impl Machine for Arc<App> {
     }
 
     async fn has_torn_write(&self) -> bool {
-        let app = Arc::clone(self);
-        !matches!(spawn_blocking(move || app.torn_writes()).await, Ok(Ok(files)) if files.is_empty())
+        let services = Arc::clone(self);
+        !matches!(spawn_blocking(move || services.torn_writes()).await, Ok(Ok(files)) if files.is_empty())
     }
 
     async fn spool(&self, is_needed: bool) -> Result<Option<Arc<dyn Store>>, StoreError> {

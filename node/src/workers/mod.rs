@@ -38,11 +38,12 @@ use std::{future::Future, sync::Arc};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::breaks::Unbroken;
 use self::{
     breaks::Breaks,
     runner::{Conditions, backoff},
 };
+use crate::{data::services::Services, stores::health};
+
 pub use self::{
     findings::{Finding, Report},
     notes::Settings,
@@ -50,7 +51,6 @@ pub use self::{
     retries::Retries,
     status::{Activity, Control, Status},
 };
-use crate::{app::App, stores::health};
 
 /// The outcome of a successful step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -168,23 +168,28 @@ impl WorkersHandle {
         }
     }
 
-    fn spawn<W: Worker>(&mut self, worker: W, app: &Arc<App>, shutdown: &CancellationToken) {
+    fn spawn<W: Worker>(
+        &mut self,
+        worker: W,
+        services: &Arc<Services>,
+        shutdown: &CancellationToken,
+    ) {
         let control = Arc::new(Control::of(&worker));
         self.controls.push(Arc::clone(&control));
-        let (app, shutdown) = (Arc::clone(app), shutdown.clone());
+        let (services, shutdown) = (Arc::clone(services), shutdown.clone());
         let breaks = match W::CAN_PAUSE {
             true => Arc::clone(&self.breaks),
             false => Arc::new(Breaks::none()),
         };
         self.tasks.spawn(async move {
             let conditions = || Conditions {
-                is_paused: notes::is_paused(&app.registry, W::NAME),
-                is_closed: app.registry.closed().is_some(),
-                settings: notes::settings(&app.registry, W::NAME),
-                now: app.registry.clock(),
-                load: app.overload.load(),
+                is_paused: notes::is_paused(&services.registry, W::NAME),
+                is_closed: services.registry.closed().is_some(),
+                settings: notes::settings(&services.registry, W::NAME),
+                now: services.registry.clock(),
+                load: services.overload.load(),
             };
-            let config = &app.config.workers;
+            let config = &services.config.workers;
             runner::run(worker, config, &control, conditions, &breaks, &shutdown).await;
         });
     }
@@ -205,55 +210,67 @@ pub(crate) async fn simulate<W: Worker>(worker: W, holdings: Arc<holdings::Holdi
 }
 
 /// Starts every worker of the node; they end when `shutdown` is cancelled.
-pub fn spawn_all(app: &Arc<App>, shutdown: &CancellationToken) -> WorkersHandle {
-    let loaded = Arc::clone(app);
+pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> WorkersHandle {
+    let loaded = Arc::clone(services);
     let crowding = move || loaded.overload.crowding();
     let mut handle = WorkersHandle {
         tasks: JoinSet::new(),
         controls: Vec::new(),
-        breaks: Arc::new(Breaks::new(&app.config.workers, crowding)),
+        breaks: Arc::new(Breaks::new(&services.config.workers, crowding)),
     };
-    for reaper in reaper::Reaper::all(app) {
-        handle.spawn(reaper, app, shutdown);
+    for reaper in reaper::Reaper::all(services) {
+        handle.spawn(reaper, services, shutdown);
     }
-    let policy = policy::PolicyReader::new(Arc::clone(app));
-    handle.spawn(policy, app, shutdown);
-    let prefetcher = prefetcher::Prefetcher::new(Arc::clone(app));
-    handle.spawn(prefetcher, app, shutdown);
-    let saving = crate::data::cached::keep_saved(Arc::clone(app));
+    let policy = policy::PolicyReader::from_services(Arc::clone(services));
+    handle.spawn(policy, services, shutdown);
+    let prefetcher = prefetcher::Prefetcher::from_services(Arc::clone(services));
+    handle.spawn(prefetcher, services, shutdown);
+    let saving = crate::data::cached::keep_saved(Arc::clone(services));
     let saving = shutdown.clone().run_until_cancelled_owned(saving);
     handle
         .tasks
         .spawn(async { saving.await.unwrap_or_default() });
-    handle.spawn(cleaner::Cleaner::new(Arc::clone(app)), app, shutdown);
-    if let Some(auditor) = cache_auditor::CacheAuditor::new(Arc::clone(app)) {
-        handle.spawn(auditor, app, shutdown);
+    handle.spawn(
+        cleaner::Cleaner::from_services(Arc::clone(services)),
+        services,
+        shutdown,
+    );
+    if let Some(auditor) = cache_auditor::CacheAuditor::from_services(Arc::clone(services)) {
+        handle.spawn(auditor, services, shutdown);
     }
-    let holdings = holdings::Holdings::of(app);
+    let holdings = holdings::Holdings::of(services);
     let auditor = store_auditor::StoreAuditor::new(Arc::clone(&holdings));
-    handle.spawn(auditor, app, shutdown);
+    handle.spawn(auditor, services, shutdown);
     let scanner = store_auditor::StoreScanner::new(Arc::clone(&holdings));
-    handle.spawn(scanner, app, shutdown);
+    handle.spawn(scanner, services, shutdown);
     let replicator = replicator::Replicator::new(Arc::clone(&holdings));
-    handle.spawn(replicator, app, shutdown);
+    handle.spawn(replicator, services, shutdown);
     if let Some(presence) = roster::Presence::new(holdings) {
-        handle.spawn(presence, app, shutdown);
+        handle.spawn(presence, services, shutdown);
     }
-    let importer = importer::Importer::new(Arc::clone(app));
-    handle.spawn(importer, app, shutdown);
-    let auditor = registry_auditor::RegistryAuditor::new(Arc::clone(app));
-    handle.spawn(auditor, app, shutdown);
-    handle.spawn(updater::Updater::new(Arc::clone(app)), app, shutdown);
-    handle.spawn(purger::Purger::new(Arc::clone(app)), app, shutdown);
-    if let Some(sharer) = sharer::Sharer::new(Arc::clone(app)) {
-        handle.spawn(sharer, app, shutdown);
+    let importer = importer::Importer::from_services(Arc::clone(services));
+    handle.spawn(importer, services, shutdown);
+    let auditor = registry_auditor::RegistryAuditor::from_services(Arc::clone(services));
+    handle.spawn(auditor, services, shutdown);
+    handle.spawn(
+        updater::Updater::from_services(Arc::clone(services)),
+        services,
+        shutdown,
+    );
+    handle.spawn(
+        purger::Purger::from_services(Arc::clone(services)),
+        services,
+        shutdown,
+    );
+    if let Some(sharer) = sharer::Sharer::from_services(Arc::clone(services)) {
+        handle.spawn(sharer, services, shutdown);
     }
-    for replicator in site_replicator::SiteReplicator::all(app) {
-        handle.spawn(replicator, app, shutdown);
+    for replicator in site_replicator::SiteReplicator::all(services) {
+        handle.spawn(replicator, services, shutdown);
     }
     // Store health probes are plain tasks, not workers: a probe may be cancelled at any point, and must not wait for
     // another store's probe.
-    let stores = app.stores.by_name.values();
+    let stores = services.stores.by_name.values();
     for named in stores.filter(|named| named.store.capabilities().one_server) {
         let watching = shutdown
             .clone()
@@ -266,12 +283,13 @@ pub fn spawn_all(app: &Arc<App>, shutdown: &CancellationToken) -> WorkersHandle 
 }
 
 /// Releases the leases that this process holds for singleton tasks.
-pub async fn leave(app: &App) {
-    let known = app.registry.read_local().cluster().unwrap_or_default();
-    let is_own =
-        |duty: &&glimpse_registry::cluster::Duty| duty.incarnation == app.registry.incarnation();
+pub async fn leave(services: &Services) {
+    let known = services.registry.read_local().cluster().unwrap_or_default();
+    let is_own = |duty: &&glimpse_registry::cluster::Duty| {
+        duty.incarnation == services.registry.incarnation()
+    };
     for duty in known.duties.iter().filter(is_own) {
-        if let Err(error) = app.registry.leave_duty(&duty.name).await {
+        if let Err(error) = services.registry.leave_duty(&duty.name).await {
             tracing::debug!(%error, "the duties of this node end with their leases");
         }
     }

@@ -6,19 +6,19 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{Progress, StepError, Worker};
-use crate::{app::App, policy::Reread};
+use crate::{data::services::Services, policy::Reread};
 
 /// The worker that reloads the policy.
 pub struct PolicyReader {
-    app: Arc<App>,
+    services: Arc<Services>,
     interval: Duration,
 }
 
 impl PolicyReader {
     /// Creates the policy reader for this node.
-    pub fn new(app: Arc<App>) -> Self {
-        let interval = app.config.auth.reread_interval;
-        Self { app, interval }
+    pub fn from_services(services: Arc<Services>) -> Self {
+        let interval = services.config.auth.reread_interval;
+        Self { services, interval }
     }
 }
 
@@ -27,15 +27,15 @@ impl Worker for PolicyReader {
     const CAN_PAUSE: bool = false;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        let policy = Arc::clone(&self.app.policy);
+        let policy = Arc::clone(&self.services.policy);
         let reread = tokio::task::spawn_blocking(move || policy.reread()).await;
-        let metrics = &self.app.metrics;
+        let metrics = &self.services.metrics;
         match reread {
             Ok(Reread::Unchanged) => {}
             Ok(Reread::Replaced) => {
                 metrics.policy_reloads.inc();
                 tracing::info!("the policy was read again: its files have changed");
-                for warning in self.app.policy.warnings() {
+                for warning in self.services.policy.warnings() {
                     tracing::warn!(key = warning.key, "{}", warning.message);
                 }
             }
@@ -49,7 +49,9 @@ impl Worker for PolicyReader {
             // The task can fail if the runtime is shutting down.
             Err(_) => {}
         }
-        metrics.policy_stale.set(self.app.policy.is_stale().into());
+        metrics
+            .policy_stale
+            .set(self.services.policy.is_stale().into());
         Ok(Progress::Idle)
     }
 

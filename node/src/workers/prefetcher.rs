@@ -26,15 +26,13 @@ use tokio::time::Instant;
 use super::{
     Finding, Pace, Progress, Report, StepError, Work, Worker, notes, timetable::Timetable,
 };
-use crate::{
-    app::App,
-    data::{
-        cached,
-        locations::Locations,
-        manifests::Known,
-        places::{Class, Reader},
-        source::ChunkSource,
-    },
+use crate::data::{
+    cached,
+    locations::Locations,
+    manifests::Known,
+    places::{Class, Reader},
+    services::Services,
+    source::ChunkSource,
 };
 
 /// Maximum number of chunks fetched in one step.
@@ -52,7 +50,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// The worker that fetches queued and pinned images into the cache.
 pub struct Prefetcher {
-    app: Arc<App>,
+    services: Arc<Services>,
     job: Option<Job>,
     /// The number of failed attempts for each image that is being retried.
     attempts: Vec<(ImageId, u32)>,
@@ -83,19 +81,19 @@ struct Job {
 
 impl Prefetcher {
     /// Creates the prefetcher. Its first step evaluates the pinned sets.
-    pub fn new(app: Arc<App>) -> Self {
-        if app.data.cached.pins().is_empty() {
+    pub fn from_services(services: Arc<Services>) -> Self {
+        if services.data.cached.pins().is_empty() {
             // The cache keeps the pins from its last clean shutdown until they are replaced, and `pin` replaces them
             // only if some image is pinned. Clear them here.
-            app.cache.pin([]);
+            services.cache.pin([]);
         }
         let mut timetable = Timetable::new(
-            &app.config.workers.prefetcher.schedule,
-            app.registry.clock(),
+            &services.config.workers.prefetcher.schedule,
+            services.registry.clock(),
         );
         timetable.hurry();
         Self {
-            app,
+            services,
             timetable,
             waiting: HashMap::new(),
             queued: 0,
@@ -109,7 +107,7 @@ impl Prefetcher {
 
     /// Does one step of work on the first image in the queue.
     async fn fetch(&mut self) -> Result<Progress, StepError> {
-        let Some(id) = self.app.data.cached.next() else {
+        let Some(id) = self.services.data.cached.next() else {
             self.job = None;
             self.attempts.clear();
             return Ok(Progress::Idle);
@@ -120,12 +118,12 @@ impl Prefetcher {
             Ok(false) => {}
             Ok(true) => {
                 if let Some(Job { known, near, .. }) = self.job.take() {
-                    let now = self.app.registry.clock();
-                    let cached = &self.app.data.cached;
+                    let now = self.services.registry.clock();
+                    let cached = &self.services.data.cached;
                     cached.note_fetched(id, known.name, near, now);
                 }
                 self.fetched += 1;
-                self.app.metrics.cache_prefetched_images.inc();
+                self.services.metrics.cache_prefetched_images.inc();
                 tracing::info!(image.id = %id, "fetched into the cache");
                 self.save().await?;
             }
@@ -142,7 +140,7 @@ impl Prefetcher {
         let Some(spared) = &self.spared else {
             return Vec::new();
         };
-        let queued = self.app.data.cached.queue().into_iter();
+        let queued = self.services.data.cached.queue().into_iter();
         let queued = queued.map(|id| (id, "waits in the queue", "the prefetcher fetches it"));
         let of_sets = spared.iter().map(|id| {
             let remedy = "the prefetcher pins and fetches it, if it fits";
@@ -155,8 +153,11 @@ impl Prefetcher {
 
     /// Updates the backlog with the images that have entered or left the queue.
     fn watch_queue(&mut self) {
-        let (before, now) = (std::mem::take(&mut self.waiting), self.app.registry.clock());
-        for id in self.app.data.cached.queue() {
+        let (before, now) = (
+            std::mem::take(&mut self.waiting),
+            self.services.registry.clock(),
+        );
+        for id in self.services.data.cached.queue() {
             let since = before.get(&id).copied();
             self.queued += u64::from(since.is_none());
             self.waiting.insert(id, since.unwrap_or(now));
@@ -167,7 +168,7 @@ impl Prefetcher {
     /// image.
     async fn advance(&mut self, id: ImageId) -> Result<Result<bool, Failed>, StepError> {
         // Read the record on every step, because the image may have been deleted or its data moved.
-        let view = self.app.registry.read().await?;
+        let view = self.services.registry.read().await?;
         let image = view.image(id)?;
         let Some(image) = image.filter(|image| image.status == Status::Active) else {
             return Ok(Err(Failed::Final(
@@ -181,7 +182,7 @@ impl Prefetcher {
                 Err(failed) => return Ok(Err(failed)),
             },
         };
-        let mut done = job.step(&self.app).await;
+        let mut done = job.step(&self.services).await;
         // The file on this node's disk is missing or damaged, so fetch from the other locations.
         if done.is_err()
             && let Some(near) = &job.near
@@ -200,21 +201,21 @@ impl Prefetcher {
     }
 
     async fn begin(&self, image: Arc<Image>) -> Result<Job, Failed> {
-        let app = &self.app;
-        let known = app.data.manifests.of(&image, app).await;
+        let services = &self.services;
+        let known = services.data.manifests.of(&image, services).await;
         let known = known.map_err(|error| Failed::ForNow(error.to_string()))?;
         let reader = Reader {
             class: Class::Prefetch,
             ..Reader::default()
         };
-        let locations = Locations::of(&image, &app.stores, &[]).wanted_by(reader);
+        let locations = Locations::of(&image, &services.stores, &[]).wanted_by(reader);
         let near = locations.near().map(|place| place.url.clone());
-        let stats = app.cache.stats();
+        let stats = services.cache.stats();
         let (slots, key) = match locations.keep() {
             Keep::Memory => (stats.memory_slots, "cache.memory"),
             Keep::Both | Keep::Again => (stats.slots, "cache.size"),
         };
-        if app.data.cached.pins().contains(&image.id) {
+        if services.data.cached.pins().contains(&image.id) {
             // Apply the pins again, because the image's manifest may only just have become available.
             self.pin()
                 .await
@@ -240,11 +241,11 @@ impl Prefetcher {
 
     /// Moves a failed image to the back of the queue, or abandons it if the failure is permanent or no attempts remain.
     async fn failed(&mut self, id: ImageId, failed: Failed) -> Result<Progress, StepError> {
-        let cached = &self.app.data.cached;
+        let cached = &self.services.data.cached;
         let at = self.attempts.iter().position(|(image, _)| *image == id);
         let tried = 1 + at.map_or(0, |at| self.attempts.swap_remove(at).1);
         match failed {
-            Failed::ForNow(cause) if tried < self.app.config.cache.prefetch_attempts => {
+            Failed::ForNow(cause) if tried < self.services.config.cache.prefetch_attempts => {
                 // Drop the counts of images that have left the queue, so that this list is no larger than the queue.
                 let waiting = cached.queue();
                 self.attempts.retain(|(image, _)| waiting.contains(image));
@@ -254,8 +255,8 @@ impl Prefetcher {
             }
             Failed::ForNow(cause) | Failed::Final(cause) => {
                 tracing::warn!(image.id = %id, cause, "not fetched into the cache: given up");
-                cached.note_failed(id, cause, self.app.registry.clock());
-                self.app.metrics.cache_prefetch_failures.inc();
+                cached.note_failed(id, cause, self.services.registry.clock());
+                self.services.metrics.cache_prefetch_failures.inc();
                 self.save().await?;
                 Ok(Progress::Busy)
             }
@@ -264,20 +265,20 @@ impl Prefetcher {
 
     /// Tells the cache to keep the chunks of the pinned images.
     async fn pin(&self) -> Result<(), StepError> {
-        let app = Arc::clone(&self.app);
-        let known = app.data.cached.pins();
+        let services = Arc::clone(&self.services);
+        let known = services.data.cached.pins();
         if known.is_empty() {
             return Ok(());
         }
-        let view = app.registry.read().await?;
-        let pinned = move || cached::apply_pins(&app, &view, &known);
+        let view = services.registry.read().await?;
+        let pinned = move || cached::apply_pins(&services, &view, &known);
         let pinned = tokio::task::spawn_blocking(pinned).await;
         let pinned = pinned.map_err(|died| StepError::CachedImages(died.to_string()))?;
         Ok(pinned?)
     }
 
     async fn save(&self) -> Result<(), StepError> {
-        cached::save(&self.app)
+        cached::save(&self.services)
             .await
             .map_err(StepError::CachedImages)
     }
@@ -292,7 +293,7 @@ enum Failed {
 }
 
 impl Job {
-    async fn step(&mut self, app: &Arc<App>) -> Result<bool, Failed> {
+    async fn step(&mut self, services: &Arc<Services>) -> Result<bool, Failed> {
         let manifest = &self.known.manifest;
         let end = manifest
             .chunk_count()
@@ -301,7 +302,7 @@ impl Job {
         let mut wanted: Vec<(u32, ChunkName)> = Vec::new();
         while self.next < end && wanted.len() < FETCH_STEP {
             if let ChunkRef::Data(name) = manifest.chunk(self.next)
-                && (near || app.cache.count_held(&[name]) == 0)
+                && (near || services.cache.count_held(&[name]) == 0)
             {
                 wanted.push((self.next, name));
             }
@@ -312,13 +313,15 @@ impl Job {
         let fetches = wanted.into_iter().map(|(index, name)| {
             let offset = u64::from(index) * u64::from(CHUNK_SIZE);
             let locations = Arc::clone(&self.locations);
-            let source = ChunkSource::new(Arc::clone(app), locations, name, offset);
+            let source = ChunkSource::from_plane(Arc::clone(services), locations, name, offset);
             let len = manifest.chunk_len(index);
             async move {
                 if near {
                     return source.verify(len).await;
                 }
-                let fetched = app.cache.chunk(name, len, Arc::new(source), Turn::Ahead);
+                let fetched = services
+                    .cache
+                    .chunk(name, len, Arc::new(source), Turn::Ahead);
                 fetched.await.map(drop).map_err(|error| error.to_string())
             }
         });
@@ -328,7 +331,7 @@ impl Job {
         fetched.await.map_err(Failed::ForNow)?;
         let ended = self.next == manifest.chunk_count();
         let names = manifest.names();
-        if ended && !near && app.cache.count_held(names) < names.len() {
+        if ended && !near && services.cache.count_held(names) < names.len() {
             return Err(Failed::ForNow("the cache did not keep all of it".into()));
         }
         Ok(ended)
@@ -343,19 +346,19 @@ impl Worker for Prefetcher {
     async fn step(&mut self) -> Result<Progress, StepError> {
         if Instant::now() >= self.next_pinning {
             self.pin().await?;
-            self.next_pinning = Instant::now() + self.app.config.cache.accounts_interval;
+            self.next_pinning = Instant::now() + self.services.config.cache.accounts_interval;
         }
-        let is_dry = notes::settings(&self.app.registry, Self::NAME).dry_run;
+        let is_dry = notes::settings(&self.services.registry, Self::NAME).dry_run;
         if is_dry != self.spared.is_some() {
             self.spared = is_dry.then(Vec::new);
             self.timetable.hurry();
         }
-        if self.timetable.is_due(self.app.registry.clock()) {
+        if self.timetable.is_due(self.services.registry.clock()) {
             match &mut self.spared {
-                Some(spared) => *spared = sets::unpinned(&self.app).await?,
-                None => sets::follow(&self.app).await?,
+                Some(spared) => *spared = sets::unpinned(&self.services).await?,
+                None => sets::follow(&self.services).await?,
             }
-            self.timetable.passed(self.app.registry.clock());
+            self.timetable.passed(self.services.registry.clock());
         }
         self.watch_queue();
         if is_dry {
@@ -367,7 +370,7 @@ impl Worker for Prefetcher {
     }
 
     async fn wait(&mut self) {
-        let mut rest = self.timetable.rest(self.app.registry.clock());
+        let mut rest = self.timetable.rest(self.services.registry.clock());
         if self.spared.is_some() {
             rest = rest.min(LOOK_EVERY);
         }
@@ -376,7 +379,7 @@ impl Worker for Prefetcher {
     }
 
     async fn woken(&mut self) {
-        self.app.data.cached.wake.notified().await;
+        self.services.data.cached.wake.notified().await;
     }
 
     fn hurry(&mut self) {
@@ -385,7 +388,7 @@ impl Worker for Prefetcher {
     }
 
     fn pace(&self) -> Pace {
-        let config = &self.app.config.workers.prefetcher;
+        let config = &self.services.config.workers.prefetcher;
         Pace {
             rate: Some(config.rate),
             window: config.window.clone(),
@@ -398,7 +401,7 @@ impl Worker for Prefetcher {
             let (id, chunks) = (job.image.id, job.known.manifest.chunk_count());
             format!("image {id}: {} of {chunks} chunks", job.next)
         };
-        let failures = self.app.data.cached.failures().into_iter();
+        let failures = self.services.data.cached.failures().into_iter();
         Report {
             cursor: self.job.as_ref().map(cursor),
             found: self.queued,
@@ -412,8 +415,8 @@ impl Worker for Prefetcher {
 }
 
 /// Returns the findings for `glimpse doctor`: pinned images that could not be fetched.
-pub(crate) fn examine(app: &App) -> Vec<Finding> {
-    let (mut failures, pins) = (app.data.cached.failures(), app.data.cached.pins());
+pub(crate) fn examine(services: &Services) -> Vec<Finding> {
+    let (mut failures, pins) = (services.data.cached.failures(), services.data.cached.pins());
     failures.retain(|failure| pins.contains(&failure.image));
     failures.into_iter().map(given_up).collect()
 }

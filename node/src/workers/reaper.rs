@@ -44,16 +44,19 @@ use std::{sync::Arc, time::Duration};
 use tokio::{sync::watch, time::Instant};
 
 use self::decide::{Fate, Removal, Upload};
+use super::{Pace, Progress, Report, StepError, Worker, holdings::Holdings};
+use crate::{
+    config::ReaperConfig,
+    data::{
+        services::Services,
+        upload::resolve::{Dead, Unresolved, resolve},
+    },
+    stores::late_deletes,
+};
+
 pub(crate) use self::{
     collector::Collector,
     sweep::{Part, examine},
-};
-use super::{Pace, Progress, Report, StepError, Worker, holdings::Holdings};
-use crate::{
-    app::App,
-    config::ReaperConfig,
-    data::upload::resolve::{Dead, Unresolved, resolve},
-    stores::late_deletes,
 };
 
 /// Maximum time by which a delayed deletion may be late.
@@ -61,7 +64,7 @@ const MOST_LATE: Duration = Duration::from_secs(60);
 
 /// The worker that removes unused data.
 pub struct Reaper {
-    app: Arc<App>,
+    services: Arc<Services>,
     config: ReaperConfig,
     collector: Collector,
     wake: watch::Receiver<()>,
@@ -76,23 +79,23 @@ pub struct Reaper {
 
 impl Reaper {
     /// Creates all reapers of a node.
-    pub fn all(app: &Arc<App>) -> impl Iterator<Item = Self> {
-        let collectors = Collector::all(&Holdings::of(app)).into_iter();
-        collectors.map(|collector| Self::with(Arc::clone(app), collector))
+    pub fn all(services: &Arc<Services>) -> impl Iterator<Item = Self> {
+        let collectors = Collector::all(&Holdings::of(services)).into_iter();
+        collectors.map(|collector| Self::with(Arc::clone(services), collector))
     }
 
     /// Creates the general reaper, which handles everything that has no dedicated reaper.
-    pub fn new(app: Arc<App>, config: ReaperConfig) -> Self {
-        let collector = Collector::new(Holdings::of(&app), config);
-        Self::with(app, collector)
+    pub fn from_services(services: Arc<Services>, config: ReaperConfig) -> Self {
+        let collector = Collector::new(Holdings::of(&services), config);
+        Self::with(services, collector)
     }
 
-    fn with(app: Arc<App>, collector: Collector) -> Self {
+    fn with(services: Arc<Services>, collector: Collector) -> Self {
         Self {
             config: collector.config.clone(),
             collector,
-            wake: app.data.reaper_wake.subscribe(),
-            app,
+            wake: services.data.reaper_wake.subscribe(),
+            services,
             manifests_after: None,
             next_manifests: Instant::now(),
             next_deleted: Instant::now(),
@@ -106,11 +109,11 @@ impl Reaper {
         // On a database without `keep_deleted`, soft-deleted images belong to Glance, whose scrubber decides how long
         // they stay.
         let are_others =
-            self.config.keep_deleted.is_zero() && self.app.config.registry.is_database();
+            self.config.keep_deleted.is_zero() && self.services.config.registry.is_database();
         if are_others || self.store().is_some() || self.next_deleted > Instant::now() {
             return Ok(());
         }
-        let registry = &self.app.registry;
+        let registry = &self.services.registry;
         let until = registry.clock().minus(self.config.keep_deleted);
         loop {
             let due = registry.read_local();
@@ -153,7 +156,7 @@ impl Reaper {
     async fn uploads(&mut self) -> Result<(), StepError> {
         let (dead, overdue) = self.dead_uploads().await?;
         if overdue {
-            self.app.registry.data_reaped(Vec::new()).await?;
+            self.services.registry.data_reaped(Vec::new()).await?;
         }
         let mut outcome = Ok(());
         for mut dead in dead {
@@ -161,8 +164,13 @@ impl Reaper {
                 break;
             }
             // Copying the object into quarantine may take longer than one lease.
-            let saving = dead.quarantine(&self.app);
-            match self.collector.duty.during(&self.app.registry, saving).await {
+            let saving = dead.quarantine(&self.services);
+            match self
+                .collector
+                .duty
+                .during(&self.services.registry, saving)
+                .await
+            {
                 Some(Ok(())) => {}
                 Some(Err(error)) => {
                     outcome = outcome.and(Err(StepError::store(&dead.store, error)));
@@ -170,11 +178,11 @@ impl Reaper {
                 }
                 None => break,
             }
-            match resolve(&self.app, &dead, self.collector.duty.until()).await {
+            match resolve(&self.services, &dead, self.collector.duty.until()).await {
                 Ok(resolved) => {
                     if resolved {
                         self.collector.spent += 1;
-                        self.app.data.counters.uploads_reaped.add(1);
+                        self.services.data.counters.uploads_reaped.add(1);
                         tracing::info!(image.id = %dead.image, dead.store, "resolved a dead upload");
                     }
                 }
@@ -189,14 +197,14 @@ impl Reaper {
 
     /// Returns the dead uploads, and whether other uploads would be dead if a command advanced the log's time.
     async fn dead_uploads(&self) -> Result<(Vec<Dead>, bool), StepError> {
-        let local = self.app.registry.read_local();
+        let local = self.services.registry.read_local();
         if local.uploads(None, 1)?.is_empty() {
             return Ok((Vec::new(), false));
         }
         drop(local);
         let me = self.node();
-        let view = self.app.registry.read().await?;
-        let (now, clock) = (view.time(), self.app.registry.clock());
+        let view = self.services.registry.read().await?;
+        let (now, clock) = (view.time(), self.services.registry.clock());
         let mut overdue = false;
         let mut dead = Vec::new();
         let mut after = None;
@@ -215,12 +223,12 @@ impl Reaper {
                     false => None,
                 };
                 let upload = &row.upload;
-                let live = self.app.data.is_live(upload.id);
-                let parts = self.app.staging.parts.holds(row.image_id, upload.id);
+                let live = self.services.data.is_live(upload.id);
+                let parts = self.services.staging.parts.holds(row.image_id, upload.id);
                 let of_this_node = me == Some(upload.node);
                 let fate = decide::upload(&Upload {
                     of_this_node,
-                    of_this_process: upload.incarnation == self.app.registry.incarnation(),
+                    of_this_process: upload.incarnation == self.services.registry.incarnation(),
                     live,
                     in_parts: parts.is_some(),
                     // An upload cannot finish without its image, whether or not its parts have been removed yet.
@@ -241,7 +249,7 @@ impl Reaper {
     /// Returns this node's Raft ID if it is the leader. A follower waits for the leases of dead uploads to expire
     /// instead.
     fn node(&self) -> Option<u64> {
-        let status = self.app.registry.status();
+        let status = self.services.registry.status();
         status.leads.then_some(status.leader)
     }
 
@@ -251,7 +259,7 @@ impl Reaper {
             return Ok(());
         }
         self.next_staging = Instant::now() + self.config.sweep_interval;
-        let staging = &self.app.staging.named;
+        let staging = &self.services.staging.named;
         let mut objects = quarantined::in_staging(staging).await?;
         self.collector.delete_expired(staging, &mut objects).await
     }
@@ -259,7 +267,7 @@ impl Reaper {
     /// Removes the records of unacknowledged deletes that are too old for any server to still perform.
     async fn forget_late_deletes(&self) -> Result<(), StepError> {
         if self.store().is_none() {
-            late_deletes::forget_expired(&self.app.registry).await?;
+            late_deletes::forget_expired(&self.services.registry).await?;
         }
         Ok(())
     }
@@ -268,7 +276,7 @@ impl Reaper {
     async fn leftovers(&mut self) -> Result<(), StepError> {
         let mut outcome = Ok(());
         let mut left = self
-            .app
+            .services
             .data
             .take_leftovers(|store| self.collector.sees_to(store));
         while self.collector.may_remove()
@@ -278,13 +286,13 @@ impl Reaper {
             match self.collector.leftover(&name, id).await {
                 Err(error @ StepError::Registry(_)) => {
                     left.insert((name, id));
-                    self.app.data.return_leftovers(left);
+                    self.services.data.return_leftovers(left);
                     return Err(error);
                 }
                 result => outcome = outcome.and(result.map(drop)),
             }
         }
-        self.app.data.return_leftovers(left);
+        self.services.data.return_leftovers(left);
         outcome
     }
 }
@@ -304,7 +312,7 @@ impl Worker for Reaper {
             ]);
         }
         results.push(self.collector.sweep(Part::Own).await);
-        match self.collector.duty.take(&self.app.registry).await {
+        match self.collector.duty.take(&self.services.registry).await {
             Ok(false) => self.collector.failed.retain(|_| false),
             Ok(true) => results.extend([
                 self.delayed().await,
@@ -336,7 +344,7 @@ impl Worker for Reaper {
     }
 
     async fn woken(&mut self) {
-        // The sender lives as long as `app`.
+        // The sender lives as long as `services`.
         let _ = self.wake.changed().await;
     }
 

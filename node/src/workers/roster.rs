@@ -19,6 +19,7 @@ use glimpse_replication::planted::is_planted;
 use serde::{Deserialize, Serialize};
 
 use super::{Progress, Report, StepError, Worker, holdings::Holdings, notes};
+use crate::data::worker_state::Silence;
 
 /// The number of heartbeats that a node writes per `workers.absence`.
 const BEATS: u32 = 4;
@@ -40,13 +41,6 @@ struct Beat {
     spooled: usize,
     /// Whether the node's log has a saved torn write.
     has_torn_write: bool,
-}
-
-/// Another node's last heartbeat, and the number of heartbeats that this node has written since.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Silence {
-    last: Timestamp,
-    beats: u32,
 }
 
 /// A cluster member as the workers see it.

@@ -20,7 +20,7 @@ use glimpse_store::{
 use tokio::time::{Instant, sleep};
 
 use super::{Progress, Report, StepError, Worker, backoff, duty::Duty};
-use crate::{app::App, config::WorkersConfig, stores::projects::PAGE};
+use crate::{config::WorkersConfig, data::services::Services, stores::projects::PAGE};
 
 /// Maximum number of concurrent requests to the stores.
 const AT_ONCE: usize = 8;
@@ -48,7 +48,7 @@ struct Wanted {
 
 /// The worker that updates read permissions in stores.
 pub struct Sharer {
-    app: Arc<App>,
+    services: Arc<Services>,
     duty: Duty,
     wanted: BTreeMap<Object, Wanted>,
     /// The log index at which the wanted permissions were computed.
@@ -58,10 +58,10 @@ pub struct Sharer {
 
 impl Sharer {
     /// Creates the worker. Returns `None` if no store uses per-project accounts.
-    pub fn new(app: Arc<App>) -> Option<Self> {
-        let duty = Duty::on(&app.config, Self::NAME);
-        app.stores.has_projects().then(|| Self {
-            app,
+    pub fn from_services(services: Arc<Services>) -> Option<Self> {
+        let duty = Duty::on(&services.config, Self::NAME);
+        services.stores.has_projects().then(|| Self {
+            services,
             duty,
             wanted: BTreeMap::new(),
             as_of: None,
@@ -71,17 +71,20 @@ impl Sharer {
 
     /// Recomputes the wanted permissions if the registry has changed.
     async fn look(&mut self) -> Result<(), Error> {
-        let (view, app) = (self.app.registry.read().await?, Arc::clone(&self.app));
+        let (view, services) = (
+            self.services.registry.read().await?,
+            Arc::clone(&self.services),
+        );
         let index = Some(view.applied_index());
         let began = Instant::now();
         if index == self.as_of || began < self.next_look {
             return Ok(());
         }
         // The task can fail if the runtime is shutting down.
-        let Ok(all) = tokio::task::spawn_blocking(move || objects(&app, &view)).await else {
+        let Ok(all) = tokio::task::spawn_blocking(move || objects(&services, &view)).await else {
             return Ok(());
         };
-        let now = Some(self.app.registry.clock());
+        let now = Some(self.services.registry.clock());
         let wanted = all?.into_iter().map(|(object, readers)| {
             let (due, failures, behind) = match self.wanted.get(&object) {
                 _ if self.as_of.is_none() => (Some(began), 0, now),
@@ -108,9 +111,9 @@ impl Sharer {
 
 /// Returns the readers of every object in the stores with per-project accounts. Deleted objects are included with no
 /// readers, because their removal may take a long time.
-fn objects(app: &App, view: &View) -> Result<BTreeMap<Object, Readers>, Error> {
+fn objects(services: &Services, view: &View) -> Result<BTreeMap<Object, Readers>, Error> {
     let object = |image, location: &Location| {
-        app.stores.get(&location.store)?.store.projects()?;
+        services.stores.get(&location.store)?.store.projects()?;
         let (store, url) = (location.store.clone(), location.url.clone());
         Some(Object { image, store, url })
     };
@@ -146,8 +149,8 @@ fn readers(view: &View, image: &Image) -> Result<Readers, Error> {
 
 /// Sends an object's readers to its store and schedules the next update. The object stays due while the store is
 /// unavailable.
-async fn tell(app: &App, object: &Object, wanted: &mut Wanted) {
-    let Some(projects) = reachable(app, object) else {
+async fn tell(services: &Services, object: &Object, wanted: &mut Wanted) {
+    let Some(projects) = reachable(services, object) else {
         return;
     };
     let told = projects.share(&object.url, &wanted.readers).await;
@@ -158,7 +161,8 @@ async fn tell(app: &App, object: &Object, wanted: &mut Wanted) {
     } else {
         wanted.behind = None;
     }
-    wanted.due = Some(Instant::now() + pause(&app.config.workers, &told, &mut wanted.failures));
+    wanted.due =
+        Some(Instant::now() + pause(&services.config.workers, &told, &mut wanted.failures));
 }
 
 /// Returns the delay until an object's readers are sent again, and updates its failure count.
@@ -174,8 +178,8 @@ fn pause(config: &WorkersConfig, told: &Result<(), StoreError>, failures: &mut u
     backoff(before, config.first_backoff, most)
 }
 
-fn reachable<'a>(app: &'a App, object: &Object) -> Option<&'a dyn Projects> {
-    let named = app.stores.get(&object.store)?;
+fn reachable<'a>(services: &'a Services, object: &Object) -> Option<&'a dyn Projects> {
+    let named = services.stores.get(&object.store)?;
     named.health.check().ok().and(named.store.projects())
 }
 
@@ -188,24 +192,24 @@ impl Worker for Sharer {
             // Another node may have changed the permissions meanwhile.
             (self.wanted, self.as_of) = Default::default();
         }
-        if !self.duty.take(&self.app.registry).await? {
+        if !self.duty.take(&self.services.registry).await? {
             return Ok(Progress::Idle);
         }
         self.look().await?;
-        let (app, began) = (&self.app, Instant::now());
+        let (services, began) = (&self.services, Instant::now());
         let mut due = Vec::from_iter(&mut self.wanted);
         due.retain(|(object, wanted)| {
-            wanted.due <= Some(began) && reachable(app, object).is_some()
+            wanted.due <= Some(began) && reachable(services, object).is_some()
         });
         due.sort_by_key(|(_, wanted)| wanted.due);
         for some in due.chunks_mut(AT_ONCE) {
             let telling = join_all(
                 some.iter_mut()
-                    .map(|(object, wanted)| tell(app, object, wanted)),
+                    .map(|(object, wanted)| tell(services, object, wanted)),
             );
-            let told = self.duty.during(&app.registry, telling).await;
+            let told = self.duty.during(&services.registry, telling).await;
             // End the step, so that recent changes are handled before the remaining updates.
-            if told.is_none() || began.elapsed() > app.config.workers.reaper.interval {
+            if told.is_none() || began.elapsed() > services.config.workers.reaper.interval {
                 return Ok(Progress::Busy);
             }
         }
@@ -213,7 +217,7 @@ impl Worker for Sharer {
     }
 
     async fn wait(&mut self) {
-        let config = &self.app.config.workers;
+        let config = &self.services.config.workers;
         sleep(config.reaper.interval.min(config.duty_lease / 8)).await;
     }
 

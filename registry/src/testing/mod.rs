@@ -6,16 +6,17 @@ pub mod metadefs;
 pub mod oracle;
 mod queries;
 
-use std::io::Read as _;
+use std::{io::Read as _, path::PathBuf, time::Duration};
 
 use glimpse_replication::transport::Snapshot;
 use rand::{RngExt as _, rngs::StdRng};
+
+use crate::{cluster, image::ImageId};
 
 pub use self::{
     commands::{PROJECTS, attributes, begin, finish, random_attributes, random_command},
     queries::random_query,
 };
-use crate::{cluster, image::ImageId};
 
 /// One second in state machine time, which counts microseconds.
 pub const SECOND: u64 = 1_000_000;
@@ -62,4 +63,35 @@ pub fn image_id(id: u128) -> ImageId {
 /// Returns a random element of `all`.
 pub fn pick<'a, T>(rng: &mut StdRng, all: &'a [T]) -> &'a T {
     &all[rng.random_range(0..all.len())]
+}
+
+/// Returns the configuration of a one-node registry with short ticks and small limits.
+pub fn single_node_config(
+    dir: PathBuf,
+    upload_lease: Duration,
+    incarnation: u128,
+) -> crate::Config {
+    crate::Config {
+        dir,
+        replication: glimpse_replication::Config {
+            raft_id: 1,
+            beginning: glimpse_replication::Beginning::Group(vec![1]),
+            tick: Duration::from_millis(10),
+            election_ticks: 10,
+            heartbeat_ticks: 2,
+            queue: 1024,
+            max_batch: 64,
+            max_batch_bytes: 1 << 20,
+            max_command_bytes: 1 << 20,
+            timeout: Duration::from_secs(10),
+            checkpoint_bytes: 64 << 20,
+            checkpoint_interval: Duration::from_secs(60),
+            keep_entries: 0,
+            keep_bytes: 0,
+            segment_bytes: 1 << 20,
+        },
+        upload_lease,
+        table_cache_bytes: 8 << 20,
+        incarnation,
+    }
 }

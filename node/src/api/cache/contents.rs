@@ -11,8 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::everywhere::Others;
 use crate::{
-    api::{error::ApiError, images},
-    app::App,
+    api::{error::ApiError, images, state::ApiState},
     data::cached::{self, CachedImage, Failure, Survey},
 };
 
@@ -64,7 +63,7 @@ struct Failed {
 /// `list` with the caller's credentials.
 pub(super) async fn with_others(
     mut contents: Contents,
-    app: &App,
+    app: &ApiState,
     request: &Parts,
     list: &str,
 ) -> (Contents, Others) {
@@ -81,7 +80,7 @@ pub(super) async fn with_others(
 }
 
 /// Returns only this node's fetch queue, which avoids the cost of scanning the cache.
-pub(super) fn queue_of_this(app: &App) -> Contents {
+pub(super) fn queue_of_this(app: &ApiState) -> Contents {
     let queue = app.data.cached.queue();
     Contents {
         queued_images: queue.iter().map(ImageId::to_string).collect(),
@@ -90,7 +89,7 @@ pub(super) fn queue_of_this(app: &App) -> Contents {
 }
 
 /// Returns all of this node's lists.
-pub(super) async fn of_this(app: &Arc<App>) -> Result<Contents, ApiError> {
+pub(super) async fn of_this(app: &Arc<ApiState>) -> Result<Contents, ApiError> {
     // Read the queue first, so that an image fetched in the meantime appears in both lists rather than in neither.
     let queued = queue_of_this(app);
     let Survey {
@@ -115,7 +114,7 @@ pub(super) async fn of_this(app: &Arc<App>) -> Result<Contents, ApiError> {
     })
 }
 
-async fn surveyed(app: &Arc<App>) -> Result<Survey, ApiError> {
+async fn surveyed(app: &Arc<ApiState>) -> Result<Survey, ApiError> {
     let view = app.registry.read().await?;
     let near = cached::whole_near(app, &view).await?;
     let turn = Arc::clone(&app.data.cached.surveys).acquire_owned();

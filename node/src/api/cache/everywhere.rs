@@ -16,9 +16,8 @@ use serde::Serialize;
 use tokio::time::timeout;
 
 use crate::{
-    api::{error::ApiError, images},
-    app::App,
-    cluster::{Cluster, Peer, Relayed},
+    api::{error::ApiError, images, state::ApiState},
+    cluster::{Cluster, Peer, wire::Relayed},
 };
 
 /// The response header that lists the nodes that did not carry out the request, each with a reason.
@@ -37,7 +36,7 @@ pub(super) struct Others {
 
 impl Others {
     /// Sends `method` and `path` to all peers on the caller's behalf if the request has `everywhere=true`.
-    pub(super) async fn ask(app: &App, request: &Parts, method: &Method, path: &str) -> Self {
+    pub(super) async fn ask(app: &ApiState, request: &Parts, method: &Method, path: &str) -> Self {
         let asked = request.uri.query().unwrap_or_default();
         match asked.split('&').any(|pair| pair == "everywhere=true") {
             true => Self::ask_always(app, request, method, path).await,
@@ -47,7 +46,7 @@ impl Others {
 
     /// Sends `method` and `path` to all peers on the caller's behalf, unless the request was itself relayed by a peer.
     pub(super) async fn ask_always(
-        app: &App,
+        app: &ApiState,
         request: &Parts,
         method: &Method,
         path: &str,
@@ -98,7 +97,11 @@ impl Others {
     }
 
     /// Builds a 200 response with `found` as JSON and the missed-nodes header.
-    pub(super) fn json(&self, app: &App, found: &impl Serialize) -> Result<Response, ApiError> {
+    pub(super) fn json(
+        &self,
+        app: &ApiState,
+        found: &impl Serialize,
+    ) -> Result<Response, ApiError> {
         let text = serde_json::to_vec(found);
         let text = text.map_err(|error| ApiError::unavailable(error.to_string()))?;
         Ok(self.told(images::large(app.memory.room(), text)?))

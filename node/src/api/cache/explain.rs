@@ -11,10 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{check, contents::seconds, everywhere::Others};
 use crate::{
-    api::{authorize, error::ApiError, images, router::Resource},
-    app::App,
+    api::{authorize, error::ApiError, images, router::Resource, state::ApiState},
     auth::Context,
-    cluster::Relayed,
+    cluster::wire::Relayed,
     data::{chunk_use::Run, locations::Locations},
 };
 
@@ -71,7 +70,7 @@ impl From<Run> for Chunks {
 }
 
 pub(super) async fn explain(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     id: &str,
     request: &Parts,
@@ -108,7 +107,7 @@ pub(super) async fn explain(
 
 /// Reports the recent downloads with this request ID, for images that the caller can see.
 async fn downloads(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     request: &str,
 ) -> Result<Vec<Explanation>, ApiError> {
@@ -129,7 +128,7 @@ async fn downloads(
 }
 
 /// Reports where each chunk of an image is on this node.
-async fn image(app: &Arc<App>, context: &Context, id: &str) -> Result<Explanation, ApiError> {
+async fn image(app: &Arc<ApiState>, context: &Context, id: &str) -> Result<Explanation, ApiError> {
     let image = images::find(app, context, id).await?;
     let near = Locations::of(&image, &app.stores, &[]).are_near();
     let app = Arc::clone(app);

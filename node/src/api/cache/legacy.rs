@@ -14,8 +14,7 @@ use super::{
     forget, save,
 };
 use crate::{
-    api::{error::ApiError, images},
-    app::App,
+    api::{error::ApiError, images, state::ApiState},
     auth::Context,
     policy::image::check_project,
 };
@@ -24,7 +23,7 @@ const RULE: &str = "manage_image_cache";
 
 /// `GET /v2/cached_images`
 pub(super) async fn cached(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     request: &Parts,
 ) -> Result<Response, ApiError> {
@@ -35,7 +34,7 @@ pub(super) async fn cached(
 
 /// `DELETE /v2/cached_images`
 pub(super) async fn clear_cached(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     request: &Parts,
 ) -> Result<Response, ApiError> {
@@ -48,7 +47,7 @@ pub(super) async fn clear_cached(
 
 /// `DELETE /v2/cached_images/{id}`
 pub(super) async fn drop_cached(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     id: &str,
 ) -> Result<Response, ApiError> {
@@ -67,7 +66,7 @@ pub(super) async fn drop_cached(
 
 /// `GET /v2/queued_images`
 pub(super) async fn queue(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     request: &Parts,
 ) -> Result<Response, ApiError> {
@@ -78,7 +77,7 @@ pub(super) async fn queue(
 
 /// `DELETE /v2/queued_images`
 pub(super) async fn clear_queue(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     request: &Parts,
 ) -> Result<Response, ApiError> {
@@ -91,7 +90,7 @@ pub(super) async fn clear_queue(
 
 /// `PUT /v2/queued_images/{id}`
 pub(super) async fn enqueue_image(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     id: &str,
 ) -> Result<Response, ApiError> {
@@ -104,7 +103,7 @@ pub(super) async fn enqueue_image(
 
 /// `DELETE /v2/queued_images/{id}`
 pub(super) async fn dequeue(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     id: &str,
 ) -> Result<Response, ApiError> {
@@ -117,14 +116,14 @@ pub(super) async fn dequeue(
 }
 
 async fn cached_everywhere(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     request: &Parts,
 ) -> Result<(Contents, Others), ApiError> {
     let own = contents::of_this(app).await?;
     Ok(contents::with_others(own, app, request, "/v2/cached_images").await)
 }
 
-async fn queued_everywhere(app: &App, request: &Parts) -> (Contents, Others) {
+async fn queued_everywhere(app: &ApiState, request: &Parts) -> (Contents, Others) {
     let own = contents::queue_of_this(app);
     contents::with_others(own, app, request, "/v2/queued_images").await
 }

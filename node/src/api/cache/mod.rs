@@ -26,8 +26,7 @@ use serde_json::json;
 
 use self::everywhere::Others;
 use crate::{
-    api::{authorize, error::ApiError, images, layers::Api, router::Resource},
-    app::App,
+    api::{authorize, error::ApiError, images, layers::Api, router::Resource, state::ApiState},
     auth::Context,
     data::{cached, locations::Locations},
     policy::image::check_project,
@@ -101,7 +100,11 @@ pub(super) async fn answer(
 }
 
 /// `GET /v2/cache`. With `detail=true`, the response includes lists that Glance does not have.
-async fn list(app: &Arc<App>, context: &Context, request: &Parts) -> Result<Response, ApiError> {
+async fn list(
+    app: &Arc<ApiState>,
+    context: &Context,
+    request: &Parts,
+) -> Result<Response, ApiError> {
     check(app, context, "cache_list")?;
     let own = contents::of_this(app).await?;
     let (contents, others) = contents::with_others(own, app, request, LIST).await;
@@ -118,7 +121,7 @@ async fn list(app: &Arc<App>, context: &Context, request: &Parts) -> Result<Resp
 
 /// `DELETE /v2/cache`
 async fn clear(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     headers: &HeaderMap,
 ) -> Result<Response, ApiError> {
@@ -146,21 +149,25 @@ async fn clear(
 }
 
 /// `PUT /v2/cache/{id}`
-async fn queue(app: &Arc<App>, context: &Context, id: &str) -> Result<Response, ApiError> {
+async fn queue(app: &Arc<ApiState>, context: &Context, id: &str) -> Result<Response, ApiError> {
     let image = to_cache(app, context, id).await?;
     enqueue(app, &image).await?;
     Ok(StatusCode::ACCEPTED.into_response())
 }
 
 /// `DELETE /v2/cache/{id}`
-async fn drop_image(app: &Arc<App>, context: &Context, id: &str) -> Result<Response, ApiError> {
+async fn drop_image(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+) -> Result<Response, ApiError> {
     let id = known(app, context, id).await?;
     forget(app, vec![id]).await?;
     Ok(images::no_content())
 }
 
 /// `PUT /v2/cache/pins/{id}`: queues the image for fetching and protects it from eviction.
-async fn pin(app: &Arc<App>, context: &Context, id: &str) -> Result<Response, ApiError> {
+async fn pin(app: &Arc<ApiState>, context: &Context, id: &str) -> Result<Response, ApiError> {
     let image = to_cache(app, context, id).await?;
     if Locations::of(&image, &app.stores, &[]).keep() == Keep::Memory {
         return Err(ApiError::conflict(
@@ -182,7 +189,7 @@ async fn pin(app: &Arc<App>, context: &Context, id: &str) -> Result<Response, Ap
 }
 
 /// `DELETE /v2/cache/pins/{id}`: makes the image evictable again.
-async fn unpin(app: &Arc<App>, context: &Context, id: &str) -> Result<Response, ApiError> {
+async fn unpin(app: &Arc<ApiState>, context: &Context, id: &str) -> Result<Response, ApiError> {
     let id = known(app, context, id).await?;
     app.data.cached.pin(id, false);
     apply_pins(app).await?;
@@ -216,7 +223,7 @@ async fn nodes(
 
 /// `POST /v2/cache/clean`: drops the cache's records of deleted images. Incomplete or corrupt data needs no cleanup,
 /// because chunks are independent and each is verified before it is served.
-async fn clean(app: &Arc<App>, context: &Context) -> Result<Response, ApiError> {
+async fn clean(app: &Arc<ApiState>, context: &Context) -> Result<Response, ApiError> {
     check(app, context, "cache_clean")?;
     let known = app.data.cached.known();
     let view = app.registry.read().await?;
@@ -227,7 +234,7 @@ async fn clean(app: &Arc<App>, context: &Context) -> Result<Response, ApiError> 
 
 /// `POST /v2/cache/prune`: does nothing. Pruning would shrink the cache to `cache.size`, but that is a hard limit that
 /// the cache never exceeds.
-fn prune(app: &App, context: &Context) -> Result<Response, ApiError> {
+fn prune(app: &ApiState, context: &Context) -> Result<Response, ApiError> {
     check(app, context, "cache_prune")?;
     Ok(images::json(
         "{\"total_files_pruned\":0,\"total_bytes_pruned\":0}",
@@ -235,13 +242,13 @@ fn prune(app: &App, context: &Context) -> Result<Response, ApiError> {
 }
 
 /// Fails with 403 if the policy denies `rule`, or otherwise with 404 if the cache API is disabled.
-fn check(app: &App, context: &Context, rule: &str) -> Result<(), ApiError> {
+fn check(app: &ApiState, context: &Context, rule: &str) -> Result<(), ApiError> {
     check_project(&app.policy, rule, context)?;
     offered(app, context, rule)
 }
 
 /// Fails if the cache API is disabled: with 404 if the caller passes `rule`, and otherwise with 403.
-fn offered(app: &App, context: &Context, rule: &str) -> Result<(), ApiError> {
+fn offered(app: &ApiState, context: &Context, rule: &str) -> Result<(), ApiError> {
     if app.config.cache.api {
         return Ok(());
     }
@@ -252,7 +259,7 @@ fn offered(app: &App, context: &Context, rule: &str) -> Result<(), ApiError> {
 }
 
 /// Looks up an active image that the caller is allowed to cache.
-async fn to_cache(app: &App, context: &Context, id: &str) -> Result<Arc<Image>, ApiError> {
+async fn to_cache(app: &ApiState, context: &Context, id: &str) -> Result<Arc<Image>, ApiError> {
     offered(app, context, "cache_image")?;
     let image = images::find(app, context, id).await?;
     authorize::check(&app.policy, "cache_image", context, &image)?;
@@ -270,7 +277,7 @@ fn check_active(image: &Image) -> Result<(), ApiError> {
 }
 
 /// Resolves the ID of an image that the caller may evict. The image must exist or still be tracked by the cache.
-async fn known(app: &App, context: &Context, id: &str) -> Result<ImageId, ApiError> {
+async fn known(app: &ApiState, context: &Context, id: &str) -> Result<ImageId, ApiError> {
     offered(app, context, "cache_delete")?;
     let view = app.registry.read().await?;
     let found = authorize::find(&view, context, id);
@@ -284,14 +291,14 @@ async fn known(app: &App, context: &Context, id: &str) -> Result<ImageId, ApiErr
     known.ok_or_else(|| found.err().unwrap_or_else(|| ApiError::no_image(id)))
 }
 
-async fn enqueue(app: &Arc<App>, image: &Image) -> Result<(), ApiError> {
+async fn enqueue(app: &Arc<ApiState>, image: &Image) -> Result<(), ApiError> {
     if !app.data.cached.enqueue(image.id) {
         return Err(ApiError::busy("fetches into the cache"));
     }
     save(app).await
 }
 
-async fn forget(app: &Arc<App>, images: Vec<ImageId>) -> Result<(), ApiError> {
+async fn forget(app: &Arc<ApiState>, images: Vec<ImageId>) -> Result<(), ApiError> {
     drop(app.registry.read().await?);
     let turn = Arc::clone(&app.data.cached.surveys).acquire_owned();
     let one = images::turn(app, turn).await?;
@@ -305,7 +312,7 @@ async fn forget(app: &Arc<App>, images: Vec<ImageId>) -> Result<(), ApiError> {
     save(app).await
 }
 
-async fn clear_pool(app: &Arc<App>) -> Result<(), ApiError> {
+async fn clear_pool(app: &Arc<ApiState>) -> Result<(), ApiError> {
     app.data.cached.clear();
     apply_pins(app).await?;
     let working = Arc::clone(app);
@@ -314,7 +321,7 @@ async fn clear_pool(app: &Arc<App>) -> Result<(), ApiError> {
     Ok(())
 }
 
-async fn apply_pins(app: &Arc<App>) -> Result<(), ApiError> {
+async fn apply_pins(app: &Arc<ApiState>) -> Result<(), ApiError> {
     let known = app.data.cached.pins();
     let view = app.registry.read().await?;
     let app = Arc::clone(app);
@@ -322,7 +329,7 @@ async fn apply_pins(app: &Arc<App>) -> Result<(), ApiError> {
 }
 
 /// Persists the cache's state. A change must be saved before its response is sent.
-async fn save(app: &Arc<App>) -> Result<(), ApiError> {
+async fn save(app: &Arc<ApiState>) -> Result<(), ApiError> {
     let app = Arc::clone(app);
     let saved = images::blocking(move || app.data.cached.save()).await?;
     saved.map_err(|cause| {

@@ -12,8 +12,7 @@ use http_body_util::BodyExt as _;
 
 use super::{Edges, downloadable};
 use crate::{
-    api::{error::ApiError, image_data, images},
-    app::App,
+    api::{error::ApiError, image_data, images, state::ApiState},
     auth::Context,
     data::{
         batch,
@@ -29,7 +28,7 @@ use crate::{
 const CHUNK: u64 = CHUNK_SIZE as u64;
 
 pub(in crate::api) async fn batch(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     edges: &Arc<Edges>,
     context: &Context,
     id: &str,
@@ -58,8 +57,8 @@ pub(in crate::api) async fn batch(
     let used = used.cloned().unwrap_or_default();
     let mut runs = runs(&indexes, length);
     let (etag, run) = (known.etag.clone(), runs.pop_front().unwrap_or_default());
-    let (ours, names) = (Arc::clone(app), Names::Known(known));
-    let mut data = ChunkBody::new(ours, names, locations, used, run.clone(), slot).of_part();
+    let (ours, names) = (Arc::clone(&app.plane), Names::Known(known));
+    let mut data = ChunkBody::from_plane(ours, names, locations, used, run.clone(), slot).of_part();
     let begun = data.first().await;
     begun.map_err(|error| image_data::unreadable(app, &error))?;
     let frames = Frames {

@@ -12,8 +12,7 @@ use serde_json::json;
 
 use super::{Edges, downloadable};
 use crate::{
-    api::{body, error::ApiError, images},
-    app::App,
+    api::{body, error::ApiError, images, state::ApiState},
     auth::Context,
     data::{boot_set::MOST_CHUNKS, kept_boots::KeptBoots},
 };
@@ -24,7 +23,7 @@ struct Report {
 }
 
 pub(in crate::api) async fn show(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     id: &str,
 ) -> Result<Response, ApiError> {
@@ -36,7 +35,7 @@ pub(in crate::api) async fn show(
 }
 
 pub(in crate::api) async fn add(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     edges: &Edges,
     context: &Context,
     id: &str,

@@ -28,13 +28,10 @@ use tokio::{
 
 use super::{Edges, tickets::Issuer};
 use crate::{
-    api::{error::ApiError, image_data::closing, images},
-    app::App,
+    api::{error::ApiError, image_data::closing, images, state::ApiState},
+    data::tickets::MOST_TICKETS,
 };
 
-/// Maximum number of tickets per stream. This limit, the body size limit and the heartbeat interval below are not
-/// configurable, because edges rely on them.
-pub(crate) const MOST_TICKETS: usize = 1024;
 const BODY_BYTES: usize = 256 << 10;
 
 /// An empty line is sent after this long without output.
@@ -57,7 +54,7 @@ pub(super) struct Look {
 }
 
 impl Look {
-    async fn take(app: &App) -> Result<Self, ApiError> {
+    async fn take(app: &ApiState) -> Result<Self, ApiError> {
         Ok(Self {
             began: Instant::now(),
             issuer: Issuer::new(app, app.registry.read().await?)?,
@@ -76,7 +73,7 @@ impl Look {
 }
 
 pub(in crate::api) async fn events(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     edges: &Arc<Edges>,
     body: Body,
 ) -> Result<Response, ApiError> {
@@ -118,7 +115,7 @@ pub(in crate::api) async fn events(
 }
 
 /// Parses the subscription body. A malformed ticket is treated as a wrong ticket, not as an error.
-async fn tickets_in(app: &App, body: Body) -> Result<Vec<(ImageId, Hash)>, ApiError> {
+async fn tickets_in(app: &ApiState, body: Body) -> Result<Vec<(ImageId, Hash)>, ApiError> {
     let malformed = || {
         ApiError::bad_request(format!(
             "The body must be {{\"tickets\": {{ID: TICKET}}}}, with {MOST_TICKETS} images at most."
@@ -140,7 +137,7 @@ async fn tickets_in(app: &App, body: Body) -> Result<Vec<(ImageId, Hash)>, ApiEr
 
 /// The state of one event stream.
 struct Watch {
-    app: Arc<App>,
+    app: Arc<ApiState>,
     edges: Arc<Edges>,
     last_look: Arc<LastLook>,
     /// The tickets that were still current at the last check.

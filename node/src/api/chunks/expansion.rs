@@ -14,8 +14,7 @@ use tokio::sync::oneshot;
 
 use super::downloadable;
 use crate::{
-    api::{error::ApiError, image_data::download_slot},
-    app::App,
+    api::{error::ApiError, image_data::download_slot, state::ApiState},
     auth::Context,
     data::{
         delta::{Entry, Holder},
@@ -30,7 +29,7 @@ use crate::{
 };
 
 pub(in crate::api) struct Expansion {
-    app: Arc<App>,
+    app: Arc<ApiState>,
     context: Arc<Context>,
     headers: HeaderMap,
     entries: Body,
@@ -54,7 +53,7 @@ struct Sent {
 impl Expansion {
     /// Creates an expansion that produces the byte range `rest`, which runs to the end of the image.
     pub(in crate::api) fn new(
-        app: Arc<App>,
+        app: Arc<ApiState>,
         context: Arc<Context>,
         headers: HeaderMap,
         entries: Body,
@@ -166,7 +165,15 @@ impl Expansion {
         let start = u64::from(index) * u64::from(CHUNK_SIZE);
         let (app, range) = (Arc::clone(&self.app), start..start + u64::from(length));
         let (names, slot) = (Names::Known(known), download_slot(&app, &self.context)?);
-        let mut body = ChunkBody::new(app, names, locations, Arc::default(), range, slot).of_part();
+        let mut body = ChunkBody::from_plane(
+            Arc::clone(&app.plane),
+            names,
+            locations,
+            Arc::default(),
+            range,
+            slot,
+        )
+        .of_part();
         let unreadable = |error| unreadable(image, error);
         body.first().await.map_err(unreadable)?;
         Ok(body.collect().await.map_err(unreadable)?.to_bytes())
@@ -193,7 +200,7 @@ impl Expansion {
 
 /// Returns the manifest and locations of a source image, or `None` if this caller cannot use it as a source.
 async fn open(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Arc<Context>,
     headers: &HeaderMap,
     id: ImageId,

@@ -19,20 +19,20 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 use self::events::LastLook;
-pub(super) use self::{batch::batch, events::events, expansion::Expansion};
-pub(crate) use self::{events::MOST_TICKETS, tickets::HEADER as TICKET};
 use crate::{
     api::{
         error::ApiError,
         image_data::{self, Target},
         images,
+        state::ApiState,
     },
-    app::App,
     auth::Context,
     config::EventsConfig,
     data::batch::Encoder,
     stores::healing,
 };
+
+pub(super) use self::{batch::batch, events::events, expansion::Expansion};
 
 const SIZE: &str = "x-openstack-image-size";
 
@@ -76,7 +76,7 @@ impl Edges {
 /// `GET .../manifest`: returns the encoded manifest. The `ETag` is the manifest's digest, which is also the `ETag` of
 /// the image data.
 pub(super) async fn manifest(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     id: &str,
     query: Option<&str>,
@@ -98,7 +98,7 @@ pub(super) async fn manifest(
 
 /// `PUT .../delta`: expands a delta (see `data/delta.rs`) and stores the result like a regular upload.
 pub(super) async fn delta(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Arc<Context>,
     id: &str,
     request: Request<Body>,
@@ -125,7 +125,7 @@ pub(super) async fn delta(
 
 /// Looks up an image and checks that the caller may download it. Returns `None` if it has no data.
 async fn downloadable(
-    app: &Arc<App>,
+    app: &Arc<ApiState>,
     context: &Context,
     id: &str,
 ) -> Result<Option<Arc<Image>>, ApiError> {

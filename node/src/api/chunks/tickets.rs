@@ -7,18 +7,15 @@
 
 use blake3::{Hash, Hasher};
 use glimpse_registry::{Registry, Result, View, image::ImageId};
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderMap, HeaderValue};
 
 use super::Edges;
-use crate::app::App;
-
-/// The header that requests a ticket (with the value `?1`) and carries it in the response.
-pub(crate) const HEADER: HeaderName = HeaderName::from_static("glimpse-ticket");
+use crate::{api::state::ApiState, data::tickets::HEADER};
 
 const KEY_NOTE: &str = "tickets/key";
 
 /// Returns whether the client requested a ticket and the chunk API is enabled.
-pub(in crate::api) fn is_asked(app: &App, headers: &HeaderMap) -> bool {
+pub(in crate::api) fn is_asked(app: &ApiState, headers: &HeaderMap) -> bool {
     headers.get(HEADER).is_some_and(|value| value == "?1") && app.config.api.chunks
 }
 
@@ -52,7 +49,7 @@ pub(in crate::api) struct Issuer {
 impl Issuer {
     /// Captures the current policy. Call this before authorizing, so that a ticket never reflects a newer policy than
     /// the one used for authorization.
-    pub(in crate::api) fn new(app: &App, view: View) -> Result<Self> {
+    pub(in crate::api) fn new(app: &ApiState, view: View) -> Result<Self> {
         let key = view.note(KEY_NOTE)?;
         Ok(Self {
             key: key.and_then(|key| Hash::from_hex(key).ok()),

@@ -7,16 +7,14 @@ use glimpse_registry::metadef::{Kind, NamespaceAttributes, NewDefinition};
 use http::Request;
 use serde_json::{Map, Value};
 
-use crate::{
-    api::{
-        attribute::{self, Invalid},
-        body,
-        error::ApiError,
-        memory::Room,
-        schema_check,
-        schemas::{MetadefBodies, metadef_bodies},
-    },
-    app::App,
+use crate::api::{
+    attribute::{self, Invalid},
+    body,
+    error::ApiError,
+    memory::Room,
+    schema_check,
+    schemas::{MetadefBodies, metadef_bodies},
+    state::ApiState,
 };
 
 /// The schemas that request bodies are validated against.
@@ -48,7 +46,7 @@ pub(super) struct NewNamespace {
 /// # Errors
 /// 400 if the body does not match the schema, 403 if it sets a read-only field.
 pub(super) async fn namespace(
-    app: &App,
+    app: &ApiState,
     request: Request<Body>,
     project: Option<&str>,
 ) -> Result<NewNamespace, ApiError> {
@@ -69,7 +67,7 @@ pub(super) async fn namespace(
 /// # Errors
 /// 400 if the body does not match the schema, 403 if it sets a read-only field.
 pub(super) async fn definition(
-    app: &App,
+    app: &ApiState,
     request: Request<Body>,
     kind: Kind,
 ) -> Result<NewDefinition, ApiError> {
@@ -88,7 +86,7 @@ pub(super) async fn definition(
 /// # Errors
 /// 400 if the body does not match the schema, 403 if it sets a read-only field.
 pub(super) async fn tags(
-    app: &App,
+    app: &ApiState,
     request: Request<Body>,
 ) -> Result<Vec<NewDefinition>, ApiError> {
     let (members, _room) = read(app, request, &READ_ONLY_TIMES, &SCHEMAS.tags).await?;
@@ -109,7 +107,7 @@ pub(super) fn tag(name: &str) -> Result<NewDefinition, ApiError> {
 }
 
 async fn read(
-    app: &App,
+    app: &ApiState,
     request: Request<Body>,
     read_only: &[&str],
     schema: &Value,

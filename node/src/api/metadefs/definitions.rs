@@ -14,8 +14,7 @@ use super::{
     refused, render, says_yes, with_etag,
 };
 use crate::{
-    api::{error::ApiError, images, list_query},
-    app::App,
+    api::{error::ApiError, images, list_query, state::ApiState},
     auth::Context,
 };
 
@@ -69,7 +68,7 @@ const fn words(kind: Kind) -> Words {
 
 /// `GET .../{part}`
 pub(super) async fn list(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     name: &str,
     kind: Kind,
@@ -132,7 +131,7 @@ fn list_of(namespace: &Namespace, kind: Kind, found: &[Definition]) -> Value {
 
 /// `POST .../{part}` for every kind except tags.
 pub(super) async fn add(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     name: &str,
     kind: Kind,
@@ -153,7 +152,7 @@ pub(super) async fn add(
 
 /// `POST .../tags/{tag}`
 pub(super) async fn add_tag(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     name: &str,
     tag: &str,
@@ -174,7 +173,7 @@ pub(super) async fn add_tag(
 /// `POST .../tags`: replaces all tags, or appends to them if `X-Openstack-Append` is true. As in Glance, an empty list
 /// changes nothing.
 pub(super) async fn add_tags(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     name: &str,
     request: Request<Body>,
@@ -200,7 +199,7 @@ pub(super) async fn add_tags(
 
 /// `GET .../{part}/{name}`. With `?resource_type=`, a property's name must include that resource type's prefix.
 pub(super) async fn show(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     name: &str,
     kind: Kind,
@@ -241,7 +240,7 @@ pub(super) async fn show(
 
 /// `PUT .../{part}/{name}`
 pub(super) async fn update(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     name: &str,
     kind: Kind,
@@ -267,7 +266,7 @@ pub(super) async fn update(
 
 /// `DELETE .../{part}/{name}`
 pub(super) async fn remove(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     name: &str,
     kind: Kind,
@@ -292,7 +291,7 @@ pub(super) async fn remove(
 
 /// `DELETE .../{part}`
 pub(super) async fn clear(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     name: &str,
     kind: Kind,
@@ -313,7 +312,7 @@ pub(super) async fn clear(
 
 /// Proposes a change to one definition and responds with the resulting definition.
 async fn change(
-    app: &App,
+    app: &ApiState,
     namespace: &Namespace,
     kind: Kind,
     item: &str,

@@ -15,14 +15,17 @@ use super::{
     no_namespace, refused, render, with_etag,
 };
 use crate::{
-    api::{error::ApiError, images, list_query},
-    app::App,
+    api::{error::ApiError, images, list_query, state::ApiState},
     auth::Context,
     policy::metadef::{self, check_project},
 };
 
 /// `GET /v2/metadefs/namespaces`
-pub(super) async fn list(app: &App, context: &Context, query: &str) -> Result<Response, ApiError> {
+pub(super) async fn list(
+    app: &ApiState,
+    context: &Context,
+    query: &str,
+) -> Result<Response, ApiError> {
     let listing = Listing::of_namespaces(query, &app.config.limits)?;
     check_project(&app.policy, "get_metadef_namespaces", context)?;
     check_project(&app.policy, "list_metadef_resource_types", context)?;
@@ -72,7 +75,7 @@ pub(super) async fn list(app: &App, context: &Context, query: &str) -> Result<Re
 /// `POST /v2/metadefs/namespaces`: atomically creates a namespace and its definitions. `base` is the base URL for the
 /// `Location` header.
 pub(super) async fn create(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     request: Request<Body>,
     base: &str,
@@ -117,7 +120,7 @@ pub(super) async fn create(
 
 /// `GET /v2/metadefs/namespaces/{namespace}`: returns the namespace and all its definitions.
 pub(super) async fn show(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     name: &str,
     query: &str,
@@ -198,7 +201,7 @@ fn add_associations(
 /// `PUT /v2/metadefs/namespaces/{namespace}`: updates the namespace's own attributes. As in Glance, the rest of the
 /// body is validated but ignored.
 pub(super) async fn update(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     name: &str,
     request: Request<Body>,
@@ -223,7 +226,7 @@ pub(super) async fn update(
 
 /// `DELETE /v2/metadefs/namespaces/{namespace}`: deletes the namespace and all its definitions.
 pub(super) async fn delete(
-    app: &App,
+    app: &ApiState,
     context: &Context,
     name: &str,
     headers: &HeaderMap,

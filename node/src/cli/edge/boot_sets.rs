@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     cli::{
-        ConfigFile, OutputFormat, USAGE,
+        arguments::{ConfigFile, OutputFormat, USAGE},
         output::{Output, columns, fail, print, print_json},
         status::{PATIENCE, call},
     },

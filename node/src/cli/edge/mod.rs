@@ -12,10 +12,7 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 
-use super::{ConfigFile, OutputFormat};
-
-/// The default name of the configuration file that `glimpse edge up` writes.
-pub(super) const CONFIG_FILE: &str = "glimpse-edge.toml";
+use super::arguments::{ConfigFile, OutputFormat};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum EdgeCommand {

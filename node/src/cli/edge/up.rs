@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     cli::{
-        USAGE,
+        arguments::USAGE,
         client::{Client, block_on},
         output::{Failure, fail, say, warn_of_cloud},
         serve, surroundings,
@@ -79,7 +79,7 @@ pub(in crate::cli) struct Up {
     #[arg(long, value_name = "DIR", requires = "site_listen")]
     site_ca: Option<PathBuf>,
     /// The configuration to write; one that says something else is never replaced
-    #[arg(short, long, value_name = "FILE", default_value = super::CONFIG_FILE)]
+    #[arg(short, long, value_name = "FILE", default_value = crate::cli::arguments::CONFIG_FILE)]
     config: PathBuf,
     /// Only write and check; `glimpse serve --config FILE` starts it
     #[arg(long)]

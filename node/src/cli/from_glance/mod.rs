@@ -29,7 +29,7 @@ use options::Options;
 use table::Fate;
 
 use super::{
-    USAGE,
+    arguments::USAGE,
     output::{fail, print, say},
 };
 

@@ -11,7 +11,8 @@ use indicatif::ProgressBar;
 use serde_json::{Map, Value, json};
 
 use super::{
-    ConfigFile, OutputFormat, USAGE, backup,
+    arguments::{ConfigFile, OutputFormat, USAGE},
+    backup,
     output::{Output, fail, plain, print, print_json, say, show},
     progress,
 };

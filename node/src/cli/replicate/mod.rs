@@ -15,7 +15,7 @@ use clap::{Args, Subcommand};
 
 use self::filter::Filter;
 use super::{
-    OutputFormat,
+    arguments::OutputFormat,
     client::block_on,
     output::{Failure, plain, say, warn_of_cloud},
 };

@@ -17,7 +17,7 @@ use serde_json::json;
 
 use self::place::Place;
 use super::{
-    ConfigFile, OutputFormat, USAGE,
+    arguments::{ConfigFile, OutputFormat, USAGE},
     output::{Output, columns, fail, print, print_json, show},
 };
 

@@ -2,6 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
+use glimpse_registry::query::{Filter, ListQuery, TextColumn};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -101,6 +102,17 @@ impl Default for ApiConfig {
             hashing_algorithm: Algorithm::Sha512,
             chunks: true,
             events: EventsConfig::default(),
+        }
+    }
+}
+
+/// Applies the `api.name_match` comparison mode to a query's name filter.
+pub(crate) fn apply_name_match(query: &mut ListQuery, name_match: NameMatch) {
+    for filter in &mut query.filters {
+        if name_match == NameMatch::Mysql
+            && let Filter::Text(TextColumn::Name, names) = filter
+        {
+            *filter = Filter::CollatedName(std::mem::take(names));
         }
     }
 }

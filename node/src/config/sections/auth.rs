@@ -2,12 +2,9 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
-use crate::{
-    config::{KeystoneConfig, RemoteConfig, values},
-    policy::protection::RuleFormat,
-};
+use crate::config::{KeystoneConfig, RemoteConfig, values};
 
 /// `[auth]`
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -77,6 +74,36 @@ impl AuthMode {
             Self::None => "none",
             Self::Keystone => "keystone",
             Self::TrustedHeaders => "trusted-headers",
+        }
+    }
+}
+
+/// `auth.property_protection_rule_format`
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RuleFormat {
+    /// Each value is a list of roles.
+    #[default]
+    Roles,
+    /// Each value names one policy rule.
+    Policies,
+}
+
+impl Serialize for AuthMode {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.as_str())
+    }
+}
+
+impl<'de> Deserialize<'de> for AuthMode {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        match String::deserialize(deserializer)?.as_str() {
+            "none" => Ok(Self::None),
+            "trusted-headers" => Ok(Self::TrustedHeaders),
+            "keystone" => Ok(Self::Keystone),
+            other => Err(D::Error::custom(format!(
+                "{other:?} is no mode: none, keystone or trusted-headers"
+            ))),
         }
     }
 }

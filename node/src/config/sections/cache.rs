@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::values;
+use crate::{
+    config::{Config, values},
+    data_dir::DataDir,
+};
 
 /// `[cache]`
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -134,5 +137,21 @@ impl Default for CacheConfig {
             manifest_rebuild_queue: 64,
             manifest_rebuild_pause: Duration::from_secs(60),
         }
+    }
+}
+
+pub(crate) fn cache_config(config: &Config, data_dir: &DataDir) -> glimpse_cache::Config {
+    glimpse_cache::Config {
+        dir: data_dir.cache(),
+        memory: config.cache.memory,
+        size: config.cache.size,
+        keep_free: config.cache.keep_free,
+        sendfile: config.cache.sendfile,
+        hot_on_disk: config.api.tls.files().is_none(),
+        max_fills: config.cache.max_fills,
+        audit_interval: config.cache.audit_interval,
+        residency_interval: config.cache.residency_interval,
+        unpooled_size: config.cache.unpooled_memory,
+        unpooled_wait: config.cache.unpooled_wait,
     }
 }

@@ -78,3 +78,11 @@ pub struct ClusterTls {
     /// PEM file of the CA that signs the peers' certificates.
     pub ca: PathBuf,
 }
+
+/// Parses `name@host:port` into the name and the address.
+pub(crate) fn parse(entry: &str) -> Option<(&str, &str)> {
+    let (name, address) = entry.split_once('@')?;
+    let (host, port) = address.rsplit_once(':')?;
+    let whole = !name.is_empty() && !host.is_empty();
+    (whole && port.parse::<u16>().is_ok_and(|port| port != 0)).then_some((name, address))
+}

@@ -2,6 +2,8 @@
 
 use std::{path::PathBuf, time::Duration};
 
+use glimpse_tls::Trust;
+use rustls::ClientConfig;
 use serde::{Deserialize, Serialize};
 
 use crate::config::{ClusterTls, NbdConfig, NbdLimits, Window, values};
@@ -186,4 +188,16 @@ impl Default for BootSetsConfig {
             max_boots: 1024,
         }
     }
+}
+
+/// Builds the TLS configuration that verifies the upstream's certificate.
+pub(crate) fn trust(config: &EdgeConfig) -> Result<ClientConfig, String> {
+    crate::tls::use_ring();
+    let mut urls = config.fallbacks.iter().chain([&config.upstream]);
+    let trust = match &config.ca_file {
+        Some(path) => Trust::File(path),
+        None if urls.any(|url| url.starts_with("https://")) => Trust::System,
+        None => Trust::Nothing,
+    };
+    glimpse_tls::client_config(trust, None).map_err(|cause| cause.to_string())
 }

@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::{LimitsKeystoneConfig, values};
+use crate::{
+    api::{attribute, list_query::PageLimits},
+    config::{LimitsKeystoneConfig, values},
+};
 
 /// `[limits]`. A quota of `None` means unlimited.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -185,7 +188,7 @@ impl Default for Limits {
             max_lateness: Duration::from_secs(1),
             upload_idle_timeout: Duration::from_secs(60),
             upload_min_rate: 1 << 10,
-            upload_window: crate::data::pipeline::WINDOW,
+            upload_window: crate::config::sections::limits::WINDOW,
             upload_drain_size: 64 << 20,
             upload_drain_timeout: Duration::from_secs(5),
             upload_lease: Duration::from_secs(300),
@@ -201,6 +204,31 @@ impl Default for Limits {
             slow_client_timeout: Duration::from_secs(60),
             drain_timeout: Duration::from_secs(30),
             idle_grace: Duration::from_secs(1),
+        }
+    }
+}
+
+/// Default for `limits.upload_window`, the maximum number of bytes in flight per upload.
+pub(crate) const WINDOW: usize = 4 << 20;
+
+impl From<&Limits> for attribute::Quotas {
+    fn from(limits: &Limits) -> Self {
+        Self {
+            properties: limits.image_property_quota,
+            tags: limits.image_tag_quota,
+            locations: limits.image_location_quota,
+            property_bytes: limits.image_property_bytes,
+            total_property_bytes: limits.image_properties_bytes,
+        }
+    }
+}
+
+impl From<&Limits> for PageLimits {
+    fn from(limits: &Limits) -> Self {
+        Self {
+            default_images: limits.limit_param_default,
+            max_images: limits.api_limit_max,
+            max_bytes: limits.page_bytes,
         }
     }
 }

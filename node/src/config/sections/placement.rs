@@ -86,13 +86,30 @@ impl Placement {
 
 #[cfg(test)]
 mod tests {
+    use std::{sync::Arc, time::Duration};
+
+    use glimpse_registry::{
+        Registry,
+        image::{Attributes, Visibility},
+        testing,
+    };
+
     use super::*;
-    use crate::data::tests::rig::Rig;
+    use crate::clock::SystemClock;
 
     #[tokio::test]
     async fn a_rule_selects_the_images_that_meet_all_of_its_conditions() {
-        let rig = Rig::new();
-        let mut image = Image::clone(&rig.record(rig.image().await));
+        let dir = tempfile::tempdir().unwrap();
+        let config =
+            testing::single_node_config(dir.path().join("registry"), Duration::from_secs(300), 1);
+        let registry = &Registry::open(config, Arc::new(SystemClock::default())).unwrap();
+        let attributes = Attributes {
+            owner: Some("p".to_owned()),
+            visibility: Visibility::Private,
+            ..testing::attributes()
+        };
+        let created = registry.create_image(testing::image_id(1), attributes);
+        let mut image = created.await.unwrap();
         image.size = Some(2048);
         let properties = &mut image.attributes.properties;
         properties.insert("tier".to_owned(), Some("gold".to_owned()));

@@ -5,7 +5,10 @@ use std::{path::PathBuf, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::{Window, values};
+use crate::{
+    client::cloud::{self, Cloud},
+    config::{Window, values},
+};
 
 /// A `[[sites]]` entry.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -62,4 +65,12 @@ impl Default for SiteReplicatorConfig {
             resumable_size: 128 << 20,
         }
     }
+}
+
+/// Loads a site's login settings. The file is read on every call, so that secrets can be rotated.
+pub(crate) fn cloud_of(site: &SiteConfig) -> Result<Cloud, String> {
+    let file = site.credentials.as_ref();
+    file.map_or(Ok(Cloud::default()), |file| {
+        cloud::in_file(file, &site.name)
+    })
 }

@@ -3,8 +3,8 @@
 use std::{collections::HashSet, net::SocketAddr, path::PathBuf};
 
 use crate::{
-    cluster::{check_tls, member},
-    config::{Config, Problem},
+    cluster::check_tls,
+    config::{Config, Problem, sections::cluster::parse as member},
 };
 
 impl Config {

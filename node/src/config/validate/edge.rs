@@ -43,7 +43,7 @@ impl Config {
                 );
             }
         }
-        if let Err(cause) = crate::edge::trust(edge) {
+        if let Err(cause) = crate::config::sections::edge::trust(edge) {
             refuse("edge.ca_file", &cause);
         }
         if !self.cluster.listen.is_empty() {

@@ -2,10 +2,7 @@
 
 use std::net::SocketAddr;
 
-use crate::{
-    api::healthcheck::Network,
-    config::{AuthMode, Config, Problem},
-};
+use crate::config::{AuthMode, Config, Problem, network::Network};
 
 impl Config {
     pub(super) fn check_listeners(&self, found: &mut Vec<Problem>) {

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use glimpse_registry::image::ImageId;
 
 use crate::{
-    client::Login,
+    client::cloud::credentials,
     config::{Config, Problem},
 };
 
@@ -51,7 +51,7 @@ impl Config {
             }
             if nbd.credentials.is_some() == nbd.cloud.is_empty() {
                 wrong("cloud", "must be set together with credentials");
-            } else if let Err(cause) = nbd.cloud().and_then(|cloud| Login::of(&cloud)) {
+            } else if let Err(cause) = nbd.cloud().and_then(|cloud| credentials::check(&cloud)) {
                 wrong("credentials", &cause);
             }
         }

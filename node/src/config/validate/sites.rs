@@ -3,9 +3,8 @@
 
 use super::is_url;
 use crate::{
-    client::Login,
-    config::{Config, Problem},
-    workers::site_replicator::cloud_of,
+    client::cloud::credentials,
+    config::{Config, Problem, sections::sites::cloud_of},
 };
 
 impl Config {
@@ -31,7 +30,7 @@ impl Config {
                     "must be a URL such as \"https://images.example.org\"",
                 );
             }
-            if let Err(cause) = cloud_of(site).and_then(|cloud| Login::of(&cloud)) {
+            if let Err(cause) = cloud_of(site).and_then(|cloud| credentials::check(&cloud)) {
                 wrong("credentials", &cause);
             }
         }

@@ -15,7 +15,7 @@ use glimpse_registry::{
 };
 
 use super::Account;
-use crate::app::App;
+use crate::data::plane::DataPlane;
 
 /// Maximum number of chunk lookups per survey, about one second of CPU time. The most recently read images go first,
 /// and those that do not fit are skipped.
@@ -49,15 +49,15 @@ pub struct Survey {
 /// Reports how much of each tracked image is cached. Images in `near` are in a local store and count as fully cached.
 /// Blocks for up to about a second.
 pub fn survey(
-    app: &App,
+    plane: &DataPlane,
     view: &View,
     near: &HashSet<ImageId>,
 ) -> Result<Survey, glimpse_registry::Error> {
     let mut found = Survey::default();
     let mut budget = MAX_LOOKUPS;
-    let pins: HashSet<_> = app.data.cached.pins().into_iter().collect();
-    for (id, account) in app.data.cached.accounts() {
-        let Some((image, manifest)) = manifest_of(app, view, id)? else {
+    let pins: HashSet<_> = plane.data.cached.pins().into_iter().collect();
+    for (id, account) in plane.data.cached.accounts() {
+        let Some((image, manifest)) = manifest_of(plane, view, id)? else {
             continue;
         };
         let chunks = manifest.names().len();
@@ -68,7 +68,7 @@ pub fn survey(
         budget -= chunks;
         let held = match near.contains(&id) {
             true => chunks,
-            false => app.cache.count_held(manifest.names()),
+            false => plane.cache.count_held(manifest.names()),
         };
         let entry = CachedImage {
             account,
@@ -91,19 +91,19 @@ pub fn survey(
 ///
 /// The caller must have read the registry first, so that the local copy is recent enough. Blocks for about a second per
 /// 4 TiB of other images.
-pub fn forget(app: &App, images: &[ImageId]) -> Result<(), glimpse_registry::Error> {
-    let cached = &app.data.cached;
+pub fn forget(plane: &DataPlane, images: &[ImageId]) -> Result<(), glimpse_registry::Error> {
+    let cached = &plane.data.cached;
     let accounts = images.iter().map(|id| (*id, cached.forget(*id)));
     let accounts: Vec<_> = accounts.collect();
     let others = cached.accounts().into_iter().map(|(id, _)| id);
     let others: HashSet<ImageId> = others.chain(cached.queue()).collect();
     // Take the view after listing the other images, so that it contains all of them that still exist.
-    let view = app.registry.read_local();
+    let view = plane.registry.read_local();
     let mut own: HashSet<ChunkName> = HashSet::new();
     for (id, account) in accounts {
         let manifest = match with_data(&view, id)? {
-            Some(image) => manifest_in(app, &image),
-            None => account.and_then(|account| manifest_named(app, account.manifest?)),
+            Some(image) => manifest_in(plane, &image),
+            None => account.and_then(|account| manifest_named(plane, account.manifest?)),
         };
         own.extend(manifest.iter().flat_map(Manifest::names));
     }
@@ -111,13 +111,13 @@ pub fn forget(app: &App, images: &[ImageId]) -> Result<(), glimpse_registry::Err
         if own.is_empty() {
             break;
         }
-        if let Some((_, manifest)) = manifest_of(app, &view, other)? {
+        if let Some((_, manifest)) = manifest_of(plane, &view, other)? {
             for name in manifest.names() {
                 own.remove(name);
             }
         }
     }
-    let bytes = app.cache.forget(own);
+    let bytes = plane.cache.forget(own);
     for id in images {
         tracing::info!(image.id = %id, "dropped from the cache");
     }
@@ -142,12 +142,12 @@ pub fn gone(
 /// Returns an image's record and manifest, or `None` if it has no readable data or its manifest is not stored locally.
 /// Bypasses the in-memory manifest cache, which is reserved for images that clients are reading.
 fn manifest_of(
-    app: &App,
+    plane: &DataPlane,
     view: &View,
     id: ImageId,
 ) -> Result<Option<(std::sync::Arc<Image>, Manifest)>, glimpse_registry::Error> {
     let image = with_data(view, id)?;
-    Ok(image.and_then(|image| manifest_in(app, &image).map(|manifest| (image, manifest))))
+    Ok(image.and_then(|image| manifest_in(plane, &image).map(|manifest| (image, manifest))))
 }
 
 /// Returns an image's record if it is active or deactivated, the two states in which it has readable data.
@@ -160,10 +160,10 @@ pub fn with_data(
 }
 
 /// Loads the image's manifest if it is stored on this node.
-pub(super) fn manifest_in(app: &App, image: &Image) -> Option<Manifest> {
-    manifest_named(app, image.manifest.as_ref()?.name)
+pub(super) fn manifest_in(plane: &DataPlane, image: &Image) -> Option<Manifest> {
+    manifest_named(plane, image.manifest.as_ref()?.name)
 }
 
-fn manifest_named(app: &App, name: [u8; 32]) -> Option<Manifest> {
-    app.manifests.get(ManifestName(name)).ok().flatten()
+fn manifest_named(plane: &DataPlane, name: [u8; 32]) -> Option<Manifest> {
+    plane.manifests.get(ManifestName(name)).ok().flatten()
 }

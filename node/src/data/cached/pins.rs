@@ -12,7 +12,7 @@ use super::{
     Cached,
     contents::{manifest_in, with_data},
 };
-use crate::app::App;
+use crate::data::plane::DataPlane;
 
 impl Cached {
     /// Returns whether any image is pinned only because it matched one of the `pinned_sets`.
@@ -44,13 +44,13 @@ impl Cached {
 /// `known` lists the images that were pinned before `view` was taken. Only these are treated as deleted if `view` lacks
 /// them, since others may be newer than the view.
 pub fn apply_pins(
-    app: &App,
+    plane: &DataPlane,
     view: &View,
     known: &[ImageId],
 ) -> Result<(), glimpse_registry::Error> {
-    let cached = &app.data.cached;
+    let cached = &plane.data.cached;
     let _one = cached.pinning.lock();
-    let most = app.config.cache.most_pinned();
+    let most = plane.config.cache.most_pinned();
     let mut kept: HashSet<ChunkName> = HashSet::new();
     // Total size of the pinned images whose manifest is not available yet.
     let mut unknown = 0;
@@ -61,7 +61,7 @@ pub fn apply_pins(
             }
             continue;
         };
-        let manifest = manifest_in(app, &image);
+        let manifest = manifest_in(plane, &image);
         let (names, size) = match &manifest {
             Some(manifest) => (manifest.names(), 0),
             None => (&[][..], image.size.unwrap_or(0)),
@@ -76,12 +76,12 @@ pub fn apply_pins(
             );
             tracing::warn!(image.id = %id, cause, "an image is not pinned any more");
             cached.pin(id, false);
-            cached.note_failed(id, cause, app.registry.clock());
+            cached.note_failed(id, cause, plane.registry.clock());
             continue;
         }
         unknown += size;
         kept.extend(more);
     }
-    app.cache.pin(kept);
+    plane.cache.pin(kept);
     Ok(())
 }

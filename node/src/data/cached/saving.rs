@@ -3,20 +3,20 @@
 
 use std::sync::Arc;
 
-use crate::app::App;
+use crate::data::plane::DataPlane;
 
 /// Writes the state file if there are unsaved changes.
-pub async fn save(app: &Arc<App>) -> Result<(), String> {
-    let app = Arc::clone(app);
-    let saved = tokio::task::spawn_blocking(move || app.data.cached.save()).await;
+pub async fn save(plane: &Arc<DataPlane>) -> Result<(), String> {
+    let plane = Arc::clone(plane);
+    let saved = tokio::task::spawn_blocking(move || plane.data.cached.save()).await;
     saved.unwrap_or_else(|died| Err(died.to_string()))
 }
 
 /// Saves the state every `cache.accounts_interval`. The future is safe to cancel at any point.
-pub async fn keep_saved(app: Arc<App>) {
+pub async fn keep_saved(plane: Arc<DataPlane>) {
     loop {
-        tokio::time::sleep(app.config.cache.accounts_interval).await;
-        if let Err(cause) = save(&app).await {
+        tokio::time::sleep(plane.config.cache.accounts_interval).await;
+        if let Err(cause) = save(&plane).await {
             tracing::warn!(cause, "hits of cached images are not written");
         }
     }

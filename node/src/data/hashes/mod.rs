@@ -12,6 +12,7 @@ use std::{io, thread};
 
 use bytes::Bytes;
 use glimpse_cache::{Manifest, ManifestBuilder};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use sha2::digest::DynDigest;
 use tokio::sync::{mpsc, oneshot};
 
@@ -305,6 +306,22 @@ impl Hashers {
                 None => hash,
             },
             manifest,
+        })
+    }
+}
+
+impl Serialize for Algorithm {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.as_str())
+    }
+}
+
+impl<'de> Deserialize<'de> for Algorithm {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let name = String::deserialize(deserializer)?;
+        Self::parse(&name).ok_or_else(|| {
+            let known = Self::ALL.map(Self::as_str).join(", ");
+            D::Error::custom(format!("{name:?} is no hash: {known}"))
         })
     }
 }

@@ -16,12 +16,12 @@ use http::{HeaderName, Request, StatusCode};
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    app::App,
     cluster::{Cluster, Messages, Peer, Purpose, messages},
     data::{
         locations::Locations,
         once::line::Line,
         places::{Class, Places, Reader},
+        plane::DataPlane,
         source::ChunkSource,
     },
 };
@@ -127,12 +127,12 @@ impl Wanted {
 /// Requests a chunk from the owners that rank ahead of this node. The next owner is asked whenever one fails or is
 /// slow, and the first chunk to arrive wins. After a delay, peers that may have it cached are asked too.
 pub(in crate::data) async fn from_owners(
-    app: &Arc<App>,
+    plane: &Arc<DataPlane>,
     owners: &[Peer],
     wanted: &Wanted,
     line: &Line,
 ) -> Option<Given> {
-    let cluster = app.cluster.as_ref()?;
+    let cluster = plane.cluster.as_ref()?;
     let asked = pin!(async {
         let mut asked = FuturesUnordered::new();
         let (mut left, mut tried) = (owners.iter(), 0);
@@ -154,7 +154,7 @@ pub(in crate::data) async fn from_owners(
             let laggard = line.heard(node);
             match told {
                 Ok(Some(given)) => {
-                    was_late(app, laggard, wanted);
+                    was_late(plane, laggard, wanted);
                     return Some(given);
                 }
                 // The owner could not read it. The failure may be transient, so one more owner tries before each node
@@ -169,7 +169,7 @@ pub(in crate::data) async fn from_owners(
     });
     let another = pin!(async {
         sleep(cluster.peer_timeout() / HEDGE).await;
-        from_holder(app, wanted, false, line).await
+        from_holder(plane, wanted, false, line).await
     });
     match select(asked, another).await {
         Either::Left((given, _)) => given,
@@ -179,12 +179,12 @@ pub(in crate::data) async fn from_owners(
 }
 
 /// Marks `node` as slow because a source that was asked later delivered the chunk first.
-pub(in crate::data) fn was_late(app: &App, node: Option<Peer>, wanted: &Wanted) {
+pub(in crate::data) fn was_late(plane: &DataPlane, node: Option<Peer>, wanted: &Wanted) {
     // Prefetches have the lowest priority on every node, so their delay says nothing about the peer.
     if wanted.reader.class == Class::Prefetch {
         return;
     }
-    if let (Some(cluster), Some(node)) = (&app.cluster, node) {
+    if let (Some(cluster), Some(node)) = (&plane.cluster, node) {
         cluster.was_late(&node);
     }
 }
@@ -192,19 +192,19 @@ pub(in crate::data) fn was_late(app: &App, node: Option<Peer>, wanted: &Wanted) 
 /// Requests a chunk from peers that appear to have it cached. If `was_learned` is set, the image's owner is asked
 /// first, because it read the whole image and may still have it.
 pub(in crate::data) async fn from_holder(
-    app: &Arc<App>,
+    plane: &Arc<DataPlane>,
     wanted: &Wanted,
     was_learned: bool,
     line: &Line,
 ) -> Option<Given> {
-    let cluster = app.cluster.as_ref()?;
+    let cluster = plane.cluster.as_ref()?;
     let mut nodes = Vec::new();
     if let Effort::Read { image, .. } = wanted.effort
         && was_learned
     {
         nodes.extend(cluster.owners(&image.0).into_iter().next());
     }
-    let others = app.data.holders.of(app, wanted.name).await;
+    let others = plane.data.holders.of(plane, wanted.name).await;
     nodes.extend(
         others
             .into_iter()
@@ -223,7 +223,7 @@ pub(in crate::data) async fn from_holder(
 
 /// Looks for a chunk in the caches of this node and of `nodes`. Used when no store can supply the chunk any more.
 pub(crate) async fn held_anywhere(
-    app: &Arc<App>,
+    plane: &Arc<DataPlane>,
     name: ChunkName,
     length: u32,
     nodes: &[u64],
@@ -237,10 +237,10 @@ pub(crate) async fn held_anywhere(
             ..Reader::default()
         },
     };
-    if let Ok(bytes) = find(app, &wanted).await {
+    if let Ok(bytes) = find(plane, &wanted).await {
         return Some(vec![bytes]);
     }
-    let cluster = app.cluster.as_ref()?;
+    let cluster = plane.cluster.as_ref()?;
     for node in cluster.others(None) {
         if nodes.contains(&node.raft_id)
             && let Ok(Ok(Some(given))) =
@@ -324,68 +324,71 @@ async fn ask_once(cluster: &Arc<Cluster>, node: &Peer, wanted: &Wanted) -> io::R
 }
 
 /// Answers a chunk request from node `from` with the chunk, an empty response or a redirect.
-pub(crate) fn answer(app: &Arc<App>, wanted: Wanted, from: u64) -> Response {
+pub(crate) fn answer(plane: &Arc<DataPlane>, wanted: Wanted, from: u64) -> Response {
     if matches!(wanted.effort, Effort::Read { insists: false, .. })
-        && let Some(other) = app.data.holders.refer(wanted.name, from)
-        && app.cache.has_or_gets(wanted.name)
+        && let Some(other) = plane.data.holders.refer(wanted.name, from)
+        && plane.cache.has_or_gets(wanted.name)
     {
         let mut answer = Response::new(Body::empty());
         *answer.status_mut() = StatusCode::SEE_OTHER;
         answer.headers_mut().insert(NODE, other.into());
         return answer;
     }
-    Response::new(give(app, wanted))
+    Response::new(give(plane, wanted))
 }
 
-fn give(app: &Arc<App>, wanted: Wanted) -> Body {
-    let app = Arc::clone(app);
+fn give(plane: &Arc<DataPlane>, wanted: Wanted) -> Body {
+    let plane = Arc::clone(plane);
     let chunk = async move {
-        let found = find(&app, &wanted).await;
+        let found = find(&plane, &wanted).await;
         let found = found.inspect_err(|error| {
             tracing::debug!(chunk = ?wanted.name, error, "another node does not get a chunk");
         });
         let bytes = found.ok()?;
-        app.data.counters.bytes_to_nodes.add(bytes.len() as u64);
+        plane.data.counters.bytes_to_nodes.add(bytes.len() as u64);
         Some(bytes)
     };
     messages::body(stream::once(chunk).filter_map(ready))
 }
 
-async fn find(app: &Arc<App>, wanted: &Wanted) -> Result<Bytes, String> {
-    if let Some(bytes) = app.cache.get(wanted.name) {
+async fn find(plane: &Arc<DataPlane>, wanted: &Wanted) -> Result<Bytes, String> {
+    if let Some(bytes) = plane.cache.get(wanted.name) {
         return Ok(bytes);
     }
     let (name, length) = (wanted.name, wanted.length);
     // Use a timeout: the disk may hang or the chunk may still be in flight, and the requester has other sources.
     let here = async || {
         let nowhere = Nowhere {
-            checks: Arc::clone(&app.data.checks),
+            checks: Arc::clone(&plane.data.checks),
             reader: wanted.reader.clone(),
         };
-        let held = app.cache.chunk(name, length, Arc::new(nowhere), Turn::Due);
-        let held = timeout(app.config.cache.peer_timeout, held).await;
+        let held = plane
+            .cache
+            .chunk(name, length, Arc::new(nowhere), Turn::Due);
+        let held = timeout(plane.config.cache.peer_timeout, held).await;
         held.map_err(|_| "it is not at hand yet".to_owned())
     };
     let read = async |image: Arc<Image>, offset| {
-        let locations = Locations::of(&image, &app.stores, &[]);
+        let locations = Locations::of(&image, &plane.stores, &[]);
         let locations = Arc::new(locations.wanted_by(wanted.reader.clone()));
-        let source = ChunkSource::for_another(Arc::clone(app), locations, name, offset);
-        app.cache
+        let source = ChunkSource::for_peer(Arc::clone(plane), locations, name, offset);
+        plane
+            .cache
             .chunk(name, length, Arc::new(source), Turn::Due)
             .await
     };
     let found = match wanted.effort {
-        Effort::Held if app.cache.count_held(&[name]) > 0 => here().await?,
-        Effort::Coming if app.cache.has_or_gets(name) => here().await?,
+        Effort::Held if plane.cache.count_held(&[name]) > 0 => here().await?,
+        Effort::Coming if plane.cache.has_or_gets(name) => here().await?,
         Effort::Held | Effort::Coming => return Err("it is not held".to_owned()),
         Effort::Read { image, offset, .. } => {
-            let known = app.registry.read_local().image(image).ok().flatten();
+            let known = plane.registry.read_local().image(image).ok().flatten();
             let mut found = match &known {
                 Some(known) => read(Arc::clone(known), offset).await,
                 None => Err(Error::Source("there is no such image".to_owned())),
             };
             if found.is_err()
-                && let Some(now) = newer(app, image, known.as_deref()).await
+                && let Some(now) = newer(plane, image, known.as_deref()).await
             {
                 found = read(now, offset).await;
             }
@@ -396,8 +399,8 @@ async fn find(app: &Arc<App>, wanted: &Wanted) -> Result<Bytes, String> {
 }
 
 /// Returns the current image record if this node's copy, `known`, was missing or had different locations.
-async fn newer(app: &App, id: ImageId, known: Option<&Image>) -> Option<Arc<Image>> {
-    let now = app.registry.read().await.ok()?.image(id).ok()??;
+async fn newer(plane: &DataPlane, id: ImageId, known: Option<&Image>) -> Option<Arc<Image>> {
+    let now = plane.registry.read().await.ok()?.image(id).ok()??;
     let is_news = known.is_none_or(|known| known.locations != now.locations);
     is_news.then_some(now)
 }

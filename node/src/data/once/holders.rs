@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 use tokio::{sync::OnceCell, task::spawn_blocking, time::timeout};
 
 use crate::{
-    app::App,
     cluster::{Peer, Purpose},
+    data::plane::DataPlane,
 };
 
 /// Filter bits per chunk. With four bits set per digest, the false positive rate is about 2 in 1,000.
@@ -46,14 +46,14 @@ pub(crate) struct Holders {
 
 impl Holders {
     /// Returns the peers that appear to have a chunk cached. Stale filters are refreshed in the background.
-    pub(super) async fn of(&self, app: &Arc<App>, name: ChunkName) -> Vec<Peer> {
-        let Some(cluster) = &app.cluster else {
+    pub(super) async fn of(&self, plane: &Arc<DataPlane>, name: ChunkName) -> Vec<Peer> {
+        let Some(cluster) = &plane.cluster else {
             return Vec::new();
         };
-        self.first.get_or_init(|| self.ask_all(app)).await;
+        self.first.get_or_init(|| self.ask_all(plane)).await;
         let is_old = {
             let mut asked = self.asked.lock();
-            let interval = app.config.cache.holdings_interval;
+            let interval = plane.config.cache.holdings_interval;
             let is_old = asked.is_none_or(|asked| asked.elapsed() >= interval);
             if is_old {
                 *asked = Some(Instant::now());
@@ -61,8 +61,8 @@ impl Holders {
             is_old
         };
         if is_old {
-            let app = Arc::clone(app);
-            tokio::spawn(async move { app.data.holders.ask_all(&app).await });
+            let plane = Arc::clone(plane);
+            tokio::spawn(async move { plane.data.holders.ask_all(&plane).await });
         }
         let mut others = cluster.others(None);
         let told = self.told.lock();
@@ -71,8 +71,10 @@ impl Holders {
         others
     }
 
-    async fn ask_all(&self, app: &App) {
-        let Some(cluster) = &app.cluster else { return };
+    async fn ask_all(&self, plane: &DataPlane) {
+        let Some(cluster) = &plane.cluster else {
+            return;
+        };
         *self.asked.lock() = Some(Instant::now());
         let asked = cluster.others(None).into_iter().map(async |node| {
             let request = Request::get("/holdings").body(Body::empty()).ok()?;
@@ -86,15 +88,15 @@ impl Holders {
     }
 
     /// Returns this node's filter for sending to peers, rebuilding it if it is stale.
-    pub(crate) async fn own(&self, app: &App) -> Bytes {
+    pub(crate) async fn own(&self, plane: &DataPlane) -> Bytes {
         let mut own = self.own.lock().await;
-        let interval = app.config.cache.holdings_interval / 2;
+        let interval = plane.config.cache.holdings_interval / 2;
         if let Some((made, held)) = &*own
             && made.elapsed() < interval
         {
             return held.clone();
         }
-        let cache = Arc::clone(&app.cache);
+        let cache = Arc::clone(&plane.cache);
         let made = spawn_blocking(move || Filter::of(&cache.names()).0).await;
         let held = made.unwrap_or_default();
         *own = Some((Instant::now(), held.clone()));

@@ -12,10 +12,10 @@ use http::Request;
 use tokio::sync::mpsc;
 
 use crate::{
-    app::App,
     cluster::{Cluster, Messages, Peer, Purpose, messages},
     data::{
         manifests::Known,
+        plane::DataPlane,
         reading::{Names, Reading},
     },
 };
@@ -60,17 +60,17 @@ impl Told {
 /// Asks the image's owner to read it, and forwards the chunk digests to `reading`. Returns `None` if this node is the
 /// owner or no owner succeeds.
 pub(in crate::data) async fn follow(
-    app: &App,
+    plane: &DataPlane,
     image: &Image,
     reading: &Reading,
 ) -> Option<Arc<Known>> {
-    let cluster = app.cluster.as_ref()?;
+    let cluster = plane.cluster.as_ref()?;
     let mut tried = 0;
     for node in cluster.owners(&image.id.0) {
         let told = listen(cluster, &node, image.id, reading).await;
         cluster.heard(&node, told.as_ref().err());
         let followed = match told {
-            Ok(Some((found, name))) => check(app, image.id, found, name).await,
+            Ok(Some((found, name))) => check(plane, image.id, found, name).await,
             Ok(None) => Err("it could not be read there".to_owned()),
             // The owner is unreachable, so the next one takes over.
             Err(_) => continue,
@@ -121,40 +121,40 @@ async fn listen(
 
 /// Accepts a peer's manifest only if it matches the digest in the registry. A peer's claim alone is not trusted.
 async fn check(
-    app: &App,
+    plane: &DataPlane,
     id: ImageId,
     found: Manifest,
     name: ManifestName,
 ) -> Result<Arc<Known>, String> {
-    let view = app.registry.read().await.map_err(|e| e.to_string())?;
+    let view = plane.registry.read().await.map_err(|e| e.to_string())?;
     let now = view.image(id).map_err(|error| error.to_string())?;
     let recorded = now.and_then(|now| now.manifest);
     let recorded = recorded.is_some_and(|manifest| manifest.name == name.0);
     if !recorded || found.encode().0 != name {
         return Err("what it found is not what is recorded".to_owned());
     }
-    Ok(app.data.manifests.insert(name, found))
+    Ok(plane.data.manifests.insert(name, found))
 }
 
 /// Returns the message stream that [`follow`] consumes. The stream ends early if this node cannot read the image.
-pub(crate) fn answer(app: &Arc<App>, id: ImageId) -> Body {
+pub(crate) fn answer(plane: &Arc<DataPlane>, id: ImageId) -> Body {
     let (sender, mut told) = mpsc::channel(QUEUE);
-    let app = Arc::clone(app);
+    let plane = Arc::clone(plane);
     tokio::spawn(async move {
-        if let Err(error) = tell(&app, id, &sender).await {
+        if let Err(error) = tell(&plane, id, &sender).await {
             tracing::debug!(image.id = %id, error, "another node is not told an image's chunks");
         }
     });
     messages::body(stream::poll_fn(move |cx| told.poll_recv(cx)))
 }
 
-async fn tell(app: &Arc<App>, id: ImageId, to: &mpsc::Sender<Bytes>) -> Result<(), String> {
+async fn tell(plane: &Arc<DataPlane>, id: ImageId, to: &mpsc::Sender<Bytes>) -> Result<(), String> {
     let failed = |error: &dyn std::fmt::Display| error.to_string();
-    let view = app.registry.read().await.map_err(|e| failed(&e))?;
+    let view = plane.registry.read().await.map_err(|e| failed(&e))?;
     let image = view.image(id).map_err(|e| failed(&e))?;
     let image = image.ok_or("there is no such image")?;
     drop(view);
-    let names = app.data.manifests.along(&image, app).await;
+    let names = plane.data.manifests.along(&image, plane).await;
     let names = names.map_err(|error| failed(&error))?;
     let send = async |told: Told| to.send(told.encode()).await.map_err(|e| failed(&e));
     let mut index = 0;

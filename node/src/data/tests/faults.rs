@@ -240,7 +240,7 @@ async fn a_removal_that_fails_is_tried_again_and_survives_a_restart() {
         max_backoff: Duration::from_secs(3600),
         ..ReaperConfig::default()
     };
-    let mut reaper = Reaper::new(Arc::clone(&rig.app), config);
+    let mut reaper = Reaper::from_services(Arc::clone(&rig.app), config);
     for _ in 0..3 {
         reaper.step().await.unwrap();
     }

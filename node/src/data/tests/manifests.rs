@@ -218,7 +218,7 @@ async fn a_manifest_goes_when_the_last_image_that_names_it_is_gone_and_it_is_old
             batch: 2,
             ..ReaperConfig::default()
         };
-        Reaper::new(Arc::clone(&rig.app), config)
+        Reaper::from_services(Arc::clone(&rig.app), config)
     };
     let hour = Duration::from_secs(3600);
     let (mut eager, mut patient) = (reaper(Duration::ZERO), reaper(hour));

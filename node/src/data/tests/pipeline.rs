@@ -23,9 +23,10 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    config::sections::limits::WINDOW,
     data::{
         hashes::Algorithm,
-        pipeline::{Bounds, Broken, PIECE, Received, Room, TooSlow, WINDOW, receive},
+        pipeline::{Bounds, Broken, PIECE, Received, Room, TooSlow, receive},
     },
     format::{Inspector, Rules},
 };

@@ -61,7 +61,7 @@ async fn it_is_shown_as_read_only_and_an_upload_to_it_is_410() {
             .header("x-roles", "service")
             .body(Body::empty())
             .unwrap();
-        let api = ImageApi::new(Arc::clone(&rig.app));
+        let api = ImageApi::from_state(Arc::clone(&rig.app));
         let answer = api.answer(request).await;
         assert_eq!(answer.status(), 200, "{path}");
         let shown: Value = serde_json::from_slice(&bytes(answer).await).unwrap();

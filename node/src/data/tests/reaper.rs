@@ -252,7 +252,7 @@ async fn what_cannot_be_removed_keeps_nothing_else_waiting() {
         batch: 2,
         ..ReaperConfig::default()
     };
-    let mut reaper = Reaper::new(Arc::clone(&rig.app), config);
+    let mut reaper = Reaper::from_services(Arc::clone(&rig.app), config);
     for _ in 0..8 {
         reaper.step().await.unwrap();
     }
@@ -281,7 +281,7 @@ async fn what_a_failed_upload_left_keeps_no_later_one_out() {
     assert_eq!(refused(rig.put(id, "data").await).0, 409);
     let config = ReaperConfig::default();
     assert!(config.orphan_grace > Duration::ZERO);
-    let mut reaper = Reaper::new(Arc::clone(&rig.app), config);
+    let mut reaper = Reaper::from_services(Arc::clone(&rig.app), config);
     reaper.wait().await;
     reaper.step().await.unwrap();
     rig.assert_untouched(id, "after the reaper").await;

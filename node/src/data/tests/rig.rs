@@ -2,7 +2,6 @@
 //! would.
 
 use std::{
-    collections::BTreeSet,
     convert::Infallible,
     path::PathBuf,
     sync::{
@@ -15,11 +14,9 @@ use std::{
 use axum::{body::Body, response::Response};
 use bytes::Bytes;
 use futures_util::stream;
-use glimpse_cache::{Cache, Manifests};
 use glimpse_registry::{
     Registry,
-    command::ImageData,
-    image::{Attributes, Image, ImageId, Location, Visibility},
+    image::{Image, ImageId, Visibility},
     status::Status,
 };
 use glimpse_store::{Store, file::FileStore};
@@ -30,20 +27,16 @@ use tempfile::TempDir;
 use tokio::sync::mpsc;
 
 use crate::{
-    api::{create_rate::CreateRate, error::ApiError, image_data, memory::Memory},
-    app::{App, NamedStore, Stores},
-    auth::Auth,
+    api::{error::ApiError, image_data, state::ApiState},
+    app::App,
     auth::Context,
-    config::{AuthMode, Config, Live, ReaperConfig},
-    data::{DataState, slots::Slots, staging::Staging},
-    key_manager::KeyManager,
-    metrics::Metrics,
-    outbound::{self, Outbound},
-    overload::Overload,
-    policy::Policy,
-    quotas::Quotas,
+    config::{Config, ReaperConfig},
+    data::testing,
+    stores::named::NamedStore,
     workers::reaper::Reaper,
 };
+
+pub(super) use crate::data::testing::{attributes, config, named_store, person, registry_config};
 
 pub(super) const MIB: usize = 1 << 20;
 
@@ -69,6 +62,10 @@ pub(crate) struct Rig {
 }
 
 impl Rig {
+    pub(crate) async fn locate(&self, id: ImageId, locations: &[(&str, &str)]) {
+        testing::set_locations(&self.app.registry, id, locations).await;
+    }
+
     pub(crate) fn new() -> Self {
         Self::with(|_| {})
     }
@@ -143,47 +140,11 @@ impl Rig {
         store: NamedStore,
         cache_bytes: u64,
     ) -> Self {
-        let cache = glimpse_cache::Config {
-            dir: dir.path().join("cache"),
-            memory: config.cache.memory,
-            size: cache_bytes,
-            keep_free: 0,
-            sendfile: config.cache.sendfile,
-            hot_on_disk: true,
-            max_fills: 4,
-            audit_interval: config.cache.audit_interval,
-            residency_interval: config.cache.residency_interval,
-            unpooled_size: config.cache.unpooled_memory,
-            unpooled_wait: config.cache.unpooled_wait,
-        };
-        let data = DataState::new(&config.cache, dir.path());
-        let metrics = Arc::new(Metrics::default());
+        let services = testing::services(dir.path(), config, registry, store, cache_bytes);
         let app = App {
-            outbound: Arc::new(Outbound::new(&config, outbound::Tls::default())),
-            quotas: Quotas::new(&config, None),
-            creates: CreateRate::default(),
-            overload: Overload::default(),
-            key_manager: Arc::new(KeyManager::new(&config.key_manager, None)),
-            auth: Auth::new(&config.auth, &metrics).unwrap(),
-            upload_slots: Slots::for_uploads(&config),
-            download_slots: Slots::for_downloads(&config),
-            memory: Memory::new(config.limits.json_memory),
-            config: Live::new(config),
+            state: Arc::new(ApiState::new(Arc::new(services))),
             reloading: parking_lot::Mutex::default(),
-            registry,
-            cache: Cache::open(cache).unwrap(),
-            manifests: Arc::new(Manifests::open(dir.path().join("manifests")).unwrap()),
-            stores: Stores {
-                default: store.name.clone(),
-                by_name: [(store.name.clone(), store)].into(),
-            },
-            cluster: None,
-            staging: Staging::open(&dir.path().join("staging"), "test", 1 << 30, 0, MIB as u64)
-                .unwrap(),
-            policy: Arc::new(Policy::defaults()),
-            metrics,
             certificate: None,
-            data,
         };
         Self {
             app: Arc::new(app),
@@ -194,7 +155,10 @@ impl Rig {
 
     /// Adds a store. Must be called before the node is used.
     pub(super) fn and(mut self, store: NamedStore) -> Self {
-        let stores = &mut Arc::get_mut(&mut self.app).unwrap().stores;
+        let state = &mut Arc::get_mut(&mut self.app).unwrap().state;
+        let services = &mut Arc::get_mut(state).unwrap().services;
+        let plane = &mut Arc::get_mut(services).unwrap().plane;
+        let stores = &mut Arc::get_mut(plane).unwrap().stores;
         stores.by_name.insert(store.name.clone(), store);
         self
     }
@@ -202,27 +166,6 @@ impl Rig {
     /// Returns an image's stored record.
     pub(crate) fn record(&self, id: ImageId) -> Arc<Image> {
         self.app.registry.image_local(id).unwrap().unwrap()
-    }
-
-    /// Activates an image with the given stores and URLs, without validating them.
-    pub(crate) async fn locate(&self, id: ImageId, locations: &[(&str, &str)]) {
-        let image = self.record(id);
-        let locations = locations.iter().map(|&(store, url)| Location {
-            url: url.to_owned(),
-            store: store.to_owned(),
-            metadata: [].into(),
-        });
-        let data = ImageData {
-            status: Status::Active,
-            locations: locations.collect(),
-            ..ImageData::of(&image)
-        };
-        let attributes = image.attributes.clone();
-        self.app
-            .registry
-            .set_data(id, image.version, attributes, data, None)
-            .await
-            .unwrap();
     }
 
     pub(super) fn queued_deletes(&self) -> usize {
@@ -243,14 +186,7 @@ impl Rig {
     }
 
     pub(super) async fn image_of(&self, owner: &str, visibility: Visibility) -> ImageId {
-        let id = ImageId::from_random(rand::random());
-        let attributes = attributes(owner, visibility);
-        self.app
-            .registry
-            .create_image(id, attributes)
-            .await
-            .unwrap();
-        id
+        testing::create_image(&self.app.registry, owner, visibility).await
     }
 
     pub(super) async fn put(
@@ -367,81 +303,7 @@ impl Rig {
             sweep_interval: Duration::ZERO,
             ..ReaperConfig::default()
         };
-        Reaper::new(Arc::clone(&self.app), config)
-    }
-}
-
-/// Returns the configuration of a test node.
-pub(super) fn config() -> Config {
-    let mut config = Config::default();
-    // The tests use callers from several projects.
-    config.auth.mode = AuthMode::TrustedHeaders;
-    config.limits.image_size_cap = 1 << 30;
-    config.limits.upload_idle_timeout = Duration::from_secs(60);
-    config.limits.upload_lease = Duration::from_secs(300);
-    config.limits.reserve_step = MIB as u64;
-    config.limits.concurrent_uploads = 8;
-    config.limits.concurrent_downloads = 8;
-    config
-}
-
-pub(super) fn registry_config(dir: &TempDir, config: &Config) -> glimpse_registry::Config {
-    glimpse_registry::Config {
-        dir: dir.path().join("registry"),
-        replication: glimpse_replication::Config {
-            raft_id: 1,
-            beginning: glimpse_replication::Beginning::Group(vec![1]),
-            tick: Duration::from_millis(10),
-            election_ticks: 10,
-            heartbeat_ticks: 2,
-            queue: 1024,
-            max_batch: 64,
-            max_batch_bytes: MIB,
-            max_command_bytes: MIB,
-            timeout: Duration::from_secs(10),
-            checkpoint_bytes: 64 << 20,
-            checkpoint_interval: Duration::from_secs(60),
-            keep_entries: 0,
-            keep_bytes: 0,
-            segment_bytes: 1 << 20,
-        },
-        upload_lease: config.limits.upload_lease,
-        table_cache_bytes: 8 << 20,
-        incarnation: rand::random(),
-    }
-}
-
-pub(crate) fn named_store(name: &str, store: Arc<dyn Store>) -> NamedStore {
-    NamedStore {
-        health: Arc::default(),
-        meter: Arc::default(),
-        name: name.to_owned(),
-        description: String::new(),
-        weight: 0,
-        shares: Default::default(),
-        keep: glimpse_cache::Keep::Both,
-        trusted: false,
-        reads: crate::data::places::Places::new(4),
-        reads_elsewhere: crate::data::places::Places::new(4),
-        store,
-        elsewhere: None,
-    }
-}
-
-/// Returns the attributes of a raw image.
-pub(crate) fn attributes(owner: &str, visibility: Visibility) -> Attributes {
-    Attributes {
-        name: None,
-        visibility,
-        protected: false,
-        os_hidden: false,
-        owner: Some(owner.to_owned()),
-        disk_format: Some("raw".to_owned()),
-        container_format: Some("docker".to_owned()),
-        min_disk: 0,
-        min_ram: 0,
-        tags: BTreeSet::new(),
-        properties: std::collections::BTreeMap::new(),
+        Reaper::from_services(Arc::clone(&self.app), config)
     }
 }
 
@@ -454,16 +316,6 @@ pub(super) fn add(map: &mut HeaderMap, headers: &[(&str, &str)]) {
 
 pub(super) fn member(project: &str) -> Context {
     person(project, &["member", "reader"], false)
-}
-
-pub(crate) fn person(project: &str, roles: &[&str], is_admin: bool) -> Context {
-    Context {
-        user_id: Some("u".to_owned()),
-        project_id: Some(project.to_owned()),
-        roles: roles.iter().map(|role| (*role).to_owned()).collect(),
-        is_admin,
-        ..Context::default()
-    }
 }
 
 pub(super) fn random(seed: u64, length: usize) -> Bytes {

@@ -85,7 +85,8 @@ async fn a_damaged_copy_is_not_asked_beside_one_that_is_late() {
     let url = rig.record(id).locations[0].url.clone();
     rig.locate(id, &[("local", &url), ("slow", "any")]).await;
     let locations = Arc::new(Locations::of(&rig.record(id), &rig.app.stores, &[]));
-    let source = ChunkSource::new(Arc::clone(&rig.app), locations, ChunkName::of(["good"]), 0);
+    let source =
+        ChunkSource::from_plane(Arc::clone(&rig.app), locations, ChunkName::of(["good"]), 0);
     source.read(4).await.unwrap();
     source.damaged(Damage::Source);
 
@@ -106,7 +107,7 @@ async fn a_store_whose_probe_has_failed_is_asked_last_also_by_downloads_that_hav
     rig.locate(id, &[("slow", "any"), ("local", &url)]).await;
     let locations = || Arc::new(Locations::of(&rig.record(id), &rig.app.stores, &[]));
     assert_eq!(locations().list[0].name, "slow");
-    let begun = ChunkSource::new(
+    let begun = ChunkSource::from_plane(
         Arc::clone(&rig.app),
         locations(),
         ChunkName::of(["data"]),

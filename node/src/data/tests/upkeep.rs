@@ -102,7 +102,7 @@ async fn wrong_usage_metadata_dead_leases_and_notes_of_removed_nodes_are_repaire
     lease.await.unwrap();
     registry.remove_node(2).await.unwrap();
 
-    let mut auditor = RegistryAuditor::new(Arc::clone(&rig.app));
+    let mut auditor = RegistryAuditor::from_services(Arc::clone(&rig.app));
     set_dry_run(&rig, RegistryAuditor::NAME, true).await;
     rig.until("all is confirmed", async || {
         run(&mut auditor).await.found == 4
@@ -135,7 +135,7 @@ async fn the_next_process_goes_on_with_a_look_and_knows_what_it_has_found() {
     })
     .await;
     rig.image().await;
-    let process = || RegistryAuditor::new(Arc::clone(&rig.app));
+    let process = || RegistryAuditor::from_services(Arc::clone(&rig.app));
     for row in 0..2 {
         let mut auditor = process();
         auditor.hurry();
@@ -176,7 +176,7 @@ async fn records_get_store_ids_and_when_they_are_old_hashes_and_manifests() {
     let undescribed = stored(&rig, &data, bare).await;
     let renamed = |data: &mut ImageData| data.locations[0].store = "before".to_owned();
     let renamed = stored(&rig, b"data", renamed).await;
-    let mut updater = Updater::new(Arc::clone(&rig.app));
+    let mut updater = Updater::from_services(Arc::clone(&rig.app));
     assert_eq!(updater.step().await.unwrap(), Progress::Idle);
     assert_eq!(run(&mut updater).await.healed, 1);
     assert_eq!(rig.record(renamed).locations[0].store, "local");
@@ -215,7 +215,7 @@ async fn data_that_is_away_unsafe_or_not_the_images_is_told_and_holds_up_no_othe
     }
     faults.plan(Operation::Get, [Fault::Fails(StoreError::NotFound)]);
     rig.jump.store(2 * DAY, SeqCst);
-    let mut updater = Updater::new(Arc::clone(&rig.app));
+    let mut updater = Updater::from_services(Arc::clone(&rig.app));
     assert_eq!(run(&mut updater).await.found, 4);
     let report = run(&mut updater).await;
     let told = format!("{:?}", report.findings);
@@ -236,10 +236,13 @@ async fn a_pass_comes_by_itself_and_the_next_process_goes_on_with_it() {
     stored(&rig, b"one", bare).await;
     let second = stored(&rig, b"two", bare).await;
     rig.jump.store(2 * DAY, SeqCst);
-    Updater::new(Arc::clone(&rig.app)).step().await.unwrap();
+    Updater::from_services(Arc::clone(&rig.app))
+        .step()
+        .await
+        .unwrap();
     // Reset the clock so that no new pass is due.
     rig.jump.store(0, SeqCst);
-    let mut next = Updater::new(Arc::clone(&rig.app));
+    let mut next = Updater::from_services(Arc::clone(&rig.app));
     next.step().await.unwrap();
     assert_eq!(next.report().cursor.as_deref(), Some("row 2"));
     assert_eq!(rig.record(second).manifest, None);
@@ -260,7 +263,7 @@ async fn ids_of_deleted_images_are_freed_only_by_choice_and_when_they_are_old() 
             registry.delete_image(id, None).await.unwrap();
         }
         rig.jump.store(31 * DAY, SeqCst);
-        let mut purger = Purger::new(Arc::clone(&rig.app));
+        let mut purger = Purger::from_services(Arc::clone(&rig.app));
         for dry_run in [true, false] {
             set_dry_run(&rig, Purger::NAME, dry_run).await;
             run(&mut purger).await;

@@ -29,7 +29,7 @@ fn serve(rig: &Rig) -> SocketAddr {
     let any = "127.0.0.1:0".parse().unwrap();
     let server = Server::bind(any, settings, Counters::default()).unwrap();
     let address = server.address();
-    let api = ImageApi::new(Arc::clone(&rig.app));
+    let api = ImageApi::from_state(Arc::clone(&rig.app));
     let mappings = rig.app.cache.mappings().clone();
     tokio::spawn(server.run(api, mappings, CancellationToken::new()));
     address

@@ -52,7 +52,7 @@ impl Task {
     /// The lease is renewed before each attempt, which guarantees that no other upload has started under the key. At
     /// shutdown the rest is left to the reaper.
     pub(super) async fn remove_late(&mut self) {
-        while self.stuck && !self.job.in_parts && !self.app.data.tasks.is_closed() {
+        while self.stuck && !self.job.in_parts && !self.plane.data.tasks.is_closed() {
             tokio::time::sleep(RETRY_MOST).await;
             if self.lease.renew().await.is_err() {
                 return;
@@ -81,12 +81,12 @@ impl Task {
         let mut pause = RETRY_FIRST;
         for _ in 0..ABORT_ATTEMPTS {
             let (id, upload) = (self.lease.id, self.lease.upload);
-            match self.app.registry.abort_upload(id, upload).await {
+            match self.plane.registry.abort_upload(id, upload).await {
                 Ok(()) | Err(RegistryError::Rejected(_)) => return,
                 Err(RegistryError::Fault(_)) => break,
                 Err(RegistryError::Unavailable(_)) => {}
             }
-            if self.app.registry.status().stopped.is_some() {
+            if self.plane.registry.status().stopped.is_some() {
                 break;
             }
             tokio::time::sleep(pause).await;
@@ -99,7 +99,7 @@ impl Task {
     pub(super) fn refuse_body(&mut self) {
         let body = std::mem::take(&mut self.job.body);
         if !self.job.expects_continue {
-            drain(&self.app, body);
+            drain(&self.plane, body);
         }
     }
 }

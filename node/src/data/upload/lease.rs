@@ -18,9 +18,9 @@ use glimpse_registry::{
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::{
-    app::App,
-    data::pipeline::{Broken, Room},
+use crate::data::{
+    pipeline::{Broken, Room},
+    plane::DataPlane,
 };
 
 /// Minimum interval between renewals, however short the lease is.
@@ -33,7 +33,7 @@ const SHARE: u64 = 16;
 
 /// The lease and quota reservation of one upload.
 pub(super) struct Lease {
-    app: Arc<App>,
+    plane: Arc<DataPlane>,
     /// How long the lease lasts after each renewal.
     lasts: Duration,
     pub(super) id: ImageId,
@@ -52,7 +52,12 @@ pub(super) struct Lease {
 
 impl Lease {
     /// Creates the lease that `begin_upload` will open with `reserved` bytes.
-    pub(super) fn new(app: &Arc<App>, image: &Image, upload: UploadId, reserved: u64) -> Self {
+    pub(super) fn new(
+        plane: &Arc<DataPlane>,
+        image: &Image,
+        upload: UploadId,
+        reserved: u64,
+    ) -> Self {
         Self {
             id: image.id,
             upload,
@@ -62,8 +67,8 @@ impl Lease {
             reserved: AtomicU64::new(reserved),
             extending: Mutex::new(()),
             lost: CancellationToken::new(),
-            lasts: app.config.limits.upload_lease,
-            app: Arc::clone(app),
+            lasts: plane.config.limits.upload_lease,
+            plane: Arc::clone(plane),
         }
     }
 
@@ -85,13 +90,13 @@ impl Lease {
             lasts: self.lasts,
             quota,
             staged,
-            ..Self::new(&self.app, image, self.upload, reserved)
+            ..Self::new(&self.plane, image, self.upload, reserved)
         }
     }
 
     /// Renews the lease every third of `limits.upload_lease` for as long as the future is polled.
     pub(super) async fn keep(&self) -> Infallible {
-        let period = (self.app.config.limits.upload_lease / 3).max(SHORTEST_PERIOD);
+        let period = (self.plane.config.limits.upload_lease / 3).max(SHORTEST_PERIOD);
         loop {
             tokio::time::sleep(period).await;
             let _one = self.extending.lock().await;
@@ -108,7 +113,7 @@ impl Lease {
         let Some(owner) = &self.owner else {
             return Ok(u64::MAX);
         };
-        let has = self.app.registry.read_local().owned(owner)?;
+        let has = self.plane.registry.read_local().owned(owner)?;
         let left = |most: Option<u64>, has| most.map_or(u64::MAX, |most| most.saturating_sub(has));
         let stored = left(self.quota, has.used());
         Ok(stored.min(left(self.staged, has.staged)))
@@ -120,7 +125,7 @@ impl Lease {
             staged: self.staged,
             ..Bounds::default()
         };
-        self.app.registry.within(bounds).leasing(self.lasts)
+        self.plane.registry.within(bounds).leasing(self.lasts)
     }
 
     /// Renews the lease immediately, and fails if it has been lost. A clock jump may have made it expire.
@@ -155,7 +160,7 @@ impl Room for Lease {
         }
         let _one = self.extending.lock().await;
         let ahead = self.left()? / SHARE;
-        let target = total.saturating_add(ahead.min(self.app.config.limits.reserve_step));
+        let target = total.saturating_add(ahead.min(self.plane.config.limits.reserve_step));
         match self.extend(target).await {
             // Other uploads took the room, but the bytes needed right now may still fit.
             Err(Broken::Registry(RegistryError::Rejected(

@@ -29,16 +29,13 @@ pub(crate) use task::rules;
 use std::sync::Arc;
 
 use axum::body::Body;
-use bytes::Bytes;
 use glimpse_registry::{Error as RegistryError, Registry, image::Image};
-use http_body_util::BodyExt;
 use tokio::sync::oneshot;
 
 use self::task::Task;
 use super::{pipeline::Broken, slots::Slot};
 use crate::{
-    app::{App, NamedStore},
-    signatures::Signature,
+    data::plane::DataPlane, http::drain::Drain, signatures::Signature, stores::named::NamedStore,
 };
 
 /// An upload that has passed all checks that do not need its data.
@@ -87,50 +84,19 @@ pub enum UploadError {
 }
 
 /// Runs the upload in its own task and waits for the outcome. The task holds `slot` until then.
-pub async fn run(app: Arc<App>, job: Job, slot: Slot) -> Result<(), UploadError> {
+pub async fn run(plane: Arc<DataPlane>, job: Job, slot: Slot) -> Result<(), UploadError> {
     let (answer, outcome) = oneshot::channel();
-    let task = Task::new(Arc::clone(&app), job, answer);
-    app.data.tasks.spawn(task.run(slot));
+    let task = Task::new(Arc::clone(&plane), job, answer);
+    plane.data.tasks.spawn(task.run(slot));
     // The sender is dropped unused only if the task panicked or the runtime is shutting down.
     outcome.await.unwrap_or(Err(UploadError::Unknown))
 }
 
 /// Reads and discards a rejected request's body in the background for a limited time, and then closes the connection.
 /// This lets a client that writes everything before reading see the response.
-pub fn drain(app: &App, body: Body) {
-    app.data
+pub fn drain(plane: &DataPlane, body: Body) {
+    plane
+        .data
         .tasks
-        .spawn(Drain::of(&app.config.limits).read(body));
-}
-
-/// The size and time limits for draining an unwanted request body.
-#[derive(Clone, Copy)]
-pub(crate) struct Drain {
-    size: u64,
-    time: std::time::Duration,
-}
-
-impl Drain {
-    pub(crate) fn of(limits: &crate::config::Limits) -> Self {
-        Self {
-            size: limits.upload_drain_size,
-            time: limits.upload_drain_timeout,
-        }
-    }
-
-    pub(crate) async fn read(self, mut body: Body) {
-        let Self { size, time } = self;
-        let reading = async move {
-            let mut left = size;
-            while let Some(Ok(frame)) = body.frame().await {
-                let len = frame.data_ref().map_or(0, Bytes::len) as u64;
-                match left.checked_sub(len) {
-                    Some(rest) => left = rest,
-                    None => break,
-                }
-            }
-        };
-        // On timeout the body is dropped, which closes the connection.
-        drop(tokio::time::timeout(time, reading).await);
-    }
+        .spawn(Drain::of(&plane.config.limits).read(body));
 }

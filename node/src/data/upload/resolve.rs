@@ -14,7 +14,7 @@ use glimpse_replication::planted::is_planted;
 use glimpse_store::StoreError;
 use tokio::{sync::Mutex, time::Instant};
 
-use crate::{app::App, data::objects};
+use crate::data::{objects, plane::DataPlane};
 
 /// An upload that will never finish.
 pub struct Dead {
@@ -44,9 +44,9 @@ impl Dead {
 
     /// Quarantines a complete object under the image's key, since the registry may have lost the commit of this or an
     /// earlier upload. If that is refused, the object is no longer treated as this upload's and is left in place.
-    pub(crate) async fn quarantine(&mut self, app: &App) -> Result<(), StoreError> {
-        if let Some(named) = app.place(&self.store).filter(|_| self.has_object) {
-            self.has_object = app.quarantine(named, self.image).await?;
+    pub(crate) async fn quarantine(&mut self, plane: &DataPlane) -> Result<(), StoreError> {
+        if let Some(named) = plane.place(&self.store).filter(|_| self.has_object) {
+            self.has_object = plane.quarantine(named, self.image).await?;
         }
         Ok(())
     }
@@ -65,16 +65,20 @@ pub enum Unresolved {
 
 /// Cleans up a dead upload and returns whether it did. Does nothing if the upload turns out to be alive or has already
 /// ended. After `until`, the cleanup is another node's responsibility.
-pub async fn resolve(app: &App, dead: &Dead, until: Option<Instant>) -> Result<bool, Unresolved> {
+pub async fn resolve(
+    plane: &DataPlane,
+    dead: &Dead,
+    until: Option<Instant>,
+) -> Result<bool, Unresolved> {
     // With two concurrent cleanups, the slower one could delete what the next upload writes under the same key.
-    let _one = lock_of(app, dead.image).lock_owned().await;
-    end(&app.registry, dead, until, remove(app, dead)).await
+    let _one = lock_of(plane, dead.image).lock_owned().await;
+    end(&plane.registry, dead, until, remove(plane, dead)).await
 }
 
 /// Returns the image's cleanup lock, which exists only while in use. Locks are per image so that a hung store does not
 /// delay other cleanups.
-fn lock_of(app: &App, image: ImageId) -> Arc<Mutex<()>> {
-    let mut locks = app.data.resolving.lock();
+fn lock_of(plane: &DataPlane, image: ImageId) -> Arc<Mutex<()>> {
+    let mut locks = plane.data.resolving.lock();
     locks.retain(|_, lock| lock.strong_count() > 0);
     let lock = locks
         .get(&image)
@@ -84,10 +88,10 @@ fn lock_of(app: &App, image: ImageId) -> Arc<Mutex<()>> {
     lock
 }
 
-async fn remove(app: &App, dead: &Dead) -> Result<(), StoreError> {
+async fn remove(plane: &DataPlane, dead: &Dead) -> Result<(), StoreError> {
     let (id, store) = (dead.image, &dead.store);
-    app.staging.parts.forget(id, dead.upload).await?;
-    match app.place(store) {
+    plane.staging.parts.forget(id, dead.upload).await?;
+    match plane.place(store) {
         _ if !dead.has_object => {}
         // The data is unreachable, so the image need not wait for its removal.
         None => tracing::warn!(image.id = %id, store, "a dead upload went to a store that is gone"),
@@ -96,7 +100,7 @@ async fn remove(app: &App, dead: &Dead) -> Result<(), StoreError> {
             let removed = removed.inspect_err(|error| {
                 tracing::warn!(image.id = %id, store, %error, "a dead upload's data stays, and so does the upload");
             })?;
-            let counters = &app.data.counters;
+            let counters = &plane.data.counters;
             counters.objects_reaped.add(u64::from(removed));
         }
     }

@@ -31,11 +31,11 @@ use super::{
     task::Task,
 };
 use crate::{
-    app::App,
     data::{
         objects,
         parts::{Part, State, Told},
         pipeline::{self, Bounds, Broken, Room},
+        plane::DataPlane,
         slots::Slot,
     },
     pace::Pace,
@@ -99,14 +99,14 @@ pub enum Found {
 
 /// Finds an image's resumable upload by ID. Without an ID, returns its open upload or the one that supplied its data.
 pub async fn find(
-    app: &App,
+    plane: &DataPlane,
     image: &Image,
     upload: Option<UploadId>,
 ) -> Result<Option<Found>, UploadError> {
-    let parts = &app.staging.parts;
+    let parts = &plane.staging.parts;
     let asked = |found| upload.is_none_or(|upload| upload == found);
     if let Some(part) = parts.get(image.id) {
-        let view = app.registry.read().await.map_err(Broken::from)?;
+        let view = plane.registry.read().await.map_err(Broken::from)?;
         let image = view.image(part.image).map_err(Broken::from)?;
         let row = image.as_ref().and_then(|image| image.upload.as_ref());
         if row.is_some_and(|row| row.id == part.upload) {
@@ -128,33 +128,39 @@ pub async fn find(
 /// Starts a resumable upload to a queued image, claiming the image and reserving `length` bytes if known. `registry`
 /// carries the request's preconditions.
 pub async fn begin(
-    app: Arc<App>,
+    plane: Arc<DataPlane>,
     registry: Registry,
     image: Arc<Image>,
     store: String,
     length: Option<u64>,
 ) -> Result<Arc<Part>, UploadError> {
     let (answer, begun) = oneshot::channel();
-    let tasks = app.data.tasks.clone();
+    let tasks = plane.data.tasks.clone();
     // Run in a task, so that a client disconnect cannot leave this half done.
     tasks.spawn(
-        async move { drop(answer.send(take(&app, &registry, &image, store, length).await)) },
+        async move { drop(answer.send(take(&plane, &registry, &image, store, length).await)) },
     );
     begun.await.unwrap_or(Err(UploadError::Unknown))
 }
 
 /// Appends a request body to an upload.
 pub async fn append(
-    app: Arc<App>,
+    plane: Arc<DataPlane>,
     part: Arc<Part>,
     request: Append,
     body: Body,
     slot: Slot,
 ) -> Result<Outcome, UploadError> {
     let (answer, outcome) = oneshot::channel();
-    let tasks = app.data.tasks.clone();
+    let tasks = plane.data.tasks.clone();
     tasks.spawn(async move {
-        let outcome = Work { app, part, request }.run(body, slot).await;
+        let outcome = Work {
+            plane,
+            part,
+            request,
+        }
+        .run(body, slot)
+        .await;
         drop(answer.send(outcome));
     });
     outcome.await.map_err(|_| UploadError::Unknown)
@@ -184,20 +190,20 @@ pub async fn look(part: &Part) -> State {
 }
 
 /// Cancels an upload and deletes its data. Returns `false` if it had already ended.
-pub async fn cancel(app: &App, part: &Part) -> Result<bool, UploadError> {
-    app.data.end_upload(part.upload);
+pub async fn cancel(plane: &DataPlane, part: &Part) -> Result<bool, UploadError> {
+    plane.data.end_upload(part.upload);
     let state = part.take().await;
     if state.ended.is_some() {
         return Ok(false);
     }
-    match end(app, part, &state).await {
+    match end(plane, part, &state).await {
         Ok(_) => Ok(true),
         Err(Unresolved::Registry(error)) => Err(Broken::from(error).into()),
         Err(Unresolved::Store(error)) => Err(Broken::from(error).into()),
     }
 }
 
-async fn end(app: &App, part: &Part, state: &State) -> Result<bool, Unresolved> {
+async fn end(plane: &DataPlane, part: &Part, state: &State) -> Result<bool, Unresolved> {
     let mut dead = Dead {
         image: part.image,
         upload: part.upload,
@@ -205,12 +211,12 @@ async fn end(app: &App, part: &Part, state: &State) -> Result<bool, Unresolved> 
         store: state.store.clone(),
         has_object: true,
     };
-    let image = app.registry.image_local(part.image)?;
+    let image = plane.registry.image_local(part.image)?;
     // If the image has a location, the upload has already ended and the object may be the image's data.
     if image.is_some_and(|image| image.locations.is_empty()) {
-        dead.quarantine(app).await?;
+        dead.quarantine(plane).await?;
     }
-    resolve(app, &dead, None).await
+    resolve(plane, &dead, None).await
 }
 
 /// Generates an upload ID whose upper 64 bits identify the node that holds the parts.
@@ -224,18 +230,18 @@ pub fn node_of(upload: UploadId) -> u64 {
 }
 
 async fn take(
-    app: &App,
+    plane: &DataPlane,
     registry: &Registry,
     image: &Image,
     store: String,
     length: Option<u64>,
 ) -> Result<Arc<Part>, UploadError> {
     let (id, upload) = (image.id, new_id(registry.node()));
-    let allowed = app.allowed(image.attributes.owner.as_deref()).await;
+    let allowed = plane.allowed(image.attributes.owner.as_deref()).await;
     let allowed = allowed.map_err(UploadError::Quota)?;
     // Start with a short lease, which the parts extend. If this response is lost, no client would ever resume the
     // upload.
-    let limits = &app.config.limits;
+    let limits = &plane.config.limits;
     let lease = limits.upload_lease.min(limits.resumable_max_age);
     let registry = registry.within(allowed.bounds).leasing(lease);
     let reserve = length.unwrap_or(0);
@@ -252,11 +258,11 @@ async fn take(
         needs_hashes: false,
         ended: None,
     };
-    match app.staging.parts.begin(id, state).await {
+    match plane.staging.parts.begin(id, state).await {
         Ok(part) => Ok(part),
         Err(error) => {
             // If the abort fails, the reaper cleans up.
-            drop(app.registry.abort_upload(id, upload).await);
+            drop(plane.registry.abort_upload(id, upload).await);
             Err(Broken::from(error).into())
         }
     }
@@ -264,7 +270,7 @@ async fn take(
 
 /// An append request in progress.
 struct Work {
-    app: Arc<App>,
+    plane: Arc<DataPlane>,
     part: Arc<Part>,
     request: Append,
 }
@@ -274,23 +280,23 @@ impl Work {
     async fn run(self, mut body: Body, slot: Slot) -> Outcome {
         let outcome = self.work(&mut body, slot).await;
         if !self.request.expects_continue && !body.is_end_stream() {
-            drain(&self.app, body);
+            drain(&self.plane, body);
         }
         outcome
     }
 
     async fn work(&self, body: &mut Body, slot: Slot) -> Outcome {
-        let (app, part) = (Arc::clone(&self.app), Arc::clone(&self.part));
+        let (plane, part) = (Arc::clone(&self.plane), Arc::clone(&self.part));
         // A retry of the final request waits for the outcome of the copy to the store.
         let awaited = self.request.complete && part.moving.borrow().is_some();
-        if app.data.is_live(part.upload) && !awaited {
+        if plane.data.is_live(part.upload) && !awaited {
             return Outcome::Busy;
         }
         let mut state = part.state.lock().await;
         if let Some(refused) = self.refused(&state) {
             return refused;
         }
-        let live = Live::new(&app, &part);
+        let live = Live::new(&plane, &part);
         state.length = state.length.or(self.request.length);
         state.needs_hashes |= self.request.is_delta;
         let (image, lease) = match self.lease(live.lost.clone()).await {
@@ -315,7 +321,7 @@ impl Work {
             return self.failed(&mut state, error).await;
         }
         state.ended = Some(Told::done());
-        let parts = &app.staging.parts;
+        let parts = &plane.staging.parts;
         let ended = match parts.end(&part, &state).await {
             Ok(()) => parts.forget(part.image, part.upload).await,
             Err(error) => Err(error),
@@ -332,7 +338,11 @@ impl Work {
         if request.offset != state.offset || state.ended.is_some() {
             return Some(again(request, state));
         }
-        let held = self.app.staging.parts.holds(self.part.image, state.upload);
+        let held = self
+            .plane
+            .staging
+            .parts
+            .holds(self.part.image, state.upload);
         if held != Some(false) {
             return Some(Outcome::Gone);
         }
@@ -352,7 +362,7 @@ impl Work {
         &self,
         lost: CancellationToken,
     ) -> Result<Option<(Arc<Image>, Lease)>, UploadError> {
-        let view = self.app.registry.read().await.map_err(Broken::from)?;
+        let view = self.plane.registry.read().await.map_err(Broken::from)?;
         let image = view.image(self.part.image).map_err(Broken::from)?;
         let Some((image, row)) = image.and_then(|image| {
             let row = image.upload.clone()?;
@@ -360,10 +370,10 @@ impl Work {
         }) else {
             return Ok(None);
         };
-        let allowed = self.app.allowed(image.attributes.owner.as_deref()).await;
+        let allowed = self.plane.allowed(image.attributes.owner.as_deref()).await;
         let allowed = allowed.map_err(UploadError::Quota)?;
-        let lease = Lease::new(&self.app, &image, row.id, row.reserved)
-            .lasting(self.app.config.limits.resumable_max_age, lost)
+        let lease = Lease::new(&self.plane, &image, row.id, row.reserved)
+            .lasting(self.plane.config.limits.resumable_max_age, lost)
             .on(&image, allowed.bytes, None);
         lease.renew().await?;
         Ok(Some((image, lease)))
@@ -377,8 +387,8 @@ impl Work {
         state: &mut State,
         lease: &Lease,
     ) -> Result<Came, Broken> {
-        let (app, image) = (Arc::clone(&self.app), self.part.image);
-        let (parts, limits) = (&app.staging.parts, &app.config.limits);
+        let (plane, image) = (Arc::clone(&self.plane), self.part.image);
+        let (parts, limits) = (&plane.staging.parts, &plane.config.limits);
         let bounds = Bounds {
             declared: state.length,
             cap: limits.image_size_cap,
@@ -442,12 +452,12 @@ impl Work {
 
     /// Copies the complete data to its store and makes the image active.
     async fn store(&self, image: Arc<Image>, state: &State, slot: Slot) -> Result<(), UploadError> {
-        let (app, key) = (&self.app, image.id.to_string());
-        let named = app.stores.get(&state.store).ok_or_else(|| {
+        let (plane, key) = (&self.plane, image.id.to_string());
+        let named = plane.stores.get(&state.store).ok_or_else(|| {
             let text = format!("store {:?} is not configured", state.store);
             Broken::Store(StoreError::Unavailable(text))
         })?;
-        if !app
+        if !plane
             .staging
             .parts
             .is_intact(image.id, state)
@@ -458,7 +468,7 @@ impl Work {
             return Err(Broken::Store(StoreError::Unavailable(text.to_owned())).into());
         }
         // A killed process may have left an object under the key.
-        if !app
+        if !plane
             .quarantine(named, image.id)
             .await
             .map_err(Broken::from)?
@@ -467,10 +477,10 @@ impl Work {
         }
         let removed = objects::remove_key(named, &key).await;
         removed.map_err(Broken::from)?;
-        let data = app.staging.parts.read(image.id, state.offset).await;
+        let data = plane.staging.parts.read(image.id, state.offset).await;
         let job = Job {
             image,
-            registry: app.registry.clone(),
+            registry: plane.registry.clone(),
             store: named.clone(),
             declared: Some(state.offset),
             signature: self.request.signature.clone(),
@@ -480,7 +490,7 @@ impl Work {
             in_parts: true,
         };
         let (answer, outcome) = oneshot::channel();
-        Task::new(Arc::clone(app), job, answer).run(slot).await;
+        Task::new(Arc::clone(plane), job, answer).run(slot).await;
         match outcome.await.unwrap_or(Err(UploadError::Unknown)) {
             // The body is read from staging, so a short or slow body is not the client's fault.
             Err(UploadError::Broken(broken @ (Broken::Cut { .. } | Broken::Idle(_)))) => {
@@ -502,12 +512,12 @@ impl Work {
             return Outcome::Failed(told);
         }
         state.ended = Some(told.clone());
-        let (app, part) = (&self.app, &self.part);
-        if let Err(error) = app.staging.parts.end(part, state).await {
+        let (plane, part) = (&self.plane, &self.part);
+        if let Err(error) = plane.staging.parts.end(part, state).await {
             tracing::warn!(image.id = %part.image, %error, "the parts of an upload stay for now");
         }
         // On failure, the reaper retries.
-        if let Err(error) = end(app, part, state).await {
+        if let Err(error) = end(plane, part, state).await {
             tracing::warn!(image.id = %part.image, %error, "a refused upload stays for now");
         }
         Outcome::Ended(told)
@@ -544,18 +554,18 @@ async fn is_wanted(wanted: &mut watch::Receiver<usize>) {
 
 /// A guard that registers an upload as running in this process until it is dropped.
 struct Live<'a> {
-    app: &'a App,
+    plane: &'a DataPlane,
     upload: UploadId,
-    lost: CancellationToken,
+    pub(crate) lost: CancellationToken,
 }
 
 impl<'a> Live<'a> {
-    fn new(app: &'a App, part: &Part) -> Self {
+    fn new(plane: &'a DataPlane, part: &Part) -> Self {
         let lost = CancellationToken::new();
         let live = (part.image, lost.clone());
-        app.data.live.lock().insert(part.upload, live);
+        plane.data.live.lock().insert(part.upload, live);
         Self {
-            app,
+            plane,
             upload: part.upload,
             lost,
         }
@@ -564,6 +574,6 @@ impl<'a> Live<'a> {
 
 impl Drop for Live<'_> {
     fn drop(&mut self) {
-        self.app.data.live.lock().remove(&self.upload);
+        self.plane.data.live.lock().remove(&self.upload);
     }
 }

@@ -23,11 +23,11 @@ use super::{
     settle::{Settled, settled},
 };
 use crate::{
-    app::App,
     config::Config,
     data::{
         objects::{self, Left, Unfinished},
         pipeline::{self, Bounds, Broken, Received},
+        plane::DataPlane,
         slots::Slot,
     },
     format::{Inspector, Rules},
@@ -42,7 +42,7 @@ pub(super) type Answer = oneshot::Sender<Result<(), UploadError>>;
 
 /// The state of one upload task.
 pub(super) struct Task {
-    pub(super) app: Arc<App>,
+    pub(super) plane: Arc<DataPlane>,
     pub(super) job: Job,
     pub(super) lease: Arc<Lease>,
     answer: Option<Answer>,
@@ -51,14 +51,14 @@ pub(super) struct Task {
 }
 
 impl Task {
-    pub(super) fn new(app: Arc<App>, job: Job, answer: Answer) -> Self {
+    pub(super) fn new(plane: Arc<DataPlane>, job: Job, answer: Answer) -> Self {
         let begun = job.image.upload.as_ref().filter(|_| job.in_parts);
         let upload = begun.map_or_else(|| UploadId(rand::random()), |upload| upload.id);
-        let lease = Lease::new(&app, &job.image, upload, job.declared.unwrap_or(0));
+        let lease = Lease::new(&plane, &job.image, upload, job.declared.unwrap_or(0));
         let live = (lease.id, lease.lost.clone());
-        app.data.live.lock().insert(upload, live);
+        plane.data.live.lock().insert(upload, live);
         Self {
-            app,
+            plane,
             job,
             lease: Arc::new(lease),
             answer: Some(answer),
@@ -80,7 +80,7 @@ impl Task {
             }
             Err(error) => Err(error),
         };
-        let counters = &self.app.data.counters;
+        let counters = &self.plane.data.counters;
         match &result {
             Ok(()) => counters.uploads_finished.add(1),
             Err(error) => {
@@ -111,7 +111,7 @@ impl Task {
     /// Begins the upload in the registry (step 1).
     async fn begin(&mut self) -> Result<(), UploadError> {
         let owner = self.job.image.attributes.owner.clone();
-        let allowed = match self.app.allowed(owner.as_deref()).await {
+        let allowed = match self.plane.allowed(owner.as_deref()).await {
             Ok(allowed) => allowed,
             Err(error) => {
                 self.refuse_body();
@@ -140,7 +140,7 @@ impl Task {
             Ok(image) => {
                 let of_owner = match image.attributes.owner == owner {
                     true => Ok(allowed),
-                    false => self.app.allowed(image.attributes.owner.as_deref()).await,
+                    false => self.plane.allowed(image.attributes.owner.as_deref()).await,
                 };
                 let Allowed { bytes, bounds } = of_owner.as_ref().copied().unwrap_or_default();
                 let is_staged = self.job.store.name == STAGING;
@@ -176,7 +176,7 @@ impl Task {
                 self.give_up().await;
                 if let Broken::Store(StoreError::Exists) = broken {
                     let store = self.job.store.name.clone();
-                    self.app.data.report_leftover(store, self.lease.id);
+                    self.plane.data.report_leftover(store, self.lease.id);
                 }
                 Err(broken.into())
             }
@@ -187,7 +187,7 @@ impl Task {
     /// `stuck` is set.
     async fn store_data(&mut self) -> Result<(UploadedData, Manifest), Broken> {
         let key = self.job.image.id.to_string();
-        let config = &self.app.config;
+        let config = &self.plane.config;
         // Staged data is inspected and hashed later, during the import.
         let staging = self.job.store.name == STAGING;
         let bounds = Bounds {
@@ -228,7 +228,7 @@ impl Task {
                 return Err(broken);
             }
         };
-        self.app.data.counters.upload_bytes.add(received.size);
+        self.plane.data.counters.upload_bytes.add(received.size);
         self.finish_data(writer, received).await
     }
 
@@ -239,7 +239,7 @@ impl Task {
         received: Received,
     ) -> Result<(UploadedData, Manifest), Broken> {
         let store = &self.job.store;
-        let finished = objects::finish(&self.app, store, writer, received).await;
+        let finished = objects::finish(&self.plane, store, writer, received).await;
         match finished {
             Ok(finished) => Ok(finished),
             Err(Unfinished { broken, left }) => {
@@ -295,7 +295,7 @@ impl Task {
                     Settled::NotOurs(error) => return Err(error),
                 }
             }
-            if self.app.registry.status().stopped.is_some() {
+            if self.plane.registry.status().stopped.is_some() {
                 return Err(UploadError::Unknown);
             }
             if since.elapsed() > OUTCOME_PATIENCE {
@@ -305,14 +305,14 @@ impl Task {
             pause = (pause * 2).min(RETRY_MOST);
         }
         let name = ManifestName(data.manifest.name);
-        self.app.data.manifests.insert(name, manifest);
+        self.plane.data.manifests.insert(name, manifest);
         Ok(())
     }
 
     /// Determines what a rejected commit means. Returns `None` if the registry could not be read and the caller should
     /// retry.
     async fn settle(&mut self, rejection: Rejection, data: &UploadedData) -> Option<Settled> {
-        let view = self.app.registry.read().await.ok()?;
+        let view = self.plane.registry.read().await.ok()?;
         let image = view.image(self.lease.id).ok()?;
         Some(settled(
             rejection,
@@ -325,7 +325,7 @@ impl Task {
 
 impl Drop for Task {
     fn drop(&mut self) {
-        self.app.data.live.lock().remove(&self.lease.upload);
+        self.plane.data.live.lock().remove(&self.lease.upload);
     }
 }
 

@@ -258,7 +258,7 @@ impl Image {
             Names::Proved { .. } => return true,
         }
         let (name, body) = manifest.encode();
-        let (etag, body) = (crate::data::manifests::etag(name), body.into());
+        let (etag, body) = (crate::data::etag::etag(name), body.into());
         *names = Names::Proved {
             manifest,
             proof,

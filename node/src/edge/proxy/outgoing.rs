@@ -19,8 +19,8 @@ use tokio::{
 
 use crate::{
     config::Limits,
-    data::upload::Drain,
     edge::{data::Tee, upstream::Progress},
+    http::drain::Drain,
 };
 
 /// How long to wait for `100 Continue` from an upstream that may not support `Expect`. curl waits equally long.

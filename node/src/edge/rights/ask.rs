@@ -10,13 +10,15 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use tokio::time::Instant;
 
 use super::{Grant, Right};
-use crate::api::chunks::TICKET;
-use crate::client::header_text;
-use crate::edge::{
-    Edge, Failure,
-    caller::Caller,
-    data::{self, Offer, Way},
-    offline::OFFLINE,
+use crate::{
+    client::header_text,
+    data::tickets::HEADER as TICKET,
+    edge::{
+        Edge, Failure,
+        caller::Caller,
+        data::{self, Offer, Way},
+        offline::OFFLINE,
+    },
 };
 
 /// Maximum length in bytes of an invalidation token (`Glimpse-Ticket`).

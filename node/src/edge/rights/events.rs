@@ -11,8 +11,10 @@ use http::{HeaderValue, Method, StatusCode, header};
 use serde_json::json;
 
 use super::Ticket;
-use crate::api::chunks::MOST_TICKETS;
-use crate::edge::{Edge, Failure, caller, upstream};
+use crate::{
+    data::tickets::MOST_TICKETS,
+    edge::{Edge, Failure, caller, upstream},
+};
 
 /// How long new invalidation tokens are collected before the subscription is renewed.
 const GATHER: Duration = Duration::from_millis(200);

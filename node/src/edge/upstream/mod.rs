@@ -9,10 +9,14 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::Bytes;
-use glimpse_tls::Trust;
 use http::{HeaderValue, Request, Response, StatusCode, header};
-use rustls::ClientConfig;
 use tokio::{sync::watch, time::Instant};
+
+use super::{Edge, Failure};
+use crate::{
+    config::{EdgeConfig, sections::edge::trust},
+    metrics::Metrics,
+};
 
 pub(crate) use self::link::Priority;
 pub(super) use self::{
@@ -20,8 +24,6 @@ pub(super) use self::{
     endpoint::{Endpoint, Lane, Progress},
     link::{Link, Turn},
 };
-use super::{Edge, Failure};
-use crate::{config::EdgeConfig, metrics::Metrics};
 
 /// Whether the upstream is reachable, and when that changed.
 #[derive(Debug, Clone, Copy, Default)]
@@ -38,18 +40,6 @@ pub(super) struct Upstream {
     pub(super) link: Arc<Link>,
     via: HeaderValue,
     reach: watch::Sender<Reach>,
-}
-
-/// Builds the TLS configuration that verifies the upstream's certificate.
-pub(crate) fn trust(config: &EdgeConfig) -> Result<ClientConfig, String> {
-    crate::tls::use_ring();
-    let mut urls = config.fallbacks.iter().chain([&config.upstream]);
-    let trust = match &config.ca_file {
-        Some(path) => Trust::File(path),
-        None if urls.any(|url| url.starts_with("https://")) => Trust::System,
-        None => Trust::Nothing,
-    };
-    glimpse_tls::client_config(trust, None).map_err(|cause| cause.to_string())
 }
 
 impl Upstream {

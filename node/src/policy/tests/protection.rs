@@ -1,7 +1,7 @@
 use super::*;
-use crate::policy::{
-    Reread, Sources,
-    protection::{Action, RuleFormat},
+use crate::{
+    config::sections::auth::RuleFormat,
+    policy::{Reread, Sources, protection::Action},
 };
 
 /// Loads a policy with two custom rules and a protection file with the given text.

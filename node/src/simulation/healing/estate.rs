@@ -18,7 +18,7 @@ use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::time::Instant;
 
 use super::saboteur::Divergence;
-use crate::workers::holdings::Tidings;
+use crate::data::worker_state::Tidings;
 
 /// The name of a file store for which each node has its own directory.
 pub(super) const LOCAL: &str = "local";

@@ -24,15 +24,17 @@ use super::{
     store::SimStore,
 };
 use crate::{
-    app::{NamedStore, Stores},
-    cluster::{Peer, answer_for_store},
-    data::{objects, staging, tests::rig::named_store, upload::resolve},
+    cluster::{Peer, answering::answer_for_store},
+    data::{objects, staging, testing::named_store, upload::resolve},
     simulation::{
         host::{LEASE, TIMEOUT},
         workers::dead_uploads,
         world::Shared,
     },
-    stores::elsewhere::{self, Elsewhere, Peers},
+    stores::{
+        elsewhere::{self, Elsewhere, Peers},
+        named::{NamedStore, Stores},
+    },
     workers::{
         self, Progress, StepError, Worker,
         holdings::{Holdings, Machine},

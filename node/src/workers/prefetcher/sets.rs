@@ -7,24 +7,23 @@ use glimpse_registry::{View, image::ImageId};
 
 use crate::{
     api::list_query,
-    app::App,
-    data::{cached, locations::Locations},
+    data::{cached, locations::Locations, services::Services},
     workers::{StepError, cleaner::off_thread},
 };
 
 /// Pins and queues the images that have entered `workers.prefetcher.pinned_sets`, and unpins those that have left.
-pub(super) async fn follow(app: &Arc<App>) -> Result<(), StepError> {
-    let sets = &app.config.workers.prefetcher.pinned_sets;
-    if sets.is_empty() && !app.data.cached.has_pins_of_sets() {
+pub(super) async fn follow(services: &Arc<Services>) -> Result<(), StepError> {
+    let sets = &services.config.workers.prefetcher.pinned_sets;
+    if sets.is_empty() && !services.data.cached.has_pins_of_sets() {
         return Ok(());
     }
-    let (view, app) = (app.registry.read().await?, Arc::clone(app));
+    let (view, services) = (services.registry.read().await?, Arc::clone(services));
     off_thread(move || {
-        let (cached, members) = (&app.data.cached, members(&app, &view)?);
+        let (cached, members) = (&services.data.cached, members(&services, &view)?);
         let mut wanted = cached.pin_sets(&members);
         // Retry fetches that were abandoned.
         wanted.extend(cached.failures().iter().map(|failure| failure.image));
-        cached::apply_pins(&app, &view, &[])?;
+        cached::apply_pins(&services, &view, &[])?;
         let pins = cached.pins();
         for id in members
             .iter()
@@ -41,10 +40,10 @@ pub(super) async fn follow(app: &Arc<App>) -> Result<(), StepError> {
 }
 
 /// Returns the images that are in a pinned set but not pinned yet. Changes nothing.
-pub(super) async fn unpinned(app: &Arc<App>) -> Result<Vec<ImageId>, StepError> {
-    let (view, app) = (app.registry.read().await?, Arc::clone(app));
+pub(super) async fn unpinned(services: &Arc<Services>) -> Result<Vec<ImageId>, StepError> {
+    let (view, services) = (services.registry.read().await?, Arc::clone(services));
     off_thread(move || {
-        let (mut members, pins) = (members(&app, &view)?, app.data.cached.pins());
+        let (mut members, pins) = (members(&services, &view)?, services.data.cached.pins());
         members.retain(|id| !pins.contains(id));
         Ok(members)
     })
@@ -52,14 +51,14 @@ pub(super) async fn unpinned(app: &Arc<App>) -> Result<Vec<ImageId>, StepError> 
 }
 
 /// Returns the images in the pinned sets, in the order of the sets. Cache space is allocated in the same order.
-fn members(app: &App, view: &View) -> Result<Vec<ImageId>, glimpse_registry::Error> {
+fn members(services: &Services, view: &View) -> Result<Vec<ImageId>, glimpse_registry::Error> {
     let mut members = Vec::new();
-    let sets = app.config.workers.prefetcher.pinned_sets.iter();
+    let sets = services.config.workers.prefetcher.pinned_sets.iter();
     // Invalid sets cannot occur here, because such a configuration is rejected.
-    for mut query in sets.filter_map(|set| list_query::of_set(set, &app.config.limits).ok()) {
-        list_query::apply_name_match(&mut query, app.config.api.name_match);
+    for mut query in sets.filter_map(|set| list_query::of_set(set, &services.config.limits).ok()) {
+        crate::config::sections::api::apply_name_match(&mut query, services.config.api.name_match);
         for image in view.list(&query)? {
-            let is_kept = Locations::of(&image, &app.stores, &[]).keep() != Keep::Memory;
+            let is_kept = Locations::of(&image, &services.stores, &[]).keep() != Keep::Memory;
             if is_kept && !members.contains(&image.id) {
                 members.push(image.id);
             }

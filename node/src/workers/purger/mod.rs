@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use self::secrets::Debt;
 use super::{Finding, Pace, Progress, Report, Retries, StepError, Work, Worker, notes};
-use crate::{app::App, config::PurgerConfig};
+use crate::{config::PurgerConfig, data::services::Services};
 
 /// What to do with a pending key deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,7 +63,7 @@ fn fate(state: State, now: Timestamp, config: &PurgerConfig) -> Fate {
 
 /// The worker that deletes the keys and frees the IDs of deleted images.
 pub struct Purger {
-    app: Arc<App>,
+    services: Arc<Services>,
     config: PurgerConfig,
     /// The pending key deletions that this node is responsible for.
     debts: BTreeMap<ImageId, Debt>,
@@ -80,28 +80,28 @@ pub struct Purger {
 
 impl Purger {
     /// Creates a purger whose first pass is due immediately.
-    pub fn new(app: Arc<App>) -> Self {
+    pub fn from_services(services: Arc<Services>) -> Self {
         Self {
-            config: app.config.workers.purger.clone(),
+            config: services.config.workers.purger.clone(),
             debts: BTreeMap::new(),
             causes: BTreeMap::new(),
-            retries: Retries::new(&app.config.workers),
+            retries: Retries::new(&services.config.workers),
             next_pass: Instant::now(),
             after: None,
             spared: 0,
             done: Report::default(),
-            app,
+            services,
         }
     }
 
     fn is_dry(&self) -> bool {
-        notes::settings(&self.app.registry, Self::NAME).dry_run
+        notes::settings(&self.services.registry, Self::NAME).dry_run
     }
 
     /// Loads the pending key deletions of this node and of nodes that have left the cluster. Those of restorable images
     /// are not due, and do not count as backlog.
     fn pick(&mut self) -> Result<(), Error> {
-        let (registry, tokens) = (&self.app.registry, &self.app.key_manager.tokens);
+        let (registry, tokens) = (&self.services.registry, &self.services.key_manager.tokens);
         // Take a fresh view for each token, because a token is stored after its note is written.
         tokens.retain(|image| !matches!(secrets::debt(&registry.read_local(), image), Ok(None)));
         let view = registry.read_local();
@@ -133,12 +133,12 @@ impl Purger {
         let Some(image) = due.copied().filter(|_| !self.is_dry()) else {
             return Ok(false);
         };
-        let app = Arc::clone(&self.app);
-        let (view, now) = (app.registry.read().await?, app.registry.clock());
+        let services = Arc::clone(&self.services);
+        let (view, now) = (services.registry.read().await?, services.registry.clock());
         let Some(debt) = secrets::debt(&view, image)? else {
             return Ok(true);
         };
-        if app.key_manager.tokens.is_in_use(image) {
+        if services.key_manager.tokens.is_in_use(image) {
             return Ok(true);
         }
         let state = State::of(&view, image, &debt)?;
@@ -147,18 +147,18 @@ impl Purger {
             Fate::Wait => Err("its image is not deleted yet".to_owned()),
             Fate::Void => Ok(()),
             Fate::Pay => {
-                let paid = debt.pay(&app, image).await;
+                let paid = debt.pay(&services, image).await;
                 self.done.healed += u64::from(paid.is_ok());
                 paid.map_err(|error| error.to_string())
             }
             Fate::GiveUp => {
                 tracing::error!(image.id = %image, secret = debt.secret, "the encryption key of a deleted image is given up");
-                app.metrics.purger_left_keys.inc();
+                services.metrics.purger_left_keys.inc();
                 Ok(())
             }
         };
         match outcome {
-            Ok(()) => secrets::strike(&app, image).await.map(|()| true),
+            Ok(()) => secrets::strike(&services, image).await.map(|()| true),
             Err(cause) => {
                 let is_put_off = self.retries.failed(image, &cause);
                 self.causes.insert(image, cause);
@@ -170,12 +170,12 @@ impl Purger {
     /// Frees a batch of IDs, and returns true if there are more to examine. Any node may do this, because the registry
     /// decides on each ID.
     async fn ids(&mut self) -> Result<bool, Error> {
-        let (registry, keep) = (self.app.registry.clone(), self.config.keep_ids);
+        let (registry, keep) = (self.services.registry.clone(), self.config.keep_ids);
         if keep.is_zero() || Instant::now() < self.next_pass {
             return Ok(false);
         }
         let before = registry.clock().minus(keep);
-        let batch = self.app.config.workers.reaper.batch;
+        let batch = self.services.config.workers.reaper.batch;
         let seen = registry
             .read_local()
             .tombstones(self.after, batch, before)?;
@@ -219,7 +219,7 @@ impl Worker for Purger {
     }
 
     async fn wait(&mut self) {
-        sleep(self.app.config.workers.reaper.interval).await;
+        sleep(self.services.config.workers.reaper.interval).await;
     }
 
     fn hurry(&mut self) {
@@ -236,7 +236,7 @@ impl Worker for Purger {
 
     fn report(&self) -> Report {
         let left = self.next_pass.saturating_duration_since(Instant::now());
-        let next_pass = self.app.registry.clock().plus(left);
+        let next_pass = self.services.registry.clock().plus(left);
         let ids = (self.spared > 0).then(|| {
             let wrong = format!("{} are older than keep_ids", self.spared);
             Finding::new("ids of deleted images", wrong, "the purger frees them")

@@ -16,14 +16,16 @@ use glimpse_registry::{
     outcome::Rejection,
 };
 use http::HeaderValue;
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{app::App, auth::Context, key_manager, signatures, workers::notes};
-
-/// The image property that says whether the encryption key is deleted with the image.
-pub(crate) const DELETION_POLICY: &str = "cinder_encryption_key_deletion_policy";
+use crate::{
+    api::attribute::DELETION_POLICY,
+    auth::Context,
+    data::services::Services,
+    key_manager::{self, tokens::Token},
+    signatures,
+};
 
 const NOTES: &str = "secret/";
 
@@ -54,12 +56,17 @@ enum Right {
 }
 
 impl Right {
-    async fn ask(app: &App, secret: Uuid, caller: &Context, token: Option<&HeaderValue>) -> Self {
-        if !app.config.key_manager.use_service_account {
+    async fn ask(
+        services: &Services,
+        secret: Uuid,
+        caller: &Context,
+        token: Option<&HeaderValue>,
+    ) -> Self {
+        if !services.config.key_manager.use_service_account {
             return Self::Unproven;
         }
         match (
-            app.key_manager.is_managed_by(secret, token).await,
+            services.key_manager.is_managed_by(secret, token).await,
             &caller.user_id,
         ) {
             (Ok(()), _) => Self::Proven,
@@ -69,33 +76,6 @@ impl Right {
             }
             (Err(_), _) => Self::Unproven,
         }
-    }
-}
-
-/// A caller's token. The caller's request holds a second reference while it is running.
-type Token = Arc<Option<HeaderValue>>;
-
-/// The callers' tokens for the pending key deletions of this process.
-#[derive(Debug, Default)]
-pub(crate) struct Tokens {
-    held: Mutex<BTreeMap<ImageId, Token>>,
-    /// Held while a key deletion is recorded, so that concurrent deletes cannot all pass the capacity check.
-    turn: tokio::sync::Mutex<()>,
-}
-
-impl Tokens {
-    fn of(&self, image: ImageId) -> Option<HeaderValue> {
-        self.held.lock().get(&image)?.as_ref().clone()
-    }
-
-    pub(super) fn is_in_use(&self, image: ImageId) -> bool {
-        let tokens = self.held.lock();
-        let token = tokens.get(&image);
-        token.is_some_and(|token| Arc::strong_count(token) > 1)
-    }
-
-    pub(super) fn retain(&self, is_owed: impl Fn(ImageId) -> bool) {
-        self.held.lock().retain(|image, _| is_owed(*image));
     }
 }
 
@@ -109,7 +89,7 @@ pub(crate) struct Owed {
 
 /// Records a pending deletion of the image's encryption key, if the image's properties request one.
 pub(crate) async fn owe(
-    app: &App,
+    services: &Services,
     image: &Image,
     caller: &Context,
     token: Option<&HeaderValue>,
@@ -119,7 +99,7 @@ pub(crate) async fn owe(
     let secret = property("cinder_encryption_key_id").and_then(signatures::secret_id);
     let Some(secret) = secret.filter(|_| goes && !image.attributes.protected) else {
         // Cancel any entry left by a failed delete from when the image's properties were different.
-        return strike(app, image.id).await.map(|()| None);
+        return strike(services, image.id).await.map(|()| None);
     };
     let mut owed = Owed {
         image: image.id,
@@ -127,11 +107,11 @@ pub(crate) async fn owe(
         token: None,
     };
     if caller.project_id != image.attributes.owner {
-        return strike(app, image.id).await.map(|()| Some(owed));
+        return strike(services, image.id).await.map(|()| Some(owed));
     }
-    let (registry, tokens) = (&app.registry, &app.key_manager.tokens);
+    let (registry, tokens) = (&services.registry, &services.key_manager.tokens);
     let debt = Debt {
-        right: Right::ask(app, secret, caller, token).await,
+        right: Right::ask(services, secret, caller, token).await,
         secret: secret.to_string(),
         since: registry.clock(),
         node: registry.node(),
@@ -141,56 +121,62 @@ pub(crate) async fn owe(
     token.iter_mut().for_each(|token| token.set_sensitive(true));
     let token = owed.token.insert(Arc::new(token));
     let _turn = tokens.turn.lock().await;
-    if has_room(app, image)? {
-        match notes::write(registry, &key(image.id), &debt).await {
+    if has_room(services, image)? {
+        match registry
+            .put_note(&key(image.id), serde_json::to_string(&debt).ok())
+            .await
+        {
             Ok(()) => drop(tokens.held.lock().insert(image.id, Arc::clone(token))),
             Err(Error::Rejected(Rejection::NodeTooOld)) => {}
             Err(error) => return Err(error),
         }
     } else {
-        strike(app, image.id).await?;
+        strike(services, image.id).await?;
     }
     Ok(Some(owed))
 }
 
 /// Returns true if the image's project may record another key deletion. A project must hold fewer entries than remain
 /// free, so one project gets at most half of them, and the next at most half of the rest.
-fn has_room(app: &App, image: &Image) -> Result<bool, Error> {
-    let mut debts = debts(&app.registry.read_local())?;
+fn has_room(services: &Services, image: &Image) -> Result<bool, Error> {
+    let mut debts = debts(&services.registry.read_local())?;
     debts.remove(&image.id);
     let own = debts
         .values()
         .filter(|debt| debt.project == image.attributes.owner);
-    Ok(own.count() + debts.len() < app.config.workers.purger.max_secrets)
+    Ok(own.count() + debts.len() < services.config.workers.purger.max_secrets)
 }
 
 impl Owed {
     /// Deletes the key after its image has been deleted; a failure here does not affect the image's deletion. The key
     /// is left to the purger if the image can still be restored or the key manager is unavailable.
-    pub(crate) async fn pay(self, app: &App) {
+    pub(crate) async fn pay(self, services: &Services) {
         let (image, secret) = (self.image, self.secret);
         let Some(token) = &self.token else {
             tracing::warn!(image.id = %image, %secret, "the image's encryption key stays: who has deleted the image is of another project");
-            app.metrics.purger_left_keys.inc();
+            services.metrics.purger_left_keys.inc();
             return;
         };
         let put_off = || {
-            if !matches!(app.registry.has_note(&key(image)), Ok(true)) {
+            if !matches!(services.registry.has_note(&key(image)), Ok(true)) {
                 tracing::warn!(image.id = %image, %secret, "the image's encryption key cannot be remembered, and will stay");
-                app.metrics.purger_unremembered_keys.inc();
+                services.metrics.purger_unremembered_keys.inc();
             }
         };
-        if !matches!(app.registry.image_local(image), Ok(None)) {
+        if !matches!(services.registry.image_local(image), Ok(None)) {
             return put_off();
         }
-        if let Err(error) = settled(image, delete_as(app, secret, Option::as_ref(token)).await) {
+        if let Err(error) = settled(
+            image,
+            delete_as(services, secret, Option::as_ref(token)).await,
+        ) {
             tracing::warn!(image.id = %image, %secret, %error, "the image's encryption key is not deleted");
             if matches!(error, key_manager::Error::Unavailable(_)) {
                 return put_off();
             }
-            app.metrics.purger_left_keys.inc();
+            services.metrics.purger_left_keys.inc();
         }
-        if let Err(error) = strike(app, image).await {
+        if let Err(error) = strike(services, image).await {
             tracing::debug!(image.id = %image, %error, "the note on a key is left to the purger");
         }
     }
@@ -199,25 +185,30 @@ impl Owed {
 /// Deletes a key only if it belongs to the token's project. Without this check, an admin's token would delete any
 /// project's key.
 async fn delete_as(
-    app: &App,
+    services: &Services,
     secret: Uuid,
     token: Option<&HeaderValue>,
 ) -> Result<(), key_manager::Error> {
-    app.key_manager.is_managed_by(secret, token).await?;
-    app.key_manager.delete(secret, token).await
+    services.key_manager.is_managed_by(secret, token).await?;
+    services.key_manager.delete(secret, token).await
 }
 
 impl Debt {
     /// Deletes the key with the token of the user who deleted the image, or else with the service account on that
     /// user's behalf.
-    pub(super) async fn pay(&self, app: &App, image: ImageId) -> Result<(), key_manager::Error> {
-        let (manager, Some(secret)) = (&app.key_manager, signatures::secret_id(&self.secret))
+    pub(super) async fn pay(
+        &self,
+        services: &Services,
+        image: ImageId,
+    ) -> Result<(), key_manager::Error> {
+        let (manager, Some(secret)) = (&services.key_manager, signatures::secret_id(&self.secret))
         else {
             return Ok(());
         };
         let deleted = async {
             // A lost or expired token has no service catalog either, so treat a missing endpoint as a refusal.
-            let refusal = match delete_as(app, secret, manager.tokens.of(image).as_ref()).await {
+            let refusal = match delete_as(services, secret, manager.tokens.of(image).as_ref()).await
+            {
                 Err(error @ (key_manager::Error::Refused | key_manager::Error::Nowhere)) => error,
                 other => return other,
             };
@@ -272,10 +263,10 @@ pub(super) fn debts(view: &View) -> Result<BTreeMap<ImageId, Debt>, Error> {
 }
 
 /// Removes the image's pending key deletion and its token, if there is one.
-pub(super) async fn strike(app: &App, image: ImageId) -> Result<(), Error> {
-    if app.registry.has_note(&key(image))? {
-        app.registry.put_note(&key(image), None).await?;
-        app.key_manager.tokens.held.lock().remove(&image);
+pub(super) async fn strike(services: &Services, image: ImageId) -> Result<(), Error> {
+    if services.registry.has_note(&key(image))? {
+        services.registry.put_note(&key(image), None).await?;
+        services.key_manager.tokens.held.lock().remove(&image);
     }
     Ok(())
 }

@@ -14,8 +14,8 @@ use crate::{
 impl Reaper {
     /// Evicts the chunks of deleted images, except those that other images use.
     pub(super) async fn free_cache(&self) -> Result<(), StepError> {
-        let app = &self.app;
-        let looking = Arc::clone(app);
+        let services = &self.services;
+        let looking = Arc::clone(services);
         // This reads hundreds of records, so keep it off the threads that serve requests.
         let missing = breaks::compute(move || {
             // List the cached images before reading the registry, so that the view includes every one that still
@@ -30,12 +30,14 @@ impl Reaper {
             return Ok(());
         }
         // Confirm with a linearizable read, because this node may lag behind, for example after a start.
-        let gone = cached::gone(&app.registry.read().await?, missing)?;
-        let turn = Arc::clone(&app.data.cached.surveys).acquire_owned().await;
-        let app = Arc::clone(app);
+        let gone = cached::gone(&services.registry.read().await?, missing)?;
+        let turn = Arc::clone(&services.data.cached.surveys)
+            .acquire_owned()
+            .await;
+        let services = Arc::clone(services);
         let freed = tokio::task::spawn_blocking(move || {
             let _one = turn;
-            cached::forget(&app, &gone)
+            cached::forget(&services, &gone)
         });
         let freed = freed.await;
         Ok(freed.map_err(|died| StepError::CachedImages(died.to_string()))??)

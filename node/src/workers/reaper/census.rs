@@ -16,9 +16,9 @@ use super::{
     quarantined,
 };
 use crate::{
-    app::NamedStore,
     config::ReaperConfig,
     data::quarantine::Quarantined,
+    stores::named::NamedStore,
     workers::{Finding, Report, StepError, holdings::Holdings, roster::Roster},
 };
 

@@ -13,10 +13,9 @@ use tokio::time::Instant;
 
 use super::{Collector, Reaper};
 use crate::{
-    app::NamedStore,
     data::{kept_boots, objects, references::References},
     outbound::shown,
-    stores::healing,
+    stores::{healing, named::NamedStore},
     workers::{Finding, Report, StepError, Worker as _, holdings::Holdings},
 };
 

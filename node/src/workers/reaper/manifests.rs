@@ -37,14 +37,14 @@ impl Reaper {
             .filter(|(_, age)| *age >= grace)
             .map(|(name, _)| name)
             .collect();
-        for (_, account) in self.app.data.cached.accounts() {
+        for (_, account) in self.services.data.cached.accounts() {
             if let Some(name) = account.manifest {
                 unnamed.remove(&ManifestName(name));
             }
         }
         // Read the registry after the listing. A manifest that was listed as old was referenced by then, if it ever
         // was.
-        let view = self.app.registry.read().await?;
+        let view = self.services.registry.read().await?;
         for images in view.pages(PAGE) {
             for manifest in images?.iter().filter_map(|image| image.manifest) {
                 unnamed.remove(&ManifestName(manifest.name));
@@ -60,7 +60,7 @@ impl Reaper {
                 .on_bodies(move |bodies| bodies.remove_older(name, grace))
                 .await?;
             if removed {
-                self.app.data.counters.manifests_reaped.add(1);
+                self.services.data.counters.manifests_reaped.add(1);
                 tracing::info!(manifest = ?name, "removed a manifest that no image names");
             }
         }
@@ -72,7 +72,7 @@ impl Reaper {
         &self,
         work: impl FnOnce(&Manifests) -> Result<T, glimpse_cache::Error> + Send + 'static,
     ) -> Result<T, StepError> {
-        let bodies = Arc::clone(&self.app.manifests);
+        let bodies = Arc::clone(&self.services.manifests);
         tokio::task::spawn_blocking(move || work(&bodies))
             .await
             .map_err(|error| StepError::Manifests(error.to_string()))?

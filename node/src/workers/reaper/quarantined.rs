@@ -6,9 +6,9 @@ use glimpse_store::{Listed, Stat, StoreError};
 use super::Collector;
 use crate::{
     api::timestamp,
-    app::NamedStore,
     config::ReaperConfig,
     data::{objects, quarantine::Quarantined},
+    stores::named::NamedStore,
     workers::{Finding, StepError},
 };
 

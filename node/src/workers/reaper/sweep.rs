@@ -14,8 +14,8 @@ use super::{
     quarantined,
 };
 use crate::{
-    app::{App, NamedStore},
-    data::{objects, references::References, staging},
+    data::{objects, references::References, services::Services, staging},
+    stores::named::NamedStore,
     workers::{Finding, StepError, holdings::Holdings},
 };
 
@@ -224,10 +224,13 @@ impl Collector {
 
 /// Returns the findings of a single scan of the stores and staging, as far as this node can reach them, and of the
 /// overdue deletions.
-pub(crate) async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
-    let (holdings, config, mut findings) =
-        (Holdings::of(app), &app.config.workers.reaper, Vec::new());
-    drop(app.registry.read().await?);
+pub(crate) async fn examine(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
+    let (holdings, config, mut findings) = (
+        Holdings::of(services),
+        &services.config.workers.reaper,
+        Vec::new(),
+    );
+    drop(services.registry.read().await?);
     for (name, named) in &holdings.stores.by_name {
         if named.store.capabilities().writable && named.health.check().is_ok() {
             let census = Census::take(&holdings, named, None, config).await?;
@@ -245,8 +248,8 @@ pub(crate) async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
             .iter()
             .filter_map(|object| quarantined::finding(&holdings.staging.name, object, config)),
     );
-    let staged = staging::unwanted(app.staging.named.store.as_ref(), || {
-        app.registry.read_local()
+    let staged = staging::unwanted(services.staging.named.store.as_ref(), || {
+        services.registry.read_local()
     });
     let staged = staged.await?.into_iter().map(|Listed { key, .. }| {
         Finding::new(

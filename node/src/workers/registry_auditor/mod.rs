@@ -17,15 +17,16 @@ use tokio::{
     time::{sleep_until, timeout},
 };
 
-pub use self::suspects::Suspects;
 use super::{
     Finding, Pace, Progress, Report, StepError, Work, Worker, checkpoint::Checkpoint, notes,
 };
-use crate::app::App;
+use crate::data::services::Services;
+
+pub use self::suspects::Suspects;
 
 /// The worker that audits the registry.
 pub struct RegistryAuditor {
-    app: Arc<App>,
+    services: Arc<Services>,
     suspects: Suspects,
     look: Option<Parked>,
     /// The position of the audit in progress.
@@ -58,12 +59,12 @@ impl Parked {
 
 impl RegistryAuditor {
     /// Creates the auditor, with no audit in progress.
-    pub fn new(app: Arc<App>) -> Self {
-        let interval = app.config.workers.registry_auditor.checkpoint_interval;
+    pub fn from_services(services: Arc<Services>) -> Self {
+        let interval = services.config.workers.registry_auditor.checkpoint_interval;
         Self {
-            suspects: Suspects::new(&app.config.workers),
-            checkpoint: Checkpoint::of_node(&app.registry, Self::NAME, interval),
-            app,
+            suspects: Suspects::new(&services.config.workers),
+            checkpoint: Checkpoint::of_node(&services.registry, Self::NAME, interval),
+            services,
             look: None,
             bookmark: None,
         }
@@ -76,7 +77,7 @@ impl RegistryAuditor {
         {
             return Ok(Some(Look::Held(Box::new(audit))));
         }
-        let registry = &self.app.registry;
+        let registry = &self.services.registry;
         let view = match self.bookmark {
             Some(_) => registry.read().await?,
             None if self.suspects.is_due() => {
@@ -91,7 +92,7 @@ impl RegistryAuditor {
     }
 
     async fn park(&mut self, audit: Audit) {
-        let config = &self.app.config.workers.registry_auditor;
+        let config = &self.services.config.workers.registry_auditor;
         self.bookmark = Some(audit.bookmark());
         self.look = Some(Parked::new(audit, config.max_hold));
         if self.checkpoint.is_due()
@@ -102,7 +103,7 @@ impl RegistryAuditor {
     }
 
     async fn conclude(&mut self, flaws: Vec<Flaw>) -> Result<(), Error> {
-        let registry = &self.app.registry;
+        let registry = &self.services.registry;
         // Clear the checkpoint first, so that the next audit does not take this audit's findings for its own.
         self.checkpoint.keep(&None).await?;
         self.bookmark = None;
@@ -112,15 +113,18 @@ impl RegistryAuditor {
     }
 }
 
-fn terms(app: &App) -> Terms {
-    let stores = app.stores.by_name.keys().cloned().collect();
-    let config = &app.config.workers.registry_auditor;
-    config.terms(app.registry.node(), stores)
+fn terms(services: &Services) -> Terms {
+    let stores = services.stores.by_name.keys().cloned().collect();
+    let config = &services.config.workers.registry_auditor;
+    config.terms(services.registry.node(), stores)
 }
 
 /// Audits one slice of rows. Returns the inconsistencies if the audit is complete, or else the audit to continue.
-async fn advance(app: &App, look: Look) -> Result<Result<Vec<Flaw>, Audit>, Error> {
-    let (terms, rows) = (terms(app), app.config.workers.registry_auditor.slice);
+async fn advance(services: &Services, look: Look) -> Result<Result<Vec<Flaw>, Audit>, Error> {
+    let (terms, rows) = (
+        terms(services),
+        services.config.workers.registry_auditor.slice,
+    );
     let advanced = super::breaks::compute(move || {
         let mut audit = match look {
             Look::Held(audit) => *audit,
@@ -141,10 +145,10 @@ async fn advance(app: &App, look: Look) -> Result<Result<Vec<Flaw>, Audit>, Erro
 }
 
 /// Runs a complete audit without throttling and returns its findings. Changes nothing.
-pub async fn examine(app: &App) -> Result<Vec<Finding>, Error> {
-    let mut look = Look::At(app.registry.read().await?, None);
+pub async fn examine(services: &Services) -> Result<Vec<Finding>, Error> {
+    let mut look = Look::At(services.registry.read().await?, None);
     loop {
-        match advance(app, look).await? {
+        match advance(services, look).await? {
             Ok(flaws) => {
                 let ills = flaws.iter().filter(|flaw| !flaw.remedy.is_routine());
                 return Ok(ills.map(suspects::finding).collect());
@@ -164,11 +168,11 @@ impl Worker for RegistryAuditor {
         let Some(look) = self.pick().await? else {
             return Ok(Progress::Idle);
         };
-        match advance(&self.app, look).await? {
+        match advance(&self.services, look).await? {
             Ok(flaws) => self.conclude(flaws).await?,
             Err(audit) => self.park(audit).await,
         }
-        let items = self.app.config.workers.registry_auditor.slice as u64;
+        let items = self.services.config.workers.registry_auditor.slice as u64;
         Ok(Progress::Did(Work { bytes: 0, items }))
     }
 
@@ -185,7 +189,13 @@ impl Worker for RegistryAuditor {
 
     fn pace(&self) -> Pace {
         Pace {
-            items_per_second: Some(self.app.config.workers.registry_auditor.rows_per_second),
+            items_per_second: Some(
+                self.services
+                    .config
+                    .workers
+                    .registry_auditor
+                    .rows_per_second,
+            ),
             ..Pace::default()
         }
     }
@@ -193,7 +203,7 @@ impl Worker for RegistryAuditor {
     fn report(&self) -> Report {
         Report {
             cursor: self.bookmark.as_ref().map(Bookmark::to_string),
-            ..self.suspects.report(self.app.registry.clock())
+            ..self.suspects.report(self.services.registry.clock())
         }
     }
 }

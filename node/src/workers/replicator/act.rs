@@ -16,7 +16,7 @@ use glimpse_store::StoreError;
 
 use super::{decide::Errand, job::Tally};
 use crate::{
-    app::NamedStore,
+    stores::named::NamedStore,
     workers::{holdings::Holdings, roster::Roster},
 };
 

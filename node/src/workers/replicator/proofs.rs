@@ -7,11 +7,8 @@ use glimpse_store::{Store, StoreError};
 
 use super::act::{Act, Failure};
 use crate::{
-    data::objects,
-    workers::{
-        holdings::Doubt,
-        look::{Defect, Look, Seen},
-    },
+    data::{objects, worker_state::Doubt},
+    workers::look::{Defect, Look, Seen},
 };
 
 impl Act {

@@ -6,7 +6,7 @@ use glimpse_registry::image::{Image, Location};
 
 use super::decide::{self, Errand, Facts};
 use crate::{
-    app::App,
+    data::services::Services,
     stores::healing::store_at,
     workers::{
         Finding, Report, StepError,
@@ -126,8 +126,8 @@ pub(super) fn shortfall(facts: &Facts) -> Option<(String, &'static str)> {
 
 /// Returns findings for nodes that are absent or draining, nodes that a placement rule names but that are not members,
 /// and images that are lost or have too few copies.
-pub(crate) async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
-    let (holdings, view) = (Holdings::of(app), app.registry.read().await?);
+pub(crate) async fn examine(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
+    let (holdings, view) = (Holdings::of(services), services.registry.read().await?);
     let roster = holdings.roster(&view)?;
     let (mut lost, mut short) = (Vec::new(), Vec::new());
     for node in &roster.members {

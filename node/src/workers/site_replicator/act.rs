@@ -13,9 +13,9 @@ use super::{
     survey::look,
 };
 use crate::{
-    app::App,
     client::transfer::Broken,
     config::SiteConfig,
+    data::services::Services,
     replicate::{copier::Copier, plan::Obstacle, record::Record, report::Outcome, tries::Manner},
 };
 
@@ -42,7 +42,7 @@ impl From<Broken> for Failed {
 }
 
 pub(super) struct Act<'a> {
-    pub(super) app: &'a Arc<App>,
+    pub(super) services: &'a Arc<Services>,
     pub(super) site: &'a SiteConfig,
     pub(super) copier: &'a Copier,
     /// Held while the ledger is written.
@@ -52,10 +52,16 @@ pub(super) struct Act<'a> {
 impl Act<'_> {
     /// Synchronizes one image. Returns true if anything was changed at the site.
     pub(super) async fn on(&self, id: ImageId) -> Result<bool, Failed> {
-        let view = self.app.registry.read().await?;
+        let view = self.services.registry.read().await?;
         let (image, entry) = (view.image(id)?, Ledger(&self.site.name).entry(&view, id)?);
         let (here, members) = match &image {
-            Some(image) => look(self.app, self.site, &view, image, self.app.registry.clock())?,
+            Some(image) => look(
+                self.services,
+                self.site,
+                &view,
+                image,
+                self.services.registry.clock(),
+            )?,
             None => (Here::Gone, None),
         };
         drop(view);
@@ -102,7 +108,7 @@ impl Act<'_> {
             self.note(id, Some(entry.clone())).await?;
             let line = self
                 .copier
-                .keep(&Local(self.app, image), &wanted, there, ONCE)
+                .keep(&Local(self.services, image), &wanted, there, ONCE)
                 .await;
             if matches!(line.result, Outcome::Conflict | Outcome::Failed) {
                 return Err(Failed::Site(line.detail));
@@ -165,7 +171,7 @@ impl Act<'_> {
     async fn note(&self, id: ImageId, entry: Option<Entry>) -> glimpse_registry::Result<()> {
         let _alone = self.writing.lock().await;
         Ledger(&self.site.name)
-            .set(&self.app.registry, id, entry)
+            .set(&self.services.registry, id, entry)
             .await
     }
 }

@@ -10,7 +10,6 @@ use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
 
 use crate::{
-    app::App,
     client::transfer::Broken,
     data::{
         download::ChunkBody,
@@ -18,12 +17,13 @@ use crate::{
         manifests::Known,
         places::{Class, Reader},
         reading::Names,
+        services::Services,
     },
     replicate::{Pieces, Source, record::Record},
 };
 
 /// A source that reads one image's data from this node.
-pub(super) struct Local<'a>(pub(super) &'a Arc<App>, pub(super) &'a Arc<Image>);
+pub(super) struct Local<'a>(pub(super) &'a Arc<Services>, pub(super) &'a Arc<Image>);
 
 /// Builds the record that the API would show an admin, limited to the fields that apply to a copy.
 pub(super) fn record(image: &Image, members: Option<Vec<Member>>) -> Record {
@@ -77,7 +77,7 @@ impl Local<'_> {
 #[async_trait]
 impl Source for Local<'_> {
     async fn read(&self, _image: &Record, start: u64, end: Option<u64>) -> Result<Pieces, Broken> {
-        let (app, known) = (Arc::clone(self.0), self.known().await?);
+        let (services, known) = (Arc::clone(self.0), self.known().await?);
         let length = known.manifest.length();
         let range = start.min(length)..end.unwrap_or(length).min(length);
         let reader = Reader {
@@ -85,11 +85,11 @@ impl Source for Local<'_> {
             project: None,
             client: None,
         };
-        let locations = Arc::new(Locations::of(self.1, &app.stores, &[]).wanted_by(reader));
-        let slot = app.download_slots.take(None);
+        let locations = Arc::new(Locations::of(self.1, &services.stores, &[]).wanted_by(reader));
+        let slot = services.download_slots.take(None);
         let slot = slot.map_err(|_| unreadable("too many downloads are running"))?;
-        let mut body = ChunkBody::new(
-            app,
+        let mut body = ChunkBody::from_plane(
+            Arc::clone(&services.plane),
             Names::Known(known),
             locations,
             Arc::default(),

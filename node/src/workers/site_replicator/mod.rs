@@ -27,12 +27,9 @@ use self::{
 };
 use super::{Finding, Pace, Progress, Report, Retries, StepError, Work, Worker, duty::Duty, notes};
 use crate::{
-    app::App,
-    client::{
-        cloud::{self, Cloud},
-        transfer::Broken,
-    },
-    config::SiteConfig,
+    client::transfer::Broken,
+    config::{SiteConfig, sections::sites::cloud_of},
+    data::services::Services,
     replicate::{
         copier::{Bounds, Copier},
         endpoint::Endpoint,
@@ -42,7 +39,7 @@ use crate::{
 
 /// The worker that replicates images to one site.
 pub struct SiteReplicator {
-    app: Arc<App>,
+    services: Arc<Services>,
     site: SiteConfig,
     duty: Duty,
     /// The connection to the site, or `None` if not logged in.
@@ -59,14 +56,6 @@ pub struct SiteReplicator {
     report: Report,
 }
 
-/// Loads a site's login settings. The file is read on every call, so that secrets can be rotated.
-pub(crate) fn cloud_of(site: &SiteConfig) -> Result<Cloud, String> {
-    let file = site.credentials.as_ref();
-    file.map_or(Ok(Cloud::default()), |file| {
-        cloud::in_file(file, &site.name)
-    })
-}
-
 async fn connect(site: &SiteConfig) -> Result<Endpoint, String> {
     let (cloud, url) = (cloud_of(site)?, Some(site.endpoint.as_str()));
     let connected = Endpoint::connect(&cloud, url.filter(|url| !url.is_empty())).await;
@@ -76,9 +65,9 @@ async fn connect(site: &SiteConfig) -> Result<Endpoint, String> {
 }
 
 /// Returns findings for unreachable sites and for the work pending for each site.
-pub async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
+pub async fn examine(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
     let mut found = Vec::new();
-    for site in &app.config.sites {
+    for site in &services.config.sites {
         if let Err(cause) = connect(site).await {
             let remedy = "bring it back, or mend its credentials; work for it waits until then";
             found.insert(
@@ -86,7 +75,7 @@ pub async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
                 Finding::new(format!("site {}", site.name), cause, remedy),
             );
         }
-        let owed = survey(app, site).await?;
+        let owed = survey(services, site).await?;
         found.extend(owed.iter().filter_map(|owed| owed.finding(&site.name)));
     }
     Ok(found)
@@ -94,10 +83,10 @@ pub async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
 
 impl SiteReplicator {
     /// Creates one worker for each configured site.
-    pub fn all(app: &Arc<App>) -> Vec<Self> {
-        let (config, now) = (&app.config, Instant::now());
+    pub fn all(services: &Arc<Services>) -> Vec<Self> {
+        let (config, now) = (&services.config, Instant::now());
         let new = |site: &SiteConfig| Self {
-            app: Arc::clone(app),
+            services: Arc::clone(services),
             site: site.clone(),
             duty: Duty::on(config, Self::NAME),
             copier: None,
@@ -115,8 +104,11 @@ impl SiteReplicator {
 
     /// Rebuilds the queue. This also happens during a long pass, so that urgent work moves to the front.
     async fn pick(&mut self, is_dry_run: bool) -> Result<(), StepError> {
-        let all = survey(&self.app, &self.site).await?;
-        let (config, now) = (&self.app.config.workers.site_replicator, Instant::now());
+        let all = survey(&self.services, &self.site).await?;
+        let (config, now) = (
+            &self.services.config.workers.site_replicator,
+            Instant::now(),
+        );
         let ids = |keep: fn(Due) -> bool| -> BTreeSet<ImageId> {
             all.iter()
                 .filter(|owed| keep(owed.due))
@@ -146,7 +138,7 @@ impl SiteReplicator {
         let told = told.filter_map(|owed: &Owed| owed.finding(&self.site.name));
         self.report.findings = told.take(Report::MOST_FINDINGS).collect();
         (self.next_survey, self.is_in_pass) = (now + config.interval, true);
-        self.report.next_pass = Some(self.app.registry.clock().plus(config.interval));
+        self.report.next_pass = Some(self.services.registry.clock().plus(config.interval));
         if let Some(copier) = &self.copier {
             copier.doubt_chunks();
         }
@@ -158,7 +150,7 @@ impl SiteReplicator {
         let since = self
             .report
             .backlog_since
-            .unwrap_or(self.app.registry.clock());
+            .unwrap_or(self.services.registry.clock());
         self.report.backlog_since = (!self.owed.is_empty()).then_some(since);
     }
 
@@ -180,7 +172,7 @@ impl SiteReplicator {
             without_data: false,
             unchecked_signatures: site.unchecked_signatures,
         };
-        let config = &self.app.config.workers.site_replicator;
+        let config = &self.services.config.workers.site_replicator;
         let bounds = Bounds {
             rate: site.rate,
             known_chunks: config.known_chunks,
@@ -193,17 +185,17 @@ impl SiteReplicator {
     async fn work(&mut self, rate: u64) -> Result<Work, StepError> {
         let mut copier = self.reach().await?;
         copier.meter.rate = rate;
-        let at_once = self.app.config.workers.site_replicator.at_once;
+        let at_once = self.services.config.workers.site_replicator.at_once;
         let ids = Vec::from_iter(self.queue.drain(..at_once.min(self.queue.len())));
         let (before, mut items) = (copier.meter.moved(), 0);
         let act = Act {
-            app: &self.app,
+            services: &self.services,
             site: &self.site,
             copier: &copier,
             writing: tokio::sync::Mutex::new(()),
         };
         let acting = join_all(Vec::from_iter(ids.iter().map(|id| act.on(*id))));
-        let results = self.duty.during(&self.app.registry, acting).await;
+        let results = self.duty.during(&self.services.registry, acting).await;
         for (id, result) in ids.iter().zip(results.unwrap_or_default()) {
             items += 1;
             match result {
@@ -233,7 +225,7 @@ impl Worker for SiteReplicator {
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        if !self.duty.take(&self.app.registry).await? {
+        if !self.duty.take(&self.services.registry).await? {
             (self.queue, self.owed, self.copier, self.is_in_pass) = Default::default();
             self.retries.retain(|_| false);
             self.report.next_pass = None;
@@ -241,7 +233,7 @@ impl Worker for SiteReplicator {
             self.date_backlog();
             return Ok(Progress::Idle);
         }
-        let settings = notes::settings(&self.app.registry, Self::NAME);
+        let settings = notes::settings(&self.services.registry, Self::NAME);
         if Instant::now() >= self.next_survey || settings.dry_run && !self.queue.is_empty() {
             self.pick(settings.dry_run).await?;
         }
@@ -251,14 +243,14 @@ impl Worker for SiteReplicator {
         }
         if std::mem::take(&mut self.is_in_pass) {
             self.report.passes += 1;
-            self.report.last_pass = Some(self.app.registry.clock());
+            self.report.last_pass = Some(self.services.registry.clock());
         }
         Ok(Progress::Idle)
     }
 
     async fn wait(&mut self) {
         let due = self.next_survey.saturating_duration_since(Instant::now());
-        let renewal = self.app.config.workers.duty_lease / 8;
+        let renewal = self.services.config.workers.duty_lease / 8;
         sleep(if self.duty.is_held() {
             due.min(renewal)
         } else {

@@ -12,7 +12,7 @@ use super::{
     decide::{Due, Here, due},
     ledger::Ledger,
 };
-use crate::{app::App, config::SiteConfig, workers::Finding};
+use crate::{config::SiteConfig, data::services::Services, workers::Finding};
 
 /// The number of records per page.
 const PAGE: usize = 256;
@@ -25,14 +25,18 @@ pub(super) struct Owed {
 }
 
 /// Returns all actions due for a site, most urgent first.
-pub(super) async fn survey(app: &Arc<App>, site: &SiteConfig) -> Result<Vec<Owed>> {
-    let (view, app, site) = (app.registry.read().await?, Arc::clone(app), site.clone());
+pub(super) async fn survey(services: &Arc<Services>, site: &SiteConfig) -> Result<Vec<Owed>> {
+    let (view, services, site) = (
+        services.registry.read().await?,
+        Arc::clone(services),
+        site.clone(),
+    );
     let all = tokio::task::spawn_blocking(move || {
         let (mut entries, mut all) = (Ledger(&site.name).all(&view)?, Vec::new());
-        let now = app.registry.clock();
+        let now = services.registry.clock();
         for page in view.pages(PAGE) {
             for image in page? {
-                let (here, _) = look(&app, &site, &view, &image, now)?;
+                let (here, _) = look(&services, &site, &view, &image, now)?;
                 let due = due(here, entries.remove(&image.id).as_ref());
                 all.extend(due.map(|due| Owed { due, id: image.id }));
             }
@@ -49,7 +53,7 @@ pub(super) async fn survey(app: &Arc<App>, site: &SiteConfig) -> Result<Vec<Owed
 
 /// Returns an image's local state, and the members to replicate with it.
 pub(super) fn look(
-    app: &App,
+    services: &Services,
     site: &SiteConfig,
     view: &View,
     image: &Image,
@@ -70,7 +74,7 @@ pub(super) fn look(
     }
     let mut short = [0; 8];
     state.finalize_xof().fill(&mut short);
-    let mut rules = app.config.placement.iter();
+    let mut rules = services.config.placement.iter();
     // Skip queued images: one that never gets data is useless at the site, and size selectors could not evaluate it.
     let is_wanted = image.status != Status::Queued
         && rules.any(|rule| rule.sites.contains(&site.name) && rule.selects(image, now));

@@ -31,9 +31,9 @@ use super::{
     roster::Roster,
 };
 use crate::{
-    app::{App, NamedStore},
     config::StoreAuditorConfig,
-    stores::healing::has_no_driver,
+    data::services::Services,
+    stores::{healing::has_no_driver, named::NamedStore},
 };
 
 /// Maximum number of images that one step skips when none has a copy for this node to audit.
@@ -482,12 +482,12 @@ impl<const READS: bool> Worker for Auditor<READS> {
 }
 
 /// Checks the size of every copy that this node must audit, once, and returns the findings.
-pub(crate) async fn examine(app: &Arc<App>) -> Result<Vec<Finding>, StepError> {
-    let scanner = StoreScanner::new(Holdings::of(app));
+pub(crate) async fn examine(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
+    let scanner = StoreScanner::new(Holdings::of(services));
     let (mut row, mut findings) = (0, Vec::new());
     while findings.len() < Report::MOST_FINDINGS {
         // Read the registry again for each page, so that images deleted meanwhile are not reported as missing.
-        let view = app.registry.read().await?;
+        let view = services.registry.read().await?;
         let (images, roster) = (
             view.images_from(row, PAGE)?,
             scanner.holdings.roster(&view)?,

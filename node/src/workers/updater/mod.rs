@@ -22,9 +22,11 @@ use super::{
     duty::Duty, notes,
 };
 use crate::{
-    app::App,
     config::UpdaterConfig,
-    data::describe::{self, Describing},
+    data::{
+        describe::{self, Describing},
+        services::Services,
+    },
     stores::healing,
 };
 
@@ -51,7 +53,7 @@ struct Waiting {
 
 /// The worker that brings image records up to date.
 pub struct Updater {
-    app: Arc<App>,
+    services: Arc<Services>,
     config: UpdaterConfig,
     duty: Duty,
     ledger: Ledger,
@@ -66,34 +68,35 @@ pub struct Updater {
 
 impl Updater {
     /// Creates this node's updater, which resumes from the shared checkpoint.
-    pub fn new(app: Arc<App>) -> Self {
-        let config = app.config.workers.updater.clone();
-        let checkpoint = Checkpoint::of_all(&app.registry, Self::NAME, config.checkpoint_interval);
+    pub fn from_services(services: Arc<Services>) -> Self {
+        let config = services.config.workers.updater.clone();
+        let checkpoint =
+            Checkpoint::of_all(&services.registry, Self::NAME, config.checkpoint_interval);
         Self {
             config,
-            duty: Duty::on(&app.config, Self::NAME),
+            duty: Duty::on(&services.config, Self::NAME),
             ledger: checkpoint.kept(),
             checkpoint,
             reading: None,
             waiting: BTreeMap::new(),
-            retries: Retries::new(&app.config.workers),
+            retries: Retries::new(&services.config.workers),
             is_hurried: false,
             found: 0,
             healed: 0,
-            app,
+            services,
         }
     }
 
     fn errand(&self, image: &Image) -> Option<Errand> {
-        let (stores, now) = (&self.app.stores, self.app.registry.clock());
+        let (stores, now) = (&self.services.stores, self.services.registry.clock());
         let lacks_hash = image.checksum.is_none() || image.os_hash_value.is_none();
         let mut places = image.locations.iter().map(|at| stores.get(&at.store));
         decide::errand(Facts {
             is_settled: image.is_at_rest(),
             has_stale_location: healing::healed(stores, image)
-                .is_some_and(|healed| healing::is_to_be_saved(&self.app, image, &healed)),
+                .is_some_and(|healed| healing::is_to_be_saved(&self.services, image, &healed)),
             is_undescribed: image.manifest.is_none()
-                || lacks_hash && self.app.config.locations.do_secure_hash,
+                || lacks_hash && self.services.config.locations.do_secure_hash,
             is_readable: image.size.is_some() && places.any(|store| store.is_some()),
             is_old: image.updated_at.plus(self.config.min_age) <= now,
         })
@@ -102,7 +105,7 @@ impl Updater {
     /// Returns when the next pass is due: one interval after the last pass, or else after the oldest image was created.
     fn next_pass(&self) -> Result<Option<Timestamp>, Error> {
         // Ignore a time that was saved while the clock was far ahead.
-        let (registry, interval) = (&self.app.registry, self.config.interval);
+        let (registry, interval) = (&self.services.registry, self.config.interval);
         let is_sane = |last: &Timestamp| *last <= registry.clock().plus(interval);
         let from = match self.ledger.last_pass.filter(is_sane) {
             _ if interval.is_zero() => None,
@@ -118,7 +121,7 @@ impl Updater {
     /// Returns the next image of the pass or, between passes, one that is due for a retry. The cursor stays on an image
     /// until it is done.
     fn pick(&mut self) -> Result<Option<(Arc<Image>, Errand)>, Error> {
-        let view = self.app.registry.read_local();
+        let view = self.services.registry.read_local();
         let Some((began, row)) = self.ledger.pass else {
             let Some(id) = self.retries.due().next().copied() else {
                 return Ok(None);
@@ -134,7 +137,7 @@ impl Updater {
         if images.is_empty() {
             self.ledger = Ledger {
                 pass: None,
-                last_pass: Some(self.app.registry.clock()),
+                last_pass: Some(self.services.registry.clock()),
                 passes: self.ledger.passes + 1,
             };
         }
@@ -160,8 +163,8 @@ impl Updater {
 
     /// Does the next piece of work: corrects an image's locations, or reads one slice of its data.
     async fn advance(&mut self) -> Result<Work, Error> {
-        let (app, slice) = (
-            Arc::clone(&self.app),
+        let (services, slice) = (
+            Arc::clone(&self.services),
             super::breaks::slice(self.config.slice),
         );
         let reading = self.reading.take();
@@ -174,30 +177,30 @@ impl Updater {
         };
         self.note(image.id, errand);
         let mut work = Work { bytes: 0, items: 1 };
-        if notes::settings(&app.registry, Self::NAME).dry_run {
+        if notes::settings(&services.registry, Self::NAME).dry_run {
             self.retries.forget(&image.id);
             self.pass_over(&image);
             return Ok(Work::default());
         }
         let act = async {
             if errand == Errand::HealLocations {
-                let healed = healing::heal(&app, Arc::clone(&image)).await;
+                let healed = healing::heal(&services, Arc::clone(&image)).await;
                 let is_saved = healed.version != image.version;
                 return is_saved.then_some(None).ok_or(describe::Error::Changed);
             }
             let mut reading = match reading {
                 Some(reading) => reading,
-                None => Describing::begin(&app, Arc::clone(&image)).await?,
+                None => Describing::begin(&services, Arc::clone(&image)).await?,
             };
-            let patience = app.config.workers.updater.patience;
-            let read = tokio::time::timeout(patience, reading.read(&app, slice)).await;
+            let patience = services.config.workers.updater.patience;
+            let read = tokio::time::timeout(patience, reading.read(&services, slice)).await;
             work.bytes = read.map_err(|_| StoreError::silent(patience))??;
             match work.bytes < slice {
-                true => reading.record(&app).await.map(|()| None),
+                true => reading.record(&services).await.map(|()| None),
                 false => Ok(Some(reading)),
             }
         };
-        match self.duty.during(&app.registry, act).await {
+        match self.duty.during(&services.registry, act).await {
             None => {}
             Some(Ok(Some(reading))) => self.reading = Some(reading),
             Some(Ok(None)) => {
@@ -215,10 +218,10 @@ impl Updater {
             return;
         }
         self.found += 1;
-        if self.waiting.len() < self.app.config.workers.max_failing {
+        if self.waiting.len() < self.services.config.workers.max_failing {
             let (wrong, remedy) = errand.words();
             let waiting = Waiting {
-                since: self.app.registry.clock(),
+                since: self.services.registry.clock(),
                 finding: Finding::new(format!("image {id}"), wrong, remedy),
                 refused: None,
             };
@@ -261,8 +264,8 @@ impl Worker for Updater {
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        let app = Arc::clone(&self.app);
-        let (registry, now) = (&app.registry, app.registry.clock());
+        let services = Arc::clone(&self.services);
+        let (registry, now) = (&services.registry, services.registry.clock());
         if let Some(noted) = self.checkpoint.reload() {
             // Another node or process has advanced the checkpoint, so discard the local state.
             (self.ledger, self.reading) = (noted, None);
@@ -276,7 +279,7 @@ impl Worker for Updater {
             let is_gone = |id: ImageId| matches!(registry.image_local(id), Ok(None));
             self.waiting.retain(|id, _| !is_gone(*id));
             if self.duty.until().is_some() {
-                self.duty = Duty::on(&app.config, Self::NAME);
+                self.duty = Duty::on(&services.config, Self::NAME);
                 registry.leave_duty(Self::NAME).await?;
             }
             return Ok(Progress::Idle);

@@ -106,7 +106,7 @@ impl Life {
             self.act(Action::Upload(id, Data::again(id))).await?;
         }
         // Use the default grace period while uploads run. Without it the reaper would delete their manifests.
-        let mut reaper = crate::workers::reaper::Reaper::new(
+        let mut reaper = crate::workers::reaper::Reaper::from_services(
             Arc::clone(&self.rig.app),
             crate::config::ReaperConfig::default(),
         );

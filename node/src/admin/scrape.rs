@@ -1,0 +1,199 @@
+//! Copies the counters of a node's components into the metrics when `/metrics` is requested.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use glimpse_registry::{Registry, task::TaskKind};
+
+use crate::{
+    app::App,
+    auth::keystone::Tokens,
+    metrics::{BuildLabel, CallLabels, Metrics, Observed, StoreLabel, WorkerLabels, millis},
+    stores::named::Stores,
+    workers::{Control, notes},
+};
+
+/// The cap on counting pending deletions. A larger backlog is reported as this value.
+const MAX_PENDING: usize = 10_000;
+
+impl Observed for App {
+    fn report(&self, metrics: &Metrics) {
+        let data = &self.data.counters;
+        let now = self.registry.clock();
+        let unsaved = self.data.cached.unsaved_since().unwrap_or(now);
+        let seconds = now.0.saturating_sub(unsaved.0) / 1_000_000;
+        metrics.cache_unsaved_reads_age.set(seconds.cast_signed());
+        for (counter, value) in [
+            (&metrics.cache_from_nodes, data.bytes_from_nodes.get()),
+            (&metrics.cache_to_nodes, data.bytes_to_nodes.get()),
+            (&metrics.upload_finished, data.uploads_finished.get()),
+            (&metrics.upload_failed, data.uploads_failed.get()),
+            (&metrics.upload_bytes, data.upload_bytes.get()),
+            (&metrics.download_begun, data.downloads.get()),
+            (&metrics.download_bytes, data.download_bytes.get()),
+            (&metrics.download_broken, data.downloads_broken.get()),
+            (&metrics.download_left, data.downloads_left.get()),
+            (&metrics.reaper_objects, data.objects_reaped.get()),
+            (&metrics.reaper_uploads, data.uploads_reaped.get()),
+            (&metrics.reaper_orphans, data.orphans_reaped.get()),
+            (&metrics.reaper_manifests, data.manifests_reaped.get()),
+            (&metrics.http_refused_memory, self.memory.refused()),
+            (&metrics.registry_syncs, self.registry.syncs().count()),
+            (
+                &metrics.registry_sync_time,
+                millis(self.registry.syncs().total()),
+            ),
+            (
+                &metrics.log_dropped_lines,
+                crate::telemetry::dropped_lines(),
+            ),
+        ] {
+            counter.inner().store(value, Ordering::Relaxed);
+        }
+        let status = self.registry.status();
+        let own = self.registry.node();
+        let mut members = status.members.iter();
+        let votes = members.any(|member| member.raft_id == own && member.votes);
+        let view = self.registry.read_local();
+        let images = view.image_count();
+        let pending = view
+            .pending_deletes(0, MAX_PENDING)
+            .map_or(0, |pending| pending.len() as u64);
+        let open = view.open_tasks().unwrap_or_default();
+        let oldest = open.first().map_or(Duration::ZERO, |task| {
+            let now = self.registry.clock().0;
+            Duration::from_micros(now.saturating_sub(task.created_at.0))
+        });
+        drop(view);
+        let kinds = [TaskKind::Import, TaskKind::LocationImport];
+        let running: usize = kinds.map(|kind| self.data.jobs.running(kind)).iter().sum();
+        for (gauge, value) in [
+            (&metrics.http_held, self.memory.held()),
+            (
+                &metrics.auth_cached_tokens,
+                self.auth.tokens().map_or(0, Tokens::remembered) as u64,
+            ),
+            (
+                &metrics.upload_transfers,
+                self.upload_slots.running() as u64,
+            ),
+            (&metrics.upload_open, self.staging.parts.count() as u64),
+            (
+                &metrics.download_transfers,
+                self.download_slots.running() as u64,
+            ),
+            (&metrics.task_running, running as u64),
+            (&metrics.task_oldest, oldest.as_secs()),
+            (&metrics.registry_term, status.term),
+            (&metrics.registry_leader, u64::from(status.leads)),
+            (&metrics.registry_committed, status.committed),
+            (&metrics.registry_applied, status.applied),
+            (&metrics.registry_durable, status.durable),
+            (&metrics.registry_first, status.first),
+            (&metrics.registry_voter, u64::from(votes)),
+            (&metrics.registry_waiting, status.waiting as u64),
+            (&metrics.registry_snapshots, status.snapshots as u64),
+            (
+                &metrics.registry_slowest_sync,
+                millis(self.registry.syncs().slowest()),
+            ),
+            (
+                &metrics.registry_clock_behind,
+                crate::clock::behind(&self.registry).as_secs(),
+            ),
+            (
+                &metrics.registry_torn_writes,
+                self.torn_writes().map_or(0, |files| files.len() as u64),
+            ),
+            (&metrics.registry_images, images),
+            (&metrics.reaper_pending_deletes, pending),
+        ] {
+            gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
+        }
+        metrics.observe_cache(&self.cache);
+        metrics.observe_process(&self.overload);
+        observe_stores(metrics, &self.stores);
+        let version = env!("CARGO_PKG_VERSION");
+        let label = BuildLabel {
+            version,
+            name: self.config.node.name.clone(),
+            raft_id: own,
+        };
+        metrics.node_build.get_or_create(&label).set(1);
+    }
+}
+
+fn observe_stores(metrics: &Metrics, stores: &Stores) {
+    for (name, named) in &stores.by_name {
+        let label = StoreLabel {
+            store: name.clone(),
+        };
+        let (places, taken) = named.reads.usage();
+        for (family, value) in [
+            (&metrics.store_read_places, places),
+            (&metrics.store_reads, taken),
+        ] {
+            let value = i64::try_from(value).unwrap_or(i64::MAX);
+            family.get_or_create(&label).set(value);
+        }
+        if named.store.capabilities().one_server {
+            let is_up = named.health.check().is_ok();
+            metrics.store_up.get_or_create(&label).set(is_up.into());
+        }
+        for (operation, reading) in named.meter.readings() {
+            let store = name.clone();
+            let labels = CallLabels { store, operation };
+            for (family, value) in [
+                (&metrics.store_calls, reading.calls),
+                (&metrics.store_failures, reading.failures),
+                (&metrics.store_bytes, reading.bytes),
+            ] {
+                let counter = family.get_or_create(&labels);
+                counter.inner().store(value, Ordering::Relaxed);
+            }
+            let seconds = reading.time.as_secs_f64().to_bits();
+            let counter = metrics.store_seconds.get_or_create(&labels);
+            counter.inner().store(seconds, Ordering::Relaxed);
+        }
+    }
+}
+
+pub(super) fn observe_workers(metrics: &Metrics, workers: &[Arc<Control>], registry: &Registry) {
+    for worker in workers {
+        let labels = WorkerLabels {
+            worker: worker.name,
+            store: worker.store.clone().unwrap_or_default(),
+        };
+        let status = worker.status();
+        let report = &status.report;
+        for (family, value) in [
+            (&metrics.worker_steps, status.steps),
+            (&metrics.worker_failures, status.failures),
+            (&metrics.worker_bytes, status.done.bytes),
+            (&metrics.worker_items, status.done.items),
+            (&metrics.worker_passes, report.passes),
+            (&metrics.worker_found, report.found),
+            (&metrics.worker_healed, report.healed),
+        ] {
+            let counter = family.get_or_create(&labels);
+            counter.inner().store(value, Ordering::Relaxed);
+        }
+        let is_paused = notes::is_paused(registry, worker.name);
+        let is_dry = notes::settings(registry, worker.name).dry_run;
+        let age = report.backlog_age(registry.clock());
+        let last_pass = report.last_pass.unwrap_or_default();
+        for (family, value) in [
+            (&metrics.worker_backlog, report.backlog),
+            (&metrics.worker_backlog_age, age.as_secs()),
+            (&metrics.worker_quarantined, report.quarantined),
+            (&metrics.worker_last_pass, last_pass.0 / 1_000_000),
+            (&metrics.worker_dry_run, is_dry.into()),
+            (&metrics.worker_paused, is_paused.into()),
+        ] {
+            let gauge = family.get_or_create(&labels);
+            gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
+        }
+    }
+}

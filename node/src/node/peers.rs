@@ -1,0 +1,53 @@
+//! Connects the cluster's peer port to the API, the data path and the workers.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use axum::{body::Body, response::Response};
+use http::Request;
+
+use crate::{
+    api::ImageApi,
+    app::App,
+    cluster::{
+        answering, draining,
+        handler::PeerHandler,
+        sole_data,
+        wire::{Left, Relayed, SoleData},
+    },
+    serve::Service as _,
+    workers::roster,
+};
+
+/// The node as its peers reach it.
+pub(super) struct Handler {
+    pub(super) app: Arc<App>,
+    pub(super) api: Arc<ImageApi>,
+}
+
+#[async_trait]
+impl PeerHandler for Handler {
+    fn uses_database(&self) -> bool {
+        self.app.config.registry.is_database()
+    }
+
+    async fn answer(&self, from: u64, mut request: Request<Body>) -> Response {
+        if request.uri().path().starts_with("/v2/") {
+            request.extensions_mut().insert(Relayed);
+            return self.api.answer(request).await;
+        }
+        answering::answer(&self.app, from, &request.into_parts().0).await
+    }
+
+    async fn sole_data(&self, node: &str) -> Result<Option<SoleData>, String> {
+        sole_data::find(&self.app, node).await
+    }
+
+    async fn copies_left(&self, node: &str) -> Result<Left, String> {
+        draining::left(&self.app, node).await
+    }
+
+    async fn set_draining(&self, raft_id: u64, draining: bool) -> glimpse_registry::Result<()> {
+        roster::set_draining(&self.app.registry, raft_id, draining).await
+    }
+}
